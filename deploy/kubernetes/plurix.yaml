@@ -51,6 +51,7 @@ spec:
         - name: page-server
           image: plurix
           args:
+            - cluster
             - page-server
             - --dir=/heap/heap
             - --listen=0.0.0.0:7700
@@ -116,6 +117,7 @@ spec:
         - name: station
           image: plurix
           args:
+            - cluster
             - station
             - --join=plurix-page-server:7700
             - --keys=/keys

@@ -49,6 +49,7 @@ impl<'de> Deserializer<'de> for &mut Generator<'_> {
         deserialize_u16: visit_u16(draw => draw.input.near(1) as u16);
         deserialize_u32: visit_u32(draw => draw.input.near(1) as u32);
         deserialize_u64: visit_u64(draw => draw.input.near(1));
+        deserialize_i32: visit_i32(draw => draw.input.near(1) as i32);
         deserialize_string: visit_string(draw => "a".repeat(draw.input.below(9)));
         deserialize_seq: visit_seq(draw => { let count = draw.input.below(3); Items(draw, count) });
         deserialize_map: visit_map(draw => { let count = draw.input.below(3); Items(draw, count) });
@@ -98,7 +99,7 @@ impl<'de> Deserializer<'de> for &mut Generator<'_> {
     }
 
     forward_to_deserialize_any! {
-        i8 i16 i32 i64 i128 u128 f32 f64 char str bytes byte_buf unit unit_struct tuple_struct
+        i8 i16 i64 i128 u128 f32 f64 char str bytes byte_buf unit unit_struct tuple_struct
         identifier ignored_any
     }
 }

@@ -51,6 +51,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     for tests in [
         "test --package plurix-backup --features s3",
         "test --workspace --test all backup_restore::",
+        "test --workspace --test all -- --ignored guide::slow_spot_instance",
     ] {
         let mut test = cargo(root, tests);
         test.env("PLURIX_TEST_S3", BUCKET)

@@ -27,7 +27,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("checkpoint", "wire protocol net"),
     ("server", "sys wire protocol memory store net"),
     ("coherence", "wire prefetch"),
-    ("undo", "wire"),
+    ("undo", "sys wire"),
     ("process", "sys wire net coherence undo"),
     ("derive", ""),
     (

@@ -43,8 +43,8 @@ pub enum ListenError {
     },
     /// The address is reachable from other machines, but no TLS keys are configured.
     #[error(
-        "{0} is reachable from other machines; pass --keys (see plurix keys issue), listen on \
-         127.0.0.1 or a Unix socket, or allow unencrypted traffic with --insecure-plain"
+        "{0} is reachable from other machines; pass --keys (see plurix cluster keys issue), \
+         listen on 127.0.0.1 or a Unix socket, or allow unencrypted traffic with --insecure-plain"
     )]
     KeysNeeded(Address),
     /// The address is reachable from other machines without TLS, but no shared secret is

@@ -1,5 +1,5 @@
-//! `plurix keys`: creates a cluster's certificate authority, issues machine keys, and inspects
-//! certificates. These commands work offline.
+//! `plurix cluster keys`: creates a cluster's certificate authority, issues machine keys, and
+//! inspects certificates. These commands work offline.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::{Exit, output};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix keys init authority
+  plurix cluster keys init authority
       Run once per cluster, and keep the directory private
-  plurix keys issue authority --name node-1 --host node-1.example --host 10.0.0.1 --out node-1
+  plurix cluster keys issue authority --name node-1 --host node-1.example --host 10.0.0.1 --out node-1
       Run once per machine; copy the directory node-1 to that machine and pass it as --keys
-  plurix keys issue authority --name operator --out operator
+  plurix cluster keys issue authority --name operator --out operator
       Issue client-only keys, for a machine that accepts no connections
-  plurix keys show node-1";
+  plurix cluster keys show node-1";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -2,8 +2,8 @@
 //! supervisor that starts a whole cluster.
 //!
 //! ```text
-//!  plurix run ──────starts──► plurix page-server      if any of them is killed, the supervisor
-//!      │          ──starts──► plurix station  × N     restarts it and the program continues
+//!  plurix run ──────starts──► page server      if any of them is killed, the supervisor
+//!      │          ──starts──► station  × N     restarts it and the program continues
 //!      └── observes: setup, progress, result
 //! ```
 //!
@@ -14,6 +14,7 @@ mod arguments;
 mod backup;
 mod checkpoint;
 mod client;
+mod control;
 mod doctor;
 mod drain;
 mod executable;
@@ -46,10 +47,11 @@ mod units;
 
 use std::process::ExitCode;
 
+use clap::ArgMatches;
 use plurix_jobs::app::AppError;
 use plurix_launcher::{EXIT_FATAL, signals, threads};
 
-use arguments::{Command, man_and_completions};
+use arguments::{ClusterCommand, Command, man_and_completions};
 
 /// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,39 +108,53 @@ fn main() -> ExitCode {
     };
     logging.init();
     plurix::retain_freed_memory();
-    let is_member = matches!(command, Command::PageServer(_) | Command::Station(_));
+    let is_member = matches!(
+        command,
+        Command::PageServer(_)
+            | Command::Station(_)
+            | Command::Cluster(ClusterCommand::PageServer(_) | ClusterCommand::Station(_))
+    );
     if is_member && let Err(error) = output::start_background_writer() {
         output::eprint_line(format_args!("error: cannot start a thread: {error}"));
         return Exit::Failed.into();
     }
     let exit = match command {
         Command::Run(job) => run::run(job.program, job.cluster, &job.matches),
+        Command::Job(command) => control::run(&command),
+        Command::Cluster(command) => run_cluster_command(&command, &matches),
         Command::Agent(options) => agent::run(&options),
         Command::Doctor(options) => doctor::run(&options),
         Command::PageServer(options) => page_server::run(&options, &matches),
         Command::Station(options) => station::run(&options),
-        Command::Status(options) => status::run(&options),
-        Command::Top(options) => top::run(&options),
-        Command::Inspect(command) => inspect::run(&command),
-        Command::Tasks(options) => tasks::run(&options),
-        Command::Checkpoint(options) => checkpoint::run(&options),
         Command::Restore(options) => restore::run(&options),
         Command::Completions(options) => man_and_completions::completions(&options),
         Command::Man(options) => man_and_completions::man(&options),
-        Command::Keys(options) => keys::run(&options),
-        Command::Members(options) => members::run(&options),
         Command::Drain(options) => drain::drain(&options),
         Command::AddHost(options) => drain::add_host(&options),
         #[cfg(feature = "research")]
         Command::Research(command) => research::run(*command, &matches),
         Command::TestTeam(options) => test_team::run(&options),
-        Command::Shutdown(options) => shutdown::run(&options),
-        Command::Submit(options) => jobs::submit(&options),
-        Command::Jobs(options) => jobs::list_jobs(&options),
-        Command::Logs(options) => jobs::logs(&options),
-        Command::Cancel(options) => jobs::cancel(&options),
     };
     conclude(exit)
+}
+
+fn run_cluster_command(command: &ClusterCommand, matches: &ArgMatches) -> anyhow::Result<Exit> {
+    match command {
+        ClusterCommand::PageServer(options) => page_server::run(options, matches),
+        ClusterCommand::Station(options) => station::run(options),
+        ClusterCommand::Status(options) => status::run(options),
+        ClusterCommand::Top(options) => top::run(options),
+        ClusterCommand::Inspect(command) => inspect::run(command),
+        ClusterCommand::Tasks(options) => tasks::run(options),
+        ClusterCommand::Checkpoint(options) => checkpoint::run(options),
+        ClusterCommand::Keys(options) => keys::run(options),
+        ClusterCommand::Members(options) => members::run(options),
+        ClusterCommand::Shutdown(options) => shutdown::run(options),
+        ClusterCommand::Submit(options) => jobs::submit(options),
+        ClusterCommand::Jobs(options) => jobs::list_jobs(options),
+        ClusterCommand::Logs(options) => jobs::logs(options),
+        ClusterCommand::Cancel(options) => jobs::cancel(options),
+    }
 }
 
 /// Reports the error of a command or of writing its results, and returns the exit code.

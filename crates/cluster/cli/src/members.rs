@@ -1,4 +1,4 @@
-//! `plurix members`: lists the page servers of a running cluster, and adds or removes one.
+//! `plurix cluster members`: lists the page servers of a running cluster, and adds or removes one.
 
 use clap::{Args, Subcommand};
 use plurix::Status;
@@ -13,10 +13,10 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix members list --join one:7700
-  plurix members add four:7700 --join one:7700
-      Then run on host four: plurix page-server --dir heap --peers one:7700,two:7700,four:7700
-  plurix members remove three:7700 --join one:7700";
+  plurix cluster members list --join one:7700
+  plurix cluster members add four:7700 --join one:7700
+      Then run on host four: plurix cluster page-server --dir heap --peers one:7700,two:7700,four:7700
+  plurix cluster members remove three:7700 --join one:7700";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

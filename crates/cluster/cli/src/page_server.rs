@@ -1,5 +1,5 @@
-//! `plurix page-server`: runs a page server, which orders commits, serves pages and stores the
-//! write-ahead log.
+//! `plurix cluster page-server`: runs a page server, which orders commits, serves pages and stores
+//! the write-ahead log.
 
 use std::path::PathBuf;
 use std::process::exit;
@@ -35,21 +35,21 @@ static IS_BACKING_UP: AtomicBool = AtomicBool::new(false);
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix page-server --dir heap
-      Accept local stations, started with: plurix station --join 127.0.0.1:7700
-  plurix page-server --dir heap --listen 0.0.0.0:7700 --keys keys
-      Also accept remote stations; create keys with 'plurix keys init' and 'plurix keys issue'
-  plurix page-server --dir heap --peers one:7700,two:7700,three:7700 --keys keys
+  plurix cluster page-server --dir heap
+      Accept local stations, started with: plurix cluster station --join 127.0.0.1:7700
+  plurix cluster page-server --dir heap --listen 0.0.0.0:7700 --keys keys
+      Also accept remote stations; create keys with 'plurix cluster keys init' and 'plurix cluster keys issue'
+  plurix cluster page-server --dir heap --peers one:7700,two:7700,three:7700 --keys keys
       Run this on three machines to replicate the heap; any one of them may fail
-  plurix page-server --dir shards --store-only --join one:7700 --listen four:7700 --keys keys
+  plurix cluster page-server --dir shards --store-only --join one:7700 --listen four:7700 --keys keys
       Add a page server that only stores shards of team checkpoints
-  plurix page-server --dir heap --durability durable --segment-bytes 256MiB
-  plurix page-server --dir heap --metrics 127.0.0.1:9100
+  plurix cluster page-server --dir heap --durability durable --segment-bytes 256MiB
+  plurix cluster page-server --dir heap --metrics 127.0.0.1:9100
       Serve Prometheus metrics at http://127.0.0.1:9100/metrics
-  plurix page-server --dir heap --backup-to s3://bucket/heap
+  plurix cluster page-server --dir heap --backup-to s3://bucket/heap
       Back up checkpoints to S3; recover on another machine with 'plurix restore'
-  plurix page-server --dir heap --restore 17
-      Roll back to checkpoint 17, as listed by 'plurix checkpoint list --dir heap'
+  plurix cluster page-server --dir heap --restore 17
+      Roll back to checkpoint 17, as listed by 'plurix cluster checkpoint list --dir heap'
 
 Restarting with the same directory resumes the same heap. SIGINT or SIGTERM shuts down gracefully.";
 

@@ -19,8 +19,8 @@ use crate::{Exit, output, table};
 const EXAMPLES: &str = "\
 Examples:
   plurix restore --from s3://bucket/heap --dir heap
-  plurix page-server --dir heap
-      Resume from the newest backup written by 'plurix page-server --backup-to'
+  plurix cluster page-server --dir heap
+      Resume from the newest backup written by 'plurix cluster page-server --backup-to'
   plurix restore --from /mnt/backup --list
   plurix restore --from /mnt/backup --verify
       Read every backup and check its checksums; exits with 1 if one cannot be restored
@@ -139,7 +139,7 @@ fn restore(
     output::print_result(options.json, &json, |_| {
         output::print_line(format_args!(
             "{dir} holds cluster {cluster} at {position}, {pages} pages; start it with: plurix \
-             page-server --dir {dir}"
+             cluster page-server --dir {dir}"
         ));
     })
 }

@@ -1,4 +1,4 @@
-//! The `--restore` option, shared by `plurix page-server` and `plurix run`.
+//! The `--restore` option, shared by `plurix cluster page-server` and `plurix run`.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Page server options shared by `plurix page-server` and `plurix run`, and their validation.
+//! Page server options shared by `plurix cluster page-server` and `plurix run`, and their
+//! validation.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;

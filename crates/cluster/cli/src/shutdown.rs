@@ -1,4 +1,4 @@
-//! `plurix shutdown`: gracefully stops a local or remote page server and its stations.
+//! `plurix cluster shutdown`: gracefully stops a local or remote page server and its stations.
 
 use clap::Args;
 
@@ -7,7 +7,7 @@ use crate::client::args::ConnectArgs;
 
 const EXAMPLES: &str = "\
 Example:
-  plurix shutdown --join node-1:7700 --keys keys
+  plurix cluster shutdown --join node-1:7700 --keys keys
 
 The heap remains in the page server's directory. Restart the page server to resume.";
 

@@ -1,4 +1,4 @@
-//! `plurix station`: runs a station, the compute process that executes tasks and jobs.
+//! `plurix cluster station`: runs a station, the compute process that executes tasks and jobs.
 
 use std::process::exit;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,10 +32,10 @@ const GATE_PERIOD: Duration = Duration::from_millis(20);
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix station --join 127.0.0.1:7700
-  plurix station --join node-1:7700 --keys keys --station 2
-  plurix station --join unix:/run/plurix.sock --connect-timeout 10min
-  plurix station --join node-1:7700 --cache-bytes 256MiB
+  plurix cluster station --join 127.0.0.1:7700
+  plurix cluster station --join node-1:7700 --keys keys --station 2
+  plurix cluster station --join unix:/run/plurix.sock --connect-timeout 10min
+  plurix cluster station --join node-1:7700 --cache-bytes 256MiB
 
 Exits with code 0 on SIGINT or SIGTERM, or when the page server shuts down. Killing a station is
 safe: other stations redo its unfinished work.";

@@ -1,4 +1,4 @@
-//! `plurix status`: shows the status of a page server and its stations.
+//! `plurix cluster status`: shows the status of a page server and its stations.
 
 use clap::Args;
 use plurix::{CheckpointTiming, ShardStatus, Status, StoreStatus};
@@ -12,9 +12,9 @@ use crate::{Exit, members, output, table};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  plurix status --join 127.0.0.1:7700
-  plurix status --join node-1:7700 --keys keys --json | jq .stations
-  plurix status --via a --dir job
+  plurix cluster status --join 127.0.0.1:7700
+  plurix cluster status --join node-1:7700 --keys keys --json | jq .stations
+  plurix cluster status --via a --dir job
       Show the job of 'plurix run --hosts a,b,c --dir job'";
 
 const PAGE_BYTES: u64 = 4096;
@@ -38,7 +38,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(options.json, &output, |output| print_text(&output.status))
 }
 
-/// JSON output of `plurix status`.
+/// JSON output of `plurix cluster status`.
 #[derive(Debug, Serialize)]
 struct Output {
     #[serde(flatten)]

@@ -1,4 +1,4 @@
-//! `plurix tasks`: lists pending, running and failed tasks.
+//! `plurix cluster tasks`: lists pending, running and failed tasks.
 
 use clap::Args;
 use plurix::task::{TaskCounts, TaskInfo, TaskState};
@@ -9,8 +9,8 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix tasks 127.0.0.1:7700
-  plurix tasks node-1:7700 --limit 1000 --json | jq '.list[] | select(.state == \"failed\")'
+  plurix cluster tasks 127.0.0.1:7700
+  plurix cluster tasks node-1:7700 --limit 1000 --json | jq '.list[] | select(.state == \"failed\")'
 
 The heap stores no timestamps, so the age of a claim is shown as a number of commits.";
 

@@ -1,4 +1,4 @@
-//! The options for a team's checkpoints that `plurix run` and `plurix submit` share.
+//! The options for a team's checkpoints that `plurix run` and `plurix cluster submit` share.
 
 use std::time::Duration;
 

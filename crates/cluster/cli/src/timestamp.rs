@@ -18,6 +18,11 @@ impl Timestamp {
         Self(nanos)
     }
 
+    /// Returns a timestamp on a scale of the caller's choice.
+    pub(crate) fn from_millis(ms: u64) -> Self {
+        Self(ms.saturating_mul(1_000_000))
+    }
+
     /// Converts an [`Instant`], which uses the same clock but does not expose its value.
     pub(crate) fn from_instant(instant: Instant) -> Self {
         let (now, now_instant) = (Self::now(), Instant::now());

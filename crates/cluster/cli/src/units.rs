@@ -81,6 +81,16 @@ pub(crate) fn format_millis(ms: u64) -> String {
     format_duration(Duration::from_millis(ms))
 }
 
+/// Formats a time of a job, such as `less than 1 s`, `42 s`, `3 min 5 s` or `26 h 10 min`.
+pub(crate) fn format_span(ms: u64) -> String {
+    match (ms + 500) / 1000 {
+        0 => "less than 1 s".to_owned(),
+        seconds @ ..60 => format!("{seconds} s"),
+        seconds @ ..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
+        seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
 /// Formats a table cell, with a dash for an unknown value.
 pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())

@@ -190,7 +190,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
         let address = socket_address(&heap);
         for changes in [1, 2] {
             Ledger::join(&address).unwrap().change_until(changes);
-            text(&format!("checkpoint now --join {address}"));
+            text(&format!("cluster checkpoint now --join {address}"));
             wait_until("the failure", || {
                 metric(&ready, "plurix_backups_failing") == Some(1.0)
             });

@@ -14,7 +14,7 @@ use crate::common::{
 use crate::replication::Servers;
 
 /// Returns the backup URL: a local directory, or an S3 bucket under `cargo xtask s3`.
-fn location(dir: &Path) -> String {
+pub(crate) fn location(dir: &Path) -> String {
     let bucket = std::env::var("PLURIX_TEST_S3");
     let name = dir.file_name().unwrap().to_str().unwrap();
     bucket.map_or_else(
@@ -54,7 +54,7 @@ fn heap_is_restored_after_its_directory_is_lost() {
     fs::remove_dir_all(&heap).unwrap();
 
     let printed = text(&format!("restore --from {location} --dir {restored}"));
-    assert_contains(&printed, "start it with: plurix page-server");
+    assert_contains(&printed, "start it with: plurix cluster page-server");
     let (server, address) = Member::server(&restored, &options);
     let mut ledger = Ledger::join(&address).unwrap();
     assert_eq!(ledger.check().unwrap(), 50);
@@ -155,10 +155,10 @@ fn latest_backup_reflects_rollback() {
     let (server, address) = Member::server(&heap, &options);
     for changes in [10, 20] {
         Ledger::join(&address).unwrap().change_until(changes);
-        text(&format!("checkpoint now --join {address}"));
+        text(&format!("cluster checkpoint now --join {address}"));
     }
     server.stop_with(Signal::TERM);
-    let known = json(&format!("checkpoint list --dir {heap} --json"));
+    let known = json(&format!("cluster checkpoint list --dir {heap} --json"));
     let first = known[0]["id"].as_u64().unwrap();
     let (server, _) = Member::server(&heap, &format!("{options} --restore {first}"));
     server.stop_with(Signal::TERM);

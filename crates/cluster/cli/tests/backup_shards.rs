@@ -73,7 +73,9 @@ fn shard_files(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the ids of the shards of the latest checkpoint in `heap` that are in this `state`.
 fn shards_in_state(heap: &TestPath, state: &str) -> Vec<String> {
-    let verified = json(&format!("checkpoint verify --dir {heap} --local --json"));
+    let verified = json(&format!(
+        "cluster checkpoint verify --dir {heap} --local --json"
+    ));
     let latest = &items(&verified["checkpoints"]).last().unwrap()["id"];
     let shards = items(&verified["shards"]).filter(|it| it["state"] == state);
     let shards = shards.filter(|it| items(&it["checkpoints"]).any(|id| id == latest));
@@ -131,7 +133,7 @@ fn slow_backups_of_replicas_include_the_shards_of_other_servers() {
     let incomplete = servers
         .iter()
         .find(|it| !shards_in_state(it, "absent").is_empty());
-    let verify = format!("checkpoint verify --dir {}", incomplete.unwrap());
+    let verify = format!("cluster checkpoint verify --dir {}", incomplete.unwrap());
     fails(&verify, 1, &["shards are missing", "--local"]);
     let in_state = |state| shards_in_state(incomplete.unwrap(), state);
     let mut expected = ["intact", "absent"].map(in_state).concat();
@@ -158,7 +160,11 @@ fn damaged_shard_is_reported_and_not_offered_to_a_backup() {
     preempt(&dir, "", &format!("unix:{heap}/socket"));
     let id = shards_in_state(&heap, "intact").pop().unwrap();
     flip_bit(&heap.join(format!("shards/{id}.shard")), |_| 5000);
-    fails(&format!("checkpoint verify --dir {heap}"), 1, &["damaged"]);
+    fails(
+        &format!("cluster checkpoint verify --dir {heap}"),
+        1,
+        &["damaged"],
+    );
 
     let inspector = inspect(heap.to_path_buf()).unwrap();
     let mut reader = ShardReader::new(heap.to_path_buf(), None);
@@ -177,7 +183,7 @@ fn slow_job_resumes_from_an_older_heap_checkpoint() {
     let dir = Scratch::new();
     let (heap, keep) = (dir.join("heap"), "--keep-checkpoints 1000");
     let job = preempt(&dir, keep, &format!("unix:{heap}/socket"));
-    let checkpoints = json(&format!("checkpoint list --dir {heap} --json"));
+    let checkpoints = json(&format!("cluster checkpoint list --dir {heap} --json"));
     let older = &items(&checkpoints).last().unwrap()["id"];
     // Supersede the shards, so that only the older heap checkpoint needs them.
     assert_resumes(&format!("{job} {keep} --checkpoint-interval 10ms"), &heap);

@@ -1,5 +1,5 @@
-//! Tests of `plurix checkpoint` and `--restore` with real page servers: taking, inspecting and
-//! restoring checkpoints, and the error messages.
+//! Tests of `plurix cluster checkpoint` and `--restore` with real page servers: taking, inspecting
+//! and restoring checkpoints, and the error messages.
 
 use plurix::{ErrorKind, Ptr, Station};
 use rustix::process::Signal;
@@ -50,7 +50,10 @@ impl Heap {
     }
 
     fn checkpoint_now(&self) -> Value {
-        json(&format!("checkpoint now --json --join {}", self.address()))
+        json(&format!(
+            "cluster checkpoint now --json --join {}",
+            self.address()
+        ))
     }
 
     /// Backs up the heap, whose page server must be stopped. Returns the backup location.
@@ -58,7 +61,7 @@ impl Heap {
         let backup = self.path("backup");
         let options = format!("--segment-bytes 20MiB --backup-to {backup}");
         let (server, address) = Member::server(&self.path("heap"), &options);
-        text(&format!("checkpoint now --join {address}"));
+        text(&format!("cluster checkpoint now --join {address}"));
         server.terminate();
         backup
     }
@@ -116,7 +119,7 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     assert!(taken["age_ms"].as_u64().unwrap() < 60_000, "{taken}");
     // Nothing has been committed since, so no new checkpoint is taken.
     assert_eq!(heap.checkpoint_now()["id"], taken["id"]);
-    let reported = json(&format!("status --json --join {}", heap.address()));
+    let reported = json(&format!("cluster status --json --join {}", heap.address()));
     let newest = &reported["checkpoint"];
     assert_eq!(newest["id"], taken["id"]);
     assert_eq!(newest["commit"], taken["commit"]);
@@ -127,16 +130,16 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     increment(&mut station);
     assert_eq!(heap.checkpoint_now()["id"], 2);
     let dir = heap.dir();
-    let listed = json(&format!("checkpoint list --json --dir {dir}"));
+    let listed = json(&format!("cluster checkpoint list --json --dir {dir}"));
     assert_eq!(ids(&listed), [1, 2]);
-    let shown = json(&format!("checkpoint show 1 --json --dir {dir}"));
+    let shown = json(&format!("cluster checkpoint show 1 --json --dir {dir}"));
     assert_eq!(shown["commit"], taken["commit"]);
     assert_eq!(shown["files"].as_array().unwrap().len(), 1);
-    let verified = json(&format!("checkpoint verify --json --dir {dir}"));
+    let verified = json(&format!("cluster checkpoint verify --json --dir {dir}"));
     assert_eq!(verified["is_intact"], true);
     // Human-readable output fits an 80-column terminal.
     for subcommand in ["list", "show", "verify"] {
-        let printed = text(&format!("checkpoint {subcommand} --dir {dir}"));
+        let printed = text(&format!("cluster checkpoint {subcommand} --dir {dir}"));
         let fits = |line: &str| line.chars().count() <= 80;
         assert!(printed.lines().all(fits), "{printed}");
     }
@@ -158,7 +161,10 @@ fn restore_rolls_back_heap_and_notifies_stations() {
     let error = wait_for("the old station to fail", || station.latest().err());
     let is_rollback = matches!(error.kind(), ErrorKind::RolledBack { .. });
     assert!(is_rollback, "{error}");
-    let listed = json(&format!("checkpoint list --json --dir {}", heap.dir()));
+    let listed = json(&format!(
+        "cluster checkpoint list --json --dir {}",
+        heap.dir()
+    ));
     assert_eq!(ids(&listed), [1, 2, 3]);
     assert_eq!(listed[2]["strategy"], "restored");
     assert_eq!(listed[2]["commit"], listed[0]["commit"]);
@@ -177,7 +183,10 @@ fn run_resumes_from_checkpoint() {
     let heap = Heap::new();
     let run = format!("demo bank --transfers 300 --json --dir {}", heap.dir());
     verified(&run);
-    let listed = json(&format!("checkpoint list --json --dir {}", heap.dir()));
+    let listed = json(&format!(
+        "cluster checkpoint list --json --dir {}",
+        heap.dir()
+    ));
     let newest = ids(&listed).pop().unwrap();
     verified(&format!("{run} --restore {newest}"));
 }
@@ -207,7 +216,7 @@ fn backup_moves_a_heap() {
     let restore = format!("restore --from {} --segment-bytes 20MiB", heap.back_up());
     let restored = json(&format!("{restore} --json --dir {copy}"));
     assert_eq!(restored["checkpoint"]["strategy"], "imported");
-    let original = json(&format!("checkpoint show --json --dir {dir}"));
+    let original = json(&format!("cluster checkpoint show --json --dir {dir}"));
     assert_eq!(restored["cluster"], original["cluster"]);
     let (server, ready) = Member::start_ready(&format!("{} {SETTINGS}", server_args(&copy)));
     // The restored heap starts a new generation, but does not report a rollback.
@@ -227,7 +236,7 @@ fn corrupt_checkpoint_is_reported_and_not_used() {
     let dir = heap.dir();
     let image = heap.path("heap/images/0000000001.image");
     flip_bit(&image, |_| 5000);
-    let verified = output(&format!("checkpoint verify --dir {dir}"));
+    let verified = output(&format!("cluster checkpoint verify --dir {dir}"));
     assert_fails(&verified, 1, &["damage"]);
     let printed = String::from_utf8(verified.stdout).unwrap();
     assert_contains(&printed, "0000000001.image");
@@ -241,28 +250,33 @@ fn usage_errors_suggest_a_fix() {
     let dir = heap.dir();
     let missing = heap.path("nowhere").to_string();
     for line in [
-        format!("checkpoint show 9 --dir {dir}"),
-        format!("checkpoint verify 9 --dir {dir}"),
+        format!("cluster checkpoint show 9 --dir {dir}"),
+        format!("cluster checkpoint verify 9 --dir {dir}"),
         format!("page-server --dir {dir} --listen unix:{dir}.s --restore 9"),
     ] {
         fails(&line, 1, &["checkpoint 9", "1, 2, 3"]);
     }
     for subcommand in ["list", "show"] {
-        let refused = output(&format!("checkpoint {subcommand} --dir {missing}"));
+        let refused = output(&format!("cluster checkpoint {subcommand} --dir {missing}"));
         assert_fails(&refused, 1, &[&missing, "not a page server data directory"]);
     }
     assert!(!heap.path("nowhere").exists());
     let empty = Heap::new();
     let server = Member::server(&empty.path("heap"), SETTINGS);
-    let listed = json(&format!("checkpoint list --json --dir {}", empty.dir()));
+    let listed = json(&format!(
+        "cluster checkpoint list --json --dir {}",
+        empty.dir()
+    ));
     assert_eq!(listed, Value::Array(vec![]));
-    let none = output(&format!("checkpoint show --dir {}", empty.dir()));
-    assert_fails(&none, 1, &["no checkpoint yet", "checkpoint now"]);
+    let none = output(&format!("cluster checkpoint show --dir {}", empty.dir()));
+    assert_fails(&none, 1, &["no checkpoint yet", "cluster checkpoint now"]);
     drop(server);
-    let gone = output(&format!("checkpoint now --join unix:{missing}.socket"));
+    let gone = output(&format!(
+        "cluster checkpoint now --join unix:{missing}.socket"
+    ));
     assert_fails(&gone, 1, &["nowhere.socket"]);
     for line in ["show 0", "now"] {
-        let wrong = output(&format!("checkpoint {line} --dir {dir}"));
+        let wrong = output(&format!("cluster checkpoint {line} --dir {dir}"));
         assert_eq!(wrong.status.code(), Some(2), "{line}");
     }
 }

@@ -156,7 +156,7 @@ fn leader_with_full_disk_exits_and_fails_over() {
     let leader = Member::spawn(disk.namespace.plurix(&line(0, &disk.heap())));
     let _others = [1, 2].map(|index| Member::start(&line(index, &path(&format!("heap-{index}")))));
     wait_until("three page servers", || {
-        let list = output(&format!("members list --join {peers}")).stdout;
+        let list = output(&format!("cluster members list --join {peers}")).stdout;
         let list = String::from_utf8_lossy(&list).into_owned();
         list.matches("voter").count() == 2 && list.contains("leader")
     });
@@ -184,7 +184,7 @@ fn full_disk_rejects_commits_until_space_is_freed() {
     let counter = Counter::open(&mut station);
     let mut acked = counter.increment_until_full(&mut station);
     assert!(acked > 30, "{acked} commits in 40 MiB");
-    let status = json(&format!("status --json --join {}", disk.address()));
+    let status = json(&format!("cluster status --json --join {}", disk.address()));
     assert!(status["log_full"].as_u64().unwrap() > 0, "{status}");
     // Stations can still join and read.
     assert_eq!(Counter::value(&mut disk.station()), acked);

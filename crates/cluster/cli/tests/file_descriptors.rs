@@ -34,11 +34,11 @@ fn idle_connections_block_neither_clients_nor_checkpoints() {
     let metrics = ready["metrics"].as_str().unwrap();
     let _idle = [&address, metrics].map(|to| open_idle_connections(|| TcpStream::connect(to)));
 
-    text(&format!("status --join {address}"));
+    text(&format!("cluster status --join {address}"));
     assert_eq!(get(metrics, "/healthz").0, 200);
     // The server sheds a handshake that takes over 20 ms. A client with default options retries.
     wait_for("a session", || Ledger::join(&address).ok()).change_until(5);
-    text(&format!("checkpoint now --join {address}"));
+    text(&format!("cluster checkpoint now --join {address}"));
     let errors = server.terminate();
     assert_eq!(errors.matches("unauthenticated").count(), 1, "{errors}");
 }
@@ -55,13 +55,13 @@ fn server_without_free_descriptors_backs_off_and_recovers() {
     };
     // Count voluntary context switches: a server that spins on its listener makes none.
     let sleeps = || proc_status(server.pid(), "voluntary_ctxt_switches:").unwrap();
-    text(&format!("status --join {address}"));
+    text(&format!("cluster status --join {address}"));
     limit(3);
     let _idle = open_idle_connections(|| UnixStream::connect(heap.with_extension("socket")));
     let before = sleeps();
     wait_until("the server to back off", || sleeps() > before + 5);
     limit(64);
-    text(&format!("status --join {address}"));
+    text(&format!("cluster status --join {address}"));
     let (_, errors) = server.stop_with(Signal::TERM);
     assert_eq!(errors.matches("cannot accept").count(), 1, "{errors}");
 }

@@ -51,7 +51,7 @@ fn script(blocks: &[Block], port: u16) -> String {
                 // Use the workspace's real path, so that Plurix is not rebuilt.
                 let text = (block.text).replace("../plurix", &root().display().to_string());
                 let text = text.replace("7700", &port.to_string());
-                script += &format!("{{\n{text}}} > $OUT/{index} 2> >(tee -a $OUT/{index} >&2)\n");
+                script += &format!("{{\n{text}}} >> $OUT/{index} 2> >(tee -a $OUT/{index} >&2)\n");
             }
             kind if kind.starts_with("rust") => {
                 // If the session has created a cargo project, as in the first chapter, this Rust
@@ -135,6 +135,7 @@ fn run_chapter(name: &str) {
         .arg(script(&blocks, free_port()))
         .current_dir(&work_dir)
         .env("OUT", &out)
+        .env("BACKUP", crate::backup_restore::location(&dir))
         .env("PATH", format!("{}:{path}", bin.display()))
         .env("CARGO_TARGET_DIR", bin.parent().unwrap())
         .env("CARGO_NET_OFFLINE", "true")
@@ -155,6 +156,7 @@ fn slow_first_program_builds_and_survives_kills() {
 #[ignore = "slow"]
 fn slow_other_chapters_match_their_output() {
     for name in [
+        "tutorial/protect-a-job.md",
         "tutorial/tasks.md",
         "how-to/executables.md",
         "how-to/cluster.md",
@@ -165,6 +167,20 @@ fn slow_other_chapters_match_their_output() {
     ] {
         run_chapter(name);
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_retried_snakemake_rule_resumes() {
+    if plurix_skip::require_program("snakemake", &["--version"]) {
+        run_chapter("how-to/snakemake.md");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_spot_instance_resumes_from_its_backup() {
+    run_chapter("how-to/spot-instances.md");
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Task for PendingTask {
 #[test]
 fn inspect_lists_roots_and_pages() {
     let (_server, address) = Member::temporary_server("");
-    let roots = json(&format!("inspect roots {address} --json"));
+    let roots = json(&format!("cluster inspect roots {address} --json"));
     assert_eq!(roots, serde_json::json!([]));
     let mut station = join(&address);
     let table = station.transaction(|tx| {
@@ -40,7 +40,7 @@ fn inspect_lists_roots_and_pages() {
         Ok(table)
     });
     let table = table.unwrap();
-    let roots = json(&format!("inspect roots {address} --json"));
+    let roots = json(&format!("cluster inspect roots {address} --json"));
     let [again, found] = roots.as_array().unwrap().as_slice() else {
         panic!("{roots}")
     };
@@ -48,11 +48,13 @@ fn inspect_lists_roots_and_pages() {
     assert_eq!(found["offset"], table.offset());
     assert_eq!(found["bytes"], 24_000);
     assert_eq!(found["fingerprint"], again["fingerprint"]);
-    assert!(text(&format!("inspect roots {address}")).contains("table"));
+    assert!(text(&format!("cluster inspect roots {address}")).contains("table"));
 
     let page = table.offset() / 4096;
     let range = format!("{page}..{}", page + 1);
-    let pages = json(&format!("inspect pages {address} --range {range} --json"));
+    let pages = json(&format!(
+        "cluster inspect pages {address} --range {range} --json"
+    ));
     let [extent] = pages.as_array().unwrap().as_slice() else {
         panic!("{pages}")
     };
@@ -61,7 +63,7 @@ fn inspect_lists_roots_and_pages() {
     assert_eq!(extent["held_pages"], 6, "{extent}");
     assert_eq!(extent["holders"][0], station.incarnation().0);
     assert!(extent["last_commit"].as_u64() > Some(0));
-    let all = text(&format!("inspect pages {address} --limit 8"));
+    let all = text(&format!("cluster inspect pages {address} --limit 8"));
     assert_contains(&all, "name directory");
     assert_eq!(all.lines().count(), 9, "{all}");
 }
@@ -72,18 +74,18 @@ fn tasks_are_listed() {
     let mut station = join(&address);
     let spawned = station.transaction(|tx| tx.spawn::<PendingTask>(5));
     spawned.unwrap();
-    let reported = json(&format!("tasks {address} --json"));
+    let reported = json(&format!("cluster tasks {address} --json"));
     assert_eq!(reported["pending"], 1);
     assert_eq!(reported["claimed"], 0);
     assert_eq!(reported["list"][0]["name"], "waits");
     assert_eq!(reported["list"][0]["state"], "pending");
-    assert!(text(&format!("tasks {address}")).contains("1 pending"));
+    assert!(text(&format!("cluster tasks {address}")).contains("1 pending"));
 }
 
 #[test]
 fn false_sharing_is_reported_with_its_root() {
     let (_server, address) = Member::temporary_server("");
-    assert!(text(&format!("inspect conflicts {address}")).starts_with("0 transactions"));
+    assert!(text(&format!("cluster inspect conflicts {address}")).starts_with("0 transactions"));
     let (mut first, mut second) = (join(&address), join(&address));
     let cells = first.transaction(|tx| {
         let cells = tx.alloc_slice_from(&[0u64; 2])?;
@@ -104,18 +106,20 @@ fn false_sharing_is_reported_with_its_root() {
         committed.unwrap();
         assert_eq!(attempts, 2, "round {round}");
     }
-    let table = text(&format!("inspect conflicts {address}"));
+    let table = text(&format!("cluster inspect conflicts {address}"));
     assert_contains(&table, "false sharing");
     assert_contains(&table, "root cells");
     assert_contains(&table, "repr(align(64))");
-    let reported = json(&format!("inspect conflicts {address} --json --reset"));
+    let reported = json(&format!(
+        "cluster inspect conflicts {address} --json --reset"
+    ));
     let line = &reported["cache_lines"][0];
     assert_eq!(line["kind"], "false_sharing");
     assert!(line["count"].as_u64() >= Some(10), "{reported}");
     assert_eq!(line["root"], "cells");
     assert_eq!(line["block"], cells.offset());
     assert_eq!(reported["rejected"], line["count"], "{reported}");
-    let reported = json(&format!("inspect conflicts {address} --json"));
+    let reported = json(&format!("cluster inspect conflicts {address} --json"));
     assert_eq!(reported["cache_lines"], serde_json::json!([]));
 }
 

@@ -19,12 +19,12 @@ use crate::common::{
 use crate::replication::Servers;
 
 fn submit(address: &str, arguments: &str) -> u64 {
-    let number = text(&format!("submit --join {address} {arguments}"));
+    let number = text(&format!("cluster submit --join {address} {arguments}"));
     number.trim().parse().unwrap()
 }
 
 fn job(address: &str, number: u64) -> Value {
-    let jobs = json(&format!("jobs --join {address} --json"));
+    let jobs = json(&format!("cluster jobs --join {address} --json"));
     let mut jobs = items(&jobs);
     jobs.find(|job| job["number"] == number).unwrap().clone()
 }
@@ -46,12 +46,16 @@ fn wait_for_reason(address: &str, number: u64, part: &str) {
     wait_until(part, || reason().contains(part));
 }
 
-/// Starts `plurix logs --follow`, with its standard output and error redirected to files in `dir`.
+/// Starts `plurix cluster logs --follow`, with its standard output and error redirected to files in
+/// `dir`.
 fn follow(dir: &TestPath, address: &str, number: u64) -> (Member, [TestPath; 2]) {
     let files = ["out", "err"].map(|name| dir.join(name));
     let [out, err] = &files;
     let setup = format!("exec >{out} 2>{err}");
-    let command = after_shell_setup(&setup, &format!("logs {number} --follow --join {address}"));
+    let command = after_shell_setup(
+        &setup,
+        &format!("cluster logs {number} --follow --join {address}"),
+    );
     (Member::spawn(command), files)
 }
 
@@ -96,7 +100,7 @@ fn job_reports_waiting_for_station() {
     let line = format!("--checkpoint-interval 20ms {program} count {stop}");
     let first = submit(&address, &line);
     let (follower, [out, err]) = follow(&dir, &address, first);
-    assert!(text(&format!("jobs --join {address}")).contains("waiting for a station"));
+    assert!(text(&format!("cluster jobs --join {address}")).contains("waiting for a station"));
     wait_until("a report", || {
         fs::read_to_string(&err).is_ok_and(|text| text.contains("waiting for a station"))
     });
@@ -126,7 +130,9 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     drop(victim);
     wait_until("the takeover", || workers_of(&survivor).len() == 3);
     fs::write(stop, "").unwrap();
-    assert_counted(&text(&format!("logs {number} --follow --join {address}")));
+    assert_counted(&text(&format!(
+        "cluster logs {number} --follow --join {address}"
+    )));
 }
 
 #[test]
@@ -143,7 +149,9 @@ fn job_survives_the_loss_of_all_stations() {
         drop(stations);
         let _stations = start();
         fs::write(stop, "").unwrap();
-        assert_counted(&text(&format!("logs {number} --follow --join {address}")));
+        assert_counted(&text(&format!(
+            "cluster logs {number} --follow --join {address}"
+        )));
     });
 }
 
@@ -166,17 +174,19 @@ fn slow_job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
         let (server, _) = start();
         let _station = Member::station(&address);
         wait_for_reason(&address, number, "start the missing page servers");
-        wait_for_reason(&address, number, &format!("plurix cancel {number}"));
+        wait_for_reason(&address, number, &format!("plurix cluster cancel {number}"));
         if shards_return {
             server.stop_with(Signal::KILL);
             fs::rename(&away, heap.join("shards")).unwrap();
             let _server = start();
             fs::write(&stop, "").unwrap();
-            assert_counted(&text(&format!("logs {number} --follow --join {address}")));
+            assert_counted(&text(&format!(
+                "cluster logs {number} --follow --join {address}"
+            )));
         } else {
-            text(&format!("cancel {number} --join {address}"));
+            text(&format!("cluster cancel {number} --join {address}"));
             let next = submit(&address, &format!("{program} fill 4 next"));
-            let printed = text(&format!("logs {next} --follow --join {address}"));
+            let printed = text(&format!("cluster logs {next} --follow --join {address}"));
             assert_eq!(printed, "filled\nnext\n");
         }
     });
@@ -194,7 +204,7 @@ fn slow_clients_continue_when_the_leader_fails() {
     let line = format!("--checkpoint-interval 20ms {program} count {stop}");
     let number = submit(&address, &line);
     let (follower, [out, err]) = follow(&dir, &address, number);
-    let mut top = Member::start(&format!("top {address} --json --interval 250ms"));
+    let mut top = Member::start(&format!("cluster top {address} --json --interval 250ms"));
     top.next_json();
     for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
         let length = || fs::metadata(&out).map_or(0, |file| file.len());
@@ -204,7 +214,7 @@ fn slow_clients_continue_when_the_leader_fails() {
         servers.members[leader].as_ref().unwrap().signal(signal);
         // This job is submitted during the election.
         let other = submit(&address, &format!("{program} fill 4 other"));
-        let printed = text(&format!("logs {other} --follow --join {address}"));
+        let printed = text(&format!("cluster logs {other} --follow --join {address}"));
         assert_eq!(printed, "filled\nother\n");
         servers.members[leader] = None;
         servers.launch(leader);
@@ -279,10 +289,10 @@ fn socket_path_may_be_long_and_non_utf8() {
     let mut server = plurix("page-server --dir");
     server.arg(heap.join("heap")).arg("--listen").arg(&socket);
     let _server = Member::spawn_ready(server);
-    let mut checkpoint = plurix("checkpoint now --json --join");
+    let mut checkpoint = plurix("cluster checkpoint now --json --join");
     checkpoint.arg(&socket);
     json_of(checkpoint);
-    let mut list = plurix("checkpoint list --json --dir");
+    let mut list = plurix("cluster checkpoint list --json --dir");
     list.arg(heap.join("heap"));
     json_of(list);
 }
@@ -338,7 +348,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [Reso
             last += 1;
             let line = format!("--workers 1 --checkpoint-interval 1ms {program} fill {kib} {last}");
             assert_eq!(submit(&address, &line), last);
-            let printed = text(&format!("logs {last} --follow --join {address}"));
+            let printed = text(&format!("cluster logs {last} --follow --join {address}"));
             assert_eq!(printed, format!("filled\n{last}\n"));
         }
         let allocated = wait_for("the collection of the last job", || {
@@ -348,7 +358,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [Reso
         // The two newest checkpoints, and the log since the older one, are always retained.
         for _ in 0..3 {
             observer.transaction(|tx| tx.alloc(0_u64)).unwrap();
-            text(&format!("checkpoint now --join {address}"));
+            text(&format!("cluster checkpoint now --join {address}"));
         }
         ResourceUsage {
             heap: allocated,
@@ -357,7 +367,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [Reso
             disk: disk_bytes(&heap),
         }
     });
-    let first = output(&format!("logs 1 --join {address}"));
+    let first = output(&format!("cluster logs 1 --join {address}"));
     if last > plurix_jobs::RETAINED_JOBS as u64 {
         assert_fails(&first, 1, &["expired"]);
     } else {

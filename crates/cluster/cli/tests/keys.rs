@@ -1,4 +1,4 @@
-//! Tests of `plurix keys`, and of a cluster that authenticates with TLS keys.
+//! Tests of `plurix cluster keys`, and of a cluster that authenticates with TLS keys.
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -20,24 +20,24 @@ fn keys_are_issued_shown_and_replaced_only_with_force() {
         let expected = if path.is_dir() { 0o700 } else { 0o600 };
         assert_eq!(mode, expected, "{path:?}");
     }
-    let node_info = json(&format!("keys show {node} --json"));
+    let node_info = json(&format!("cluster keys show {node} --json"));
     assert_eq!(node_info["name"], "node-1");
     assert_eq!(node_info["hosts"], serde_json::json!(["0.0.0.0"]));
-    let authority_info = json(&format!("keys show {authority} --json"));
+    let authority_info = json(&format!("cluster keys show {authority} --json"));
     assert_eq!(authority_info["name"], node_info["issuer"]);
     let days = |info: &serde_json::Value| {
         (info["not_after"].as_u64().unwrap() - info["not_before"].as_u64().unwrap()) / 86_400
     };
     assert_eq!((days(&node_info), days(&authority_info)), (365, 3650));
     let before = fs::read(node.join("machine.pem")).unwrap();
-    let reissue = format!("keys issue {authority} --name node-1");
+    let reissue = format!("cluster keys issue {authority} --name node-1");
     fails(&reissue, 1, &["machine-key.pem", "--force"]);
-    let init = output(&format!("keys init {authority}"));
+    let init = output(&format!("cluster keys init {authority}"));
     assert_fails(&init, 1, &["authority-key.pem", "--force"]);
     assert_eq!(fs::read(node.join("machine.pem")).unwrap(), before);
     text(&format!("{reissue} --force"));
     assert_ne!(fs::read(node.join("machine.pem")).unwrap(), before);
-    let bad = format!("keys issue {authority} --name n --host a:1");
+    let bad = format!("cluster keys issue {authority} --name n --host a:1");
     fails(&bad, 1, &["'a:1'"]);
 }
 
@@ -45,7 +45,8 @@ fn keys_are_issued_shown_and_replaced_only_with_force() {
 fn invalid_keys_are_diagnosed() {
     let (dir, node) = issue_keys();
     let other = issue_machine_keys(&dir.join("authority"), "node-2", "");
-    let status = |keys: &TestPath| output(&format!("status --join 127.0.0.1:1 --keys {keys}"));
+    let status =
+        |keys: &TestPath| output(&format!("cluster status --join 127.0.0.1:1 --keys {keys}"));
     let replace_from = |from: &Path, name: &str| {
         let bytes = fs::read(node.join(name)).unwrap();
         fs::copy(from.join(name), node.join(name)).unwrap();
@@ -53,7 +54,7 @@ fn invalid_keys_are_diagnosed() {
     };
     // Passing the CA's directory instead of a machine's key directory is rejected.
     let refused = status(&dir.join("authority"));
-    assert_fails(&refused, 1, &["machine.pem", "plurix keys issue"]);
+    assert_fails(&refused, 1, &["machine.pem", "plurix cluster keys issue"]);
     // A private key that belongs to another machine is rejected.
     let original = replace_from(&other, "machine-key.pem");
     assert_fails(&status(&node), 1, &["machine-key.pem", "does not match"]);
@@ -66,7 +67,7 @@ fn invalid_keys_are_diagnosed() {
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     // A CA certificate that did not issue the machine's certificate is rejected.
     let elsewhere = dir.join("elsewhere");
-    json(&format!("keys init {elsewhere} --json"));
+    json(&format!("cluster keys init {elsewhere} --json"));
     let original = replace_from(&elsewhere, "authority.pem");
     assert_fails(&status(&node), 1, &["was not issued by"]);
     fs::write(node.join("authority.pem"), original).unwrap();
@@ -101,9 +102,15 @@ fn tls_cluster_survives_failure_of_each_member() {
     let (leader, _) = server(&dir, &keys, port);
     bank.wait_for_commits(100);
     // A client without keys gets an error, and does not affect the cluster.
-    fails(&format!("status --join 0.0.0.0:{port}"), 1, &["--keys"]);
+    fails(
+        &format!("cluster status --join 0.0.0.0:{port}"),
+        1,
+        &["--keys"],
+    );
     bank.finish();
-    text(&format!("shutdown --join 0.0.0.0:{port} --keys {keys}"));
+    text(&format!(
+        "cluster shutdown --join 0.0.0.0:{port} --keys {keys}"
+    ));
     for (code, errors) in [leader.wait(), first.wait(), second.wait()] {
         assert_eq!(code, Some(0), "{errors}");
     }
@@ -115,10 +122,12 @@ fn tls_client_reports_server_without_tls() {
     let line = format!("page-server --dir {dir}/heap --listen 127.0.0.1:0");
     let (_server, ready) = Member::start_ready(&line);
     let address = format!("0.0.0.0:{}", port(&ready));
-    let refused = output(&format!("status --join {address} --keys {keys}"));
+    let refused = output(&format!("cluster status --join {address} --keys {keys}"));
     assert_fails(&refused, 1, &["does not use TLS"]);
     // The server still accepts plain connections.
     wait_until("the status", || {
-        output(&format!("status --join {address}")).status.success()
+        output(&format!("cluster status --join {address}"))
+            .status
+            .success()
     });
 }

@@ -1,4 +1,4 @@
-//! Tests of `plurix page-server`, `station`, `status` and `shutdown` as separate processes,
+//! Tests of `plurix cluster page-server`, `station`, `status` and `shutdown` as separate processes,
 //! including their handling of operator errors.
 use std::net::TcpListener;
 
@@ -20,9 +20,9 @@ fn cluster_starts_reports_status_and_shuts_down() {
     assert_eq!(stations(&address), [(7, incarnation)]);
     let status = status_json(&address);
     assert_eq!(status["heap_bytes"], 1u64 << 30);
-    let table = text(&format!("status --join {address}"));
+    let table = text(&format!("cluster status --join {address}"));
     assert!(table.contains(&incarnation.to_string()));
-    text(&format!("shutdown --join {address}"));
+    text(&format!("cluster shutdown --join {address}"));
     assert_eq!((server.wait().0, station.wait().0), (Some(0), Some(0)));
     // After a clean shutdown, the heap restarts in the next term without a rollback.
     let (server, ready) = Member::start_ready(&server_args(&heap));
@@ -36,14 +36,18 @@ fn missing_page_server_is_reported() {
     let dir = Scratch::new();
     let unused_address = format!("unix:{dir}/nobody");
     for line in [
-        "status --join",
-        "shutdown --join",
+        "cluster status --join",
+        "cluster shutdown --join",
         "station --connect-timeout 0s --join",
     ] {
         let refused = output(&format!("{line} {unused_address}"));
         assert_fails(&refused, 1, &["cannot connect", "nobody"]);
     }
-    fails("status --join nowhere", 2, &["nowhere", "HOST:PORT"]);
+    fails(
+        "cluster status --join nowhere",
+        2,
+        &["nowhere", "HOST:PORT"],
+    );
 }
 
 #[test]
@@ -101,13 +105,13 @@ fn only_correct_secret_is_accepted() {
     let (_server, address) = Member::server(&heap, &format!("--secret-file {right}"));
     for wrong in [String::new(), format!("--secret-file {wrong}")] {
         for command in ["station", "status", "shutdown"] {
-            let refused = output(&format!("{command} --join {address} {wrong}"));
+            let refused = output(&format!("cluster {command} --join {address} {wrong}"));
             assert_fails(&refused, 1, &["secret"]);
         }
     }
     let secret = format!("--secret-file {right}");
     let _station = Member::station(&format!("{address} {secret}"));
-    let status = json(&format!("status --json --join {address} {secret}"));
+    let status = json(&format!("cluster status --json --join {address} {secret}"));
     assert_eq!(status["stations"].as_array().unwrap().len(), 1);
 }
 

@@ -73,7 +73,7 @@ impl Hosts {
     /// Returns the incarnation of station `number`, if it is connected.
     fn incarnation(&self, number: u64) -> Option<u64> {
         let (address, secret) = (self.address(), self.secret.display());
-        let line = format!("status --json --join {address} --secret-file {secret}");
+        let line = format!("cluster status --json --join {address} --secret-file {secret}");
         let mut connected = stations_with(&json(&line), "connected", true).into_iter();
         Some(connected.find(|station| station.0 == number)?.1)
     }
@@ -169,7 +169,8 @@ fn remote_host_without_secret_is_rejected() {
     let wrong = write_file(hosts.network.dir(), "wrong", b"another secret of 16 bytes");
     for secret in [String::new(), format!("--secret-file {wrong}")] {
         for command in ["station", "status", "shutdown"] {
-            let line = format!("{command} --insecure-plain --join {SERVER_IP}:{PORT} {secret}");
+            let line =
+                format!("cluster {command} --insecure-plain --join {SERVER_IP}:{PORT} {secret}");
             let refused = hosts.output(&line);
             assert_fails(&refused, 1, &[SERVER_IP, "secret"]);
         }
@@ -183,7 +184,7 @@ fn only_keys_from_same_authority_are_accepted() {
     };
     let server = hosts.start_server();
     let elsewhere = hosts.network.dir().join("elsewhere");
-    json(&format!("keys init {elsewhere} --json"));
+    json(&format!("cluster keys init {elsewhere} --json"));
     let foreign_keys = issue_machine_keys(&elsewhere, "node-1", "--host 10.78.0.2");
     let secret = hosts.secret.display();
     for (credentials, expected) in [
@@ -192,12 +193,15 @@ fn only_keys_from_same_authority_are_accepted() {
         (format!("--keys {foreign_keys}"), "authority"),
     ] {
         for command in ["station", "status", "shutdown"] {
-            let line = format!("{command} --join {SERVER_IP}:{PORT} {credentials}");
+            let line = format!("cluster {command} --join {SERVER_IP}:{PORT} {credentials}");
             let refused = hosts.output(&line);
             assert_fails(&refused, 1, &[SERVER_IP, expected]);
         }
     }
-    let line = format!("shutdown --join {SERVER_IP}:{PORT} {}", hosts.auth_args(1));
+    let line = format!(
+        "cluster shutdown --join {SERVER_IP}:{PORT} {}",
+        hosts.auth_args(1)
+    );
     let ended = hosts.output(&line);
     assert!(ended.status.success(), "{}", stderr_text(&ended));
     assert_eq!(server.wait().0, Some(0));

@@ -7,7 +7,7 @@ const REJECTED: &str = "\
 demo jacobi --model transactional --message-logging: --model --message-logging
 demo jacobi --model transactional --block-size 8KiB: --model --block-size
 demo jacobi --model transactional --team-checkpoint-interval 1s: --model --team-checkpoint-interval
-submit --join unix:x --model transactional --checkpoint-interval 1s ./a: --model --checkpoint-interval
+cluster submit --join unix:x --model transactional --checkpoint-interval 1s ./a: --model --checkpoint-interval
 demo jacobi --message-logging --on-failure shrink: --message-logging --on-failure
 demo jacobi --checkpoint log: --checkpoint --model
 run --heap-bytes 1GiB ./a: --server-option heap-bytes
@@ -22,7 +22,7 @@ demo jacobi --checkpoint-interval 5s --mtbf 24h: --mtbf fixed
 demo jacobi --checkpoint-overhead 5% --mtbf 24h: --checkpoint-overhead --mtbf
 demo jacobi --checkpoint-overhead 0: --checkpoint-overhead 0.1%
 demo jacobi --checkpoint blocking --checkpoint-buffer 1GiB: --checkpoint-buffer blocking
-submit --join unix:x --checkpoint-interval 1s --checkpoint-overhead 5 ./a: --checkpoint-overhead fixed
+cluster submit --join unix:x --checkpoint-interval 1s --checkpoint-overhead 5 ./a: --checkpoint-overhead fixed
 demo bank --team-checkpoint-interval 1s: --team-checkpoint-interval team
 demo bank --checkpoint none --checkpoint-interval 1s: none --checkpoint-interval
 demo bank --checkpoint none --backup-to x: none --backup-to

@@ -37,7 +37,7 @@ fn replicas_report_checkpoints_and_serve_evicted_pages() {
     drop(writer);
 
     let summary = wait_for("current checkpoints on all servers", || {
-        let summary = json(&format!("status --join {address} --json"));
+        let summary = json(&format!("cluster status --join {address} --json"));
         let all = summary["servers"].as_array()?;
         let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "log";
         let is_current = all

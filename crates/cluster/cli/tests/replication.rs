@@ -136,7 +136,7 @@ fn workload_survives_page_server_failures() {
     for station in stations {
         station.terminate();
     }
-    text(&format!("shutdown --join {address}"));
+    text(&format!("cluster shutdown --join {address}"));
     for server in servers.members.into_iter().flatten() {
         assert_eq!(server.wait().0, Some(0));
     }
@@ -151,7 +151,7 @@ fn page_server_is_replaced_while_workload_runs() {
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(50);
     let (heap, fourth) = (servers.heap(3), servers.address(3));
-    text(&format!("members add {fourth} --join {address}"));
+    text(&format!("cluster members add {fourth} --join {address}"));
     let line = format!("page-server --dir {heap} --listen {fourth} --peers {address},{fourth}");
     let (new, _) = Member::start_ready(&line);
     wait_until("the fourth server to become a voter", || {
@@ -160,7 +160,9 @@ fn page_server_is_replaced_while_workload_runs() {
     });
     let old = servers.leader();
     let removed = servers.address(old);
-    text(&format!("members remove {removed} --join {address}"));
+    text(&format!(
+        "cluster members remove {removed} --join {address}"
+    ));
     wait_until("the removal of the old leader", || {
         let list = servers.list();
         list.len() == 3 && list.iter().all(|it| it["address"] != removed)
@@ -177,8 +179,9 @@ fn removal_that_would_lose_quorum_is_rejected() {
     let dir = Scratch::new();
     let mut servers = Servers::start(&dir);
     let all = servers.addresses();
-    let members =
-        |change: &str, server: &str| output(&format!("members {change} {server} --join {all}"));
+    let members = |change: &str, server: &str| {
+        output(&format!("cluster members {change} {server} --join {all}"))
+    };
     let leader = servers.leader();
     let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
     servers.members[failed] = None;
@@ -203,7 +206,7 @@ fn cluster_restarts_at_new_addresses() {
     let dir = Scratch::new();
     let before = Servers::start(&dir);
     drop(Workload::bank(&before.addresses(), None));
-    text(&format!("shutdown --join {}", before.addresses()));
+    text(&format!("cluster shutdown --join {}", before.addresses()));
     let moved = Scratch::new();
     for index in 0..3 {
         fs::rename(before.heap(index), moved.join(index.to_string())).unwrap();
@@ -367,7 +370,7 @@ fn invalid_replication_options_are_reported() {
     let line = "demo bank --page-servers 3 --kill server4@1s";
     fails(line, 2, &["page server 4", "server3"]);
     let (_server, address) = Member::server(&dir.join("alone"), "");
-    let standalone = output(&format!("members list --join {address}"));
+    let standalone = output(&format!("cluster members list --join {address}"));
     assert_fails(&standalone, 1, &["standalone", "--peers"]);
 }
 
@@ -386,7 +389,10 @@ fn leader_without_quorum_steps_down_until_follower_returns() {
     }
     // Without a quorum, the leader must not acknowledge commits that its successor may lack.
     wait_until("the leader to step down", || {
-        let status = output(&format!("status --join {}", servers.address(leader)));
+        let status = output(&format!(
+            "cluster status --join {}",
+            servers.address(leader)
+        ));
         !status.status.success()
     });
     servers.launch(others[0]);
@@ -405,7 +411,7 @@ fn slow_fsync_neither_causes_nor_prevents_election() {
         let mut servers = Servers::start_with(&dir, &format!("--durability {durability}"));
         let address = servers.addresses();
         let status = || -> Value {
-            let status = format!("status --join {address} --json");
+            let status = format!("cluster status --join {address} --json");
             wait_for("a leader", || {
                 serde_json::from_slice(&output(&status).stdout).ok()
             })
@@ -415,7 +421,7 @@ fn slow_fsync_neither_causes_nor_prevents_election() {
         let members = servers.members.iter().flatten();
         let _tracers: Vec<_> = members.map(Member::delay_fsync).collect();
         station.transaction(|tx| tx.alloc(7u64)).unwrap();
-        text(&format!("checkpoint now --join {address}"));
+        text(&format!("cluster checkpoint now --join {address}"));
         assert_eq!(status()["term"], term, "{durability}");
         servers.members[leader] = None;
         assert_ne!(status()["term"], term, "{durability}");

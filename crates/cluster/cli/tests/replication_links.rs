@@ -45,7 +45,11 @@ impl Cluster {
     /// Returns the role of each host's page server. The result is empty while there is no leader or
     /// a member is catching up.
     fn roles(&self) -> Vec<String> {
-        let list = self.client("members list --json").output().unwrap().stdout;
+        let list = self
+            .client("cluster members list --json")
+            .output()
+            .unwrap()
+            .stdout;
         let list: Vec<Value> = serde_json::from_slice(&list).unwrap_or_default();
         let role = |host| {
             let member = list.iter().find(|it| it["address"] == self.address(host))?;
@@ -106,7 +110,7 @@ fn removal_right_after_silent_crash_is_rejected() {
     let leader = cluster.leader();
     let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.network.crash(failed);
-    let remove = format!("members remove {}", cluster.address(healthy));
+    let remove = format!("cluster members remove {}", cluster.address(healthy));
     let refused = cluster.client(&remove).output().unwrap();
     assert_fails(&refused, 1, &["quorum", &cluster.address(failed)]);
 }
@@ -133,7 +137,7 @@ fn command_fails_when_page_server_host_crashes() {
         return;
     }
     let _strace = server.delay_fsync();
-    let command = format!("checkpoint now --join {address}");
+    let command = format!("cluster checkpoint now --join {address}");
     let client = Member::spawn(network.host(1).plurix_with_keys(&command));
     std::thread::sleep(std::time::Duration::from_secs(2));
     network.detach(0);

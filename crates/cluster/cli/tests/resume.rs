@@ -38,7 +38,11 @@ fn run_in_stages(line: &str) -> Option<Value> {
     for (stations, signal) in [(3, Signal::TERM), (1, Signal::KILL), (2, Signal::TERM)] {
         let mut run = Member::start(&format!("{line} --stations {stations}"));
         wait_until("progress on all stations", || {
-            let is_up = || output(&format!("status --join {address}")).status.success();
+            let is_up = || {
+                output(&format!("cluster status --join {address}"))
+                    .status
+                    .success()
+            };
             run.has_exited() || (is_up() && phases(&address, stations) > 0)
         });
         let pid = run.pid();

@@ -63,7 +63,7 @@ fn slow_invalidate_mode_rolls_back_and_finishes_correctly() {
     assert_eq!(summary["verified"], true);
     assert!(failure_count(&summary) >= 1, "{summary}");
     // The shutdown was clean, so no commit is lost.
-    let checkpoints = json(&format!("checkpoint list --json --dir {heap}"));
+    let checkpoints = json(&format!("cluster checkpoint list --json --dir {heap}"));
     let mut snooped = items(&checkpoints).filter_map(|it| it["snooped_percent"].as_u64());
     assert!(snooped.all(|share| share <= 100), "{checkpoints}");
     let line = format!("demo bank --stations 2 --transfers 1000 --json --dir {heap}");

@@ -93,9 +93,9 @@ fn capture_snoops_pages_between_hosts() {
     let app = parse_app("water --molecules 500 --steps 12", placement);
     Workload::start(app, &address, Some(&secret)).finish();
     json(&format!(
-        "checkpoint now --json --join {address} {credentials}"
+        "cluster checkpoint now --json --join {address} {credentials}"
     ));
-    let checkpoints = json(&format!("checkpoint list --json --dir {dir}/heap"));
+    let checkpoints = json(&format!("cluster checkpoint list --json --dir {dir}/heap"));
     let has_snooped = |it: &Value| it["snooped_percent"].as_u64() > Some(0);
     assert!(items(&checkpoints).any(has_snooped), "{checkpoints}");
 }

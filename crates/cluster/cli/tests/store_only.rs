@@ -1,4 +1,4 @@
-//! Tests of `plurix page-server --store-only`, and of runs whose shards are missing.
+//! Tests of `plurix cluster page-server --store-only`, and of runs whose shards are missing.
 
 use std::fs;
 
@@ -20,7 +20,9 @@ fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
     let (leader, own) = (socket_address(&heap), socket_address(&shards));
     let run = Member::start(&format!("{JACOBI} --dir {heap} --listen {leader}"));
     wait_until("a checkpoint", || {
-        output(&format!("status --join {leader}")).status.success()
+        output(&format!("cluster status --join {leader}"))
+            .status
+            .success()
             && status_json(&leader)["shards"]["min_copies"] == 1
     });
     assert_eq!(run.stop_with(Signal::TERM).0, Some(85));
@@ -35,7 +37,7 @@ fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
     wait_until("two copies", || {
         status_json(&leader)["shards"]["min_copies"] == 2
     });
-    let redirected = text(&format!("status --join {own}"));
+    let redirected = text(&format!("cluster status --join {own}"));
     assert_contains(&redirected, "stores: 2; copies: 2 of 2");
     let second = format!("{} --listen {own}2", store(&leader));
     fails(&second, 1, &["is in use"]);
@@ -64,7 +66,9 @@ fn slow_an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable(
     );
     let run = Member::start(&line);
     wait_until("a checkpoint", || {
-        output(&format!("status --join {leader}")).status.success()
+        output(&format!("cluster status --join {leader}"))
+            .status
+            .success()
             && status_json(&leader)["shards"]["min_copies"] == 1
     });
     assert_eq!(run.stop_with(Signal::TERM).0, Some(85));

@@ -4,9 +4,23 @@ use std::fs;
 use crate::common::{Scratch, assert_contains, json, output, text};
 
 /// Commands that have no output of their own, or whose output is input for another program.
-const WITHOUT_JSON: [&str; 3] = ["completions", "shutdown", "cancel"];
+const WITHOUT_JSON: [&str; 8] = [
+    "completions",
+    "stop",
+    "resume",
+    "clean",
+    "logs",
+    "report",
+    "cluster shutdown",
+    "cluster cancel",
+];
 /// Commands that only group their subcommands.
-const GROUPS: [&str; 4] = ["checkpoint", "members", "inspect", "trace"];
+const GROUPS: [&str; 4] = [
+    "cluster checkpoint",
+    "cluster members",
+    "cluster inspect",
+    "trace",
+];
 
 /// Returns the subcommands listed in the help of `command`.
 fn subcommands(command: &str) -> Vec<String> {
@@ -20,7 +34,9 @@ fn subcommands(command: &str) -> Vec<String> {
 
 #[test]
 fn every_command_has_examples_and_supports_json() {
-    let commands = subcommands("");
+    let mut commands = subcommands("");
+    commands.retain(|it| it != "cluster");
+    commands.extend((subcommands("cluster").iter()).map(|it| format!("cluster {it}")));
     assert!(commands.len() > 12, "{commands:?}");
     for command in commands {
         let mut helps = vec![text(&format!("{command} --help"))];
@@ -60,8 +76,8 @@ fn every_command_has_a_man_page() {
         assert_contains(&page, ".SH SYNOPSIS");
         assert!(main.contains(&command.replace('-', "\\-")), "{command}");
     }
-    for command in subcommands("checkpoint") {
-        let page = man_dir.join(format!("plurix-checkpoint-{command}.1"));
+    for command in subcommands("cluster checkpoint") {
+        let page = man_dir.join(format!("plurix-cluster-checkpoint-{command}.1"));
         assert!(page.exists(), "{page}");
     }
 }

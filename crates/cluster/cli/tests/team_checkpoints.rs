@@ -8,7 +8,7 @@ use crate::common::{Member, Scratch, items, json, output, text, verified, wait_f
 /// Waits until the checkpoint timing of the team at `address` satisfies `condition`.
 pub(crate) fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool) -> Value {
     wait_for("the checkpoint timing of a team", || {
-        let status = output(&format!("status --join {address} --json"));
+        let status = output(&format!("cluster status --join {address} --json"));
         let status: Value = serde_json::from_slice(&status.stdout).ok()?;
         let mut timings = items(&status["stations"]).map(|it| &it["stats"]["team"]["checkpoints"]);
         timings.find(|it| it.is_object() && condition(it)).cloned()
@@ -71,7 +71,7 @@ fn automatic_interval_follows_the_cost_and_is_shown() {
         timing["interval_ms"].as_u64().unwrap() / 125,
         timing["cost_ms"]
     );
-    for command in ["status", "top --once"] {
+    for command in ["cluster status", "cluster top --once"] {
         let shown = text(&format!("{command} --join {address}"));
         assert!(shown.contains("a failure now would lose"), "{shown}");
     }

@@ -1,4 +1,5 @@
-//! Tests of `plurix top` against real processes, with a running team, a finished team and no team.
+//! Tests of `plurix cluster top` against real processes, with a running team, a finished team and
+//! no team.
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -26,7 +27,7 @@ fn running_team_counters_increase() {
     );
     let run = Member::start(&line);
     let poll = || {
-        let output = output(&format!("top unix:{heap}/socket --once --json"));
+        let output = output(&format!("cluster top unix:{heap}/socket --once --json"));
         // The page server may not be listening yet.
         let overview: Value = serde_json::from_slice(&output.stdout).ok()?;
         Some((totals(&overview)?, overview))
@@ -51,9 +52,11 @@ fn running_team_counters_increase() {
             poll().is_some_and(|(later, _)| sum(&later, field) > sum(&first, field))
         });
     }
-    let table = text(&format!("top unix:{heap}/socket --once"));
+    let table = text(&format!("cluster top unix:{heap}/socket --once"));
     assert_contains(&table, "jacobi: running");
-    let teams = text(&format!("top unix:{heap}/socket --once --view teams"));
+    let teams = text(&format!(
+        "cluster top unix:{heap}/socket --once --view teams"
+    ));
     // A title, and tables of two stations and two regions with their headers.
     assert_eq!(teams.lines().count(), 8, "{teams}");
     drop(run);
@@ -64,7 +67,7 @@ fn station_local_statistics_are_shown() {
     let (_server, address) = Member::temporary_server("");
     let _station = Member::station(&address);
     let overview = wait_for("station statistics", || {
-        let overview = json(&format!("top {address} --once --json"));
+        let overview = json(&format!("cluster top {address} --once --json"));
         let has_reported = |station: &Value| station["stats"]["attempts"].as_u64() > Some(0);
         let is_ready = overview["stations"].as_array()?.iter().any(has_reported);
         is_ready.then_some(overview)
@@ -79,7 +82,7 @@ fn station_local_statistics_are_shown() {
     assert!(latency > Some(0.0), "{overview}");
     assert!(overview["heap"]["term"].as_u64() > Some(0), "{overview}");
     assert_eq!(overview["teams"], serde_json::json!([]));
-    let table = text(&format!("top {address} --once --view stations"));
+    let table = text(&format!("cluster top {address} --once --view stations"));
     assert!(table.starts_with("heap: 1 stations"), "{table}");
     assert_contains(&table, "running");
     let status = status_json(&address);
@@ -94,7 +97,7 @@ fn finished_team_is_shown_as_finished() {
     let line = format!("demo jacobi --side 100 --iterations 20 --stations 2 --json --dir {heap}");
     verified(&line);
     let (_server, address) = Member::server(&heap, "");
-    let overview = json(&format!("top {address} --once --json"));
+    let overview = json(&format!("cluster top {address} --once --json"));
     let team = &overview["teams"][0];
     assert_eq!(team["state"], "finished", "{overview}");
     assert_eq!(team["phases"], 22, "{overview}");
@@ -106,25 +109,29 @@ fn finished_team_is_shown_as_finished() {
 #[test]
 fn top_without_teams_runs_until_page_server_exits() {
     let (_server, address) = Member::temporary_server("");
-    let printed = text(&format!("top --join {address} --once"));
+    let printed = text(&format!("cluster top --join {address} --once"));
     assert_contains(&printed, "no team");
 
-    let watch = format!("top {address} --interval 250ms");
+    let watch = format!("cluster top {address} --interval 250ms");
     let (interrupted, first) = Member::start_ready(&watch);
     assert_eq!(first["teams"].as_array().map(Vec::len), Some(0), "{first}");
     assert_eq!(interrupted.stop_with(Signal::INT).0, Some(130));
 
     let (watching, _) = Member::start_ready(&watch);
-    text(&format!("shutdown --join {address}"));
+    text(&format!("cluster shutdown --join {address}"));
     let (code, errors) = watching.wait();
     assert_eq!(code, Some(0), "{errors}");
-    fails(&format!("top {address}"), 1, &["page server", &address]);
+    fails(
+        &format!("cluster top {address}"),
+        1,
+        &["page server", &address],
+    );
 }
 
 #[test]
 fn top_exits_when_stdout_is_closed() {
     let (_server, address) = Member::temporary_server("");
-    let mut command = plurix(&format!("top {address} --interval 250ms"));
+    let mut command = plurix(&format!("cluster top {address} --interval 250ms"));
     command.stdout(std::process::Stdio::piped());
     let mut child = command.spawn().unwrap();
     drop(child.stdout.take());

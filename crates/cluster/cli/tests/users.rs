@@ -78,7 +78,7 @@ fn directory_that_another_user_may_have_filled_is_refused() {
     for command in [
         BANK,
         &on_hosts,
-        "timeout 60 ./plurix page-server --listen unix:s",
+        "timeout 60 ./plurix cluster page-server --listen unix:s",
     ] {
         for dir in ["left", "open", "link/", "own"] {
             node.assert_refused(OWNER, &format!("{command} --dir {dir}"), "other user");
@@ -97,14 +97,19 @@ fn another_user_can_connect_only_with_a_secret() {
         (OWNER, "--secret-file secret", None),
     ] {
         let listen = "--listen unix:socket --listen 127.0.0.1:0";
-        let script = format!("exec ./plurix page-server --dir heap{user} {listen} {option}");
+        let script =
+            format!("exec ./plurix cluster page-server --dir heap{user} {listen} {option}");
         let mut command = node.shell(user, &format!("{script} \"$@\""));
         command.arg("sh");
         let (server, ready) = Member::spawn_ready(command);
-        node.assert_refused(OTHER, "./plurix status --join unix:socket", "denied");
+        node.assert_refused(
+            OTHER,
+            "./plurix cluster status --join unix:socket",
+            "denied",
+        );
         node.run(user, "chmod 777 socket");
         for address in ["unix:socket", &format!("127.0.0.1:{}", port(&ready))] {
-            let status = format!("./plurix status --join {address} {option}");
+            let status = format!("./plurix cluster status --join {address} {option}");
             node.run(user, &status);
             match refusal {
                 Some(reason) => node.assert_refused(OTHER, &status, reason),

@@ -43,7 +43,7 @@ pub enum JobError {
     #[error("the job's previous worker is still running after {0:?}; kill it, or stop its host")]
     PredecessorAlive(std::time::Duration),
     /// No job has this number.
-    #[error("job {0} does not exist; run 'plurix jobs' to list the jobs")]
+    #[error("job {0} does not exist; run 'plurix cluster jobs' to list the jobs")]
     Unknown(u64),
     /// The job has finished, and its record and output were removed to free space for later jobs.
     #[error(

@@ -22,9 +22,9 @@ use crate::{Entry, JobError, Stream};
 
 /// The subcommand of the station's own executable that runs the worker process.
 pub const WORKER_COMMAND: &str = "native-worker";
-/// What a suspended job of `plurix submit` waits for.
+/// What a suspended job of `plurix cluster submit` waits for.
 pub(crate) const NEW_STATION: &str = "a new station, which tries the job's checkpoint again; start \
-                                      one with 'plurix station', or give up with 'plurix cancel'";
+                                      one with 'plurix cluster station', or give up with 'plurix cluster cancel'";
 
 /// The first byte of an entry of the output journal.
 pub mod tag {

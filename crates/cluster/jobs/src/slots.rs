@@ -202,8 +202,8 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
         let note = slot.note(tx)?;
         if slot.obstacle == Obstacle::CheckpointUnavailable as u64 {
             return Ok(Some(format!(
-                "its checkpoint, and retries every few seconds; to give up, run 'plurix cancel \
-                 {}' ({note})",
+                "its checkpoint, and retries every few seconds; to give up, run 'plurix cluster \
+                 cancel {}' ({note})",
                 record.number
             )));
         }
@@ -213,7 +213,7 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
     {
         let (number, reason) = (record.number, slot.note(tx)?);
         return Ok(Some(format!(
-            "a suitable host; to give up, run 'plurix cancel {number}': {reason}"
+            "a suitable host; to give up, run 'plurix cluster cancel {number}': {reason}"
         )));
     }
     let mut free = record.free_slots(tx);
@@ -223,7 +223,7 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
     let free = free.len();
     if free > 0 {
         return Ok(Some(format!(
-            "a station to run {free} of its {} workers; start one with 'plurix station'",
+            "a station to run {free} of its {} workers; start one with 'plurix cluster station'",
             record.workers
         )));
     }

@@ -47,7 +47,7 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
     ensure!(
         !own.is_empty(),
         Refused: "no page server on {host} reports to the leader; use an address that 'plurix \
-         status' shows"
+         cluster status' shows"
     );
     ensure!(
         !others.is_empty(),
@@ -212,7 +212,7 @@ pub fn change_membership(cluster: &Cluster, server: &Address, is_add: bool) -> R
         let status = cluster.status()?;
         ensure!(
             status.servers.is_empty() || is_member(&status),
-            Refused: "{name} is not a member; use an address that 'plurix members list' shows"
+            Refused: "{name} is not a member; use an address that 'plurix cluster members list' shows"
         );
     }
     let mut sent_at = started_at;
@@ -225,7 +225,7 @@ pub fn change_membership(cluster: &Cluster, server: &Address, is_add: bool) -> R
         ensure!(
             started_at.elapsed() < CHANGE_TIMEOUT,
             Timeout: "the membership change was not committed within {CHANGE_TIMEOUT:?}, but may \
-             still complete; check with 'plurix members list'"
+             still complete; check with 'plurix cluster members list'"
         );
         std::thread::sleep(POLL_PERIOD);
         let result = match sent_at.elapsed() > RESEND_INTERVAL {

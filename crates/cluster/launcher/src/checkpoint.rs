@@ -19,7 +19,7 @@ const COST_MARGIN: u32 = 3;
 /// A checkpoint that is not overdue gets this much more time, up to [`EXTENDED_TIMEOUT`], because
 /// its expected duration may be wrong.
 const EXTENSION: Duration = Duration::from_secs(5);
-const EXTENDED_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const EXTENDED_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Interval at which a checkpoint request is repeated, because a team that restarts loses it.
 pub(crate) const REQUEST_PERIOD: Duration = Duration::from_secs(1);
@@ -36,6 +36,8 @@ pub enum CheckpointError {
     Interrupted,
     #[error("the program was killed first")]
     Restarted,
+    #[error("the program has ended")]
+    Ended,
     #[error("the job has failed")]
     JobFailed,
     #[error("it did not complete within {}", format_duration(*.0))]
@@ -98,7 +100,7 @@ pub(crate) fn take(
         if start.elapsed() > start_timeout && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
                 target: "plurix::progress",
-                "there is no final checkpoint yet; if the job is killed now, it will \
+                "there is no new checkpoint yet; if the job is killed now, it will \
                  resume from its previous checkpoint, or start over if it has none",
             );
         }

@@ -47,9 +47,9 @@ pub struct Settings {
     pub failure_timeout: Duration,
     /// Whether a failed station of a local run is restarted only if it was the last one.
     pub shrinks_on_failure: bool,
-    /// Further arguments of `plurix station`.
+    /// Further arguments of `plurix cluster station`.
     pub station_arguments: Vec<OsString>,
-    /// Further arguments of `plurix page-server`.
+    /// Further arguments of `plurix cluster page-server`.
     pub server_arguments: Vec<OsString>,
     /// Arguments that roll the heap back. Restarted page servers do not get them.
     pub restore_arguments: Vec<OsString>,

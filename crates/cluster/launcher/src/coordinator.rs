@@ -96,8 +96,7 @@ impl Coordinator {
         let placement = self.release_stations(&mut station)?.unwrap_or_default();
         if is_resuming {
             self.print(&format!(
-                "resuming the run that is stored in the heap{placement}; use a new --dir to start \
-                 over"
+                "resuming the job{placement}; use a new --dir to start over"
             ));
         }
         self.send(CoordinatorEvent::SetUp(station.snapshot().0));
@@ -170,7 +169,7 @@ impl Coordinator {
         resume_gate::open(station, id)?;
         let count =
             |count: u64, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-        Ok(workers.map(|workers| {
+        Ok(workers.filter(|it| *it > 1).map(|workers| {
             let used = count(workers.min(stations.into()), "station");
             format!(" with {} on {used}", count(workers, "worker"))
         }))

@@ -20,6 +20,20 @@ pub trait Observer {
 
     /// Called after events, and several times per second, until [`Event::Stopping`].
     fn poll(&mut self) -> Injection;
+
+    /// Returns the next request of the user. Called as often as [`poll`](Self::poll).
+    fn poll_request(&mut self) -> Option<UserRequest> {
+        None
+    }
+}
+
+/// What an [`Observer`] can ask a run to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UserRequest {
+    /// Take a checkpoint, and answer with [`Event::Checkpointed`] and this id.
+    Checkpoint(u64),
+    /// Stop after a final checkpoint, for the given reason.
+    Stop(&'static str),
 }
 
 /// The faults that an [`Observer`] injects into a local run.
@@ -48,6 +62,8 @@ pub enum Event {
     SetUp(u64),
     /// The program's progress as of a commit.
     Progress(Progress, u64),
+    /// The result of the [`UserRequest::Checkpoint`] with this id.
+    Checkpointed(u64, Result<(), CheckpointError>),
     /// All work is done, and the result is being verified.
     WorkDone,
     /// The shutdown begins.

@@ -48,6 +48,12 @@ const ACTIVE: &str = "active";
 const SUSPENDED: usize = 64;
 const FORMAT: Format = Format::new("lease", 1);
 
+/// The subdirectory in which the caller of a run may keep files of its own.
+pub const CONTROL_DIRECTORY: &str = "plurix-control";
+/// The other entries of a data directory, except for those whose names contain numbers.
+const ENTRIES: &str = "cluster hard-state images incoming lock log manifest.0 manifest.1 peers \
+                       shards socket store timeline";
+
 /// The file of the latest lease that this process has acquired.
 static ACQUIRED: Mutex<Option<PathBuf>> = Mutex::new(None);
 
@@ -180,6 +186,75 @@ impl Drop for Lease {
     }
 }
 
+/// Deletes the job in `dir`, and then the directory unless the user has other files in it.
+///
+/// # Errors
+/// [`InUse`] if a run has reserved the directory.
+pub fn remove_job(dir: &Path, report: impl Fn(String)) -> Result<()> {
+    let lease = Lease::acquire(dir, random(), &report)?;
+    let is_own = |name: &str| {
+        let name = name.trim_end_matches(".new");
+        let number = name.strip_prefix("server-").or(name.strip_prefix("store-"));
+        let is_number = |it: &str| it.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-');
+        ENTRIES.split_whitespace().any(|it| it == name)
+            || name.starts_with("input.spool")
+            || name.starts_with("output.spool")
+            || number.is_some_and(is_number)
+    };
+    // A directory without a page server of its own may have files of the user under such names.
+    let is_heap = dir.join("cluster").exists();
+    let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    let mut names = Vec::from_iter(
+        entries
+            .flatten()
+            .flat_map(|it| it.file_name().into_string()),
+    );
+    let is_server = |name: &str| dir.join(name).join(LOCK_FILE).exists();
+    names.retain(|it| {
+        is_own(it) && (is_heap || is_server(it) || it == "peers" || it.contains(".spool"))
+    });
+    // The record goes last, so that a failed removal can be repeated.
+    for path in names
+        .iter()
+        .map(|it| dir.join(it))
+        .chain([dir.join(CONTROL_DIRECTORY)])
+    {
+        remove_entry(&path).with_context(|| format!("cannot delete {}", path.display()))?;
+    }
+    drop(lease);
+    if fs::remove_dir(dir).is_err_and(|it| it.kind() == io::ErrorKind::DirectoryNotEmpty) {
+        report(format!(
+            "{} remains, because it has other files",
+            dir.display()
+        ));
+    }
+    Ok(())
+}
+
+/// Deletes an entry of a data directory. A program may have written its own files to the
+/// subdirectories with common names, and those remain.
+fn remove_entry(path: &Path) -> io::Result<()> {
+    let suffix = match path.file_name().and_then(|it| it.to_str()) {
+        Some("log") => ".log",
+        Some("images") => ".image",
+        Some("shards") => ".shard",
+        _ => return fs::remove_file(path).or_else(|_| fs::remove_dir_all(path)),
+    };
+    let is_id =
+        |it: &str| it.len() >= 10 && it.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
+    for entry in fs::read_dir(path)? {
+        let name = entry?.file_name().into_string().unwrap_or_default();
+        let (stem, rest) = name.split_once(suffix).unwrap_or_default();
+        if (is_id(stem) && (rest.is_empty() || rest.ends_with(".new"))) || name == "fetched" {
+            remove_entry(&path.join(name))?;
+        }
+    }
+    match fs::remove_dir(path) {
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        removed => removed,
+    }
+}
+
 /// Returns the environment variable that passes this process's lease to a member.
 pub(crate) fn environment() -> Option<(&'static str, PathBuf)> {
     lock(&ACQUIRED).clone().map(|it| (LEASE_VARIABLE, it))
@@ -238,7 +313,7 @@ fn prepare(dir: &Path) -> io::Result<()> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.flat_map(|it| it.file_name().into_string());
     let (servers, others): (Vec<String>, Vec<String>) = names
-        .filter(|it| parse_name(it).is_none())
+        .filter(|it| parse_name(it).is_none() && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
     let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
     let is_heap = others.iter().any(|it| it == "cluster");

@@ -43,7 +43,7 @@ pub mod threads;
 pub use clock::format_duration;
 pub use config::{Config, Recovery, Settings};
 pub use error::{Error, Result};
-pub use event::{Event, Injection, Level, Observer};
+pub use event::{Event, Injection, Level, Observer, UserRequest};
 pub use local::{SERVERS_MAX, create_network};
 pub use member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
 pub use run::{EXIT_PREEMPTED, Outcome, run};

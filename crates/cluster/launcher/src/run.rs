@@ -9,14 +9,14 @@ use plurix::{ErrorKind, Interrupt, Status};
 use plurix_jobs::app::{self, App, AppError};
 use signal_hook::consts::SIGINT;
 
-use crate::checkpoint::{self, CheckpointError, START_TIMEOUT};
+use crate::checkpoint::{self, CheckpointError, EXTENDED_TIMEOUT, START_TIMEOUT};
 use crate::claim::Claim;
 use crate::clock::format_duration;
 use crate::cluster::{Cluster, FAST_PERIOD, Probe, checkpoint_timings};
 use crate::config::{Config, Recovery};
 use crate::coordinator::{Coordinator, CoordinatorEvent};
 use crate::error::{Context, Error, Result, ensure};
-use crate::event::{Event, Input, Level, Observer, View};
+use crate::event::{Event, Input, Level, Observer, UserRequest, View};
 use crate::hosts::connections::Connections;
 use crate::hosts::startup;
 use crate::local::Local;
@@ -152,6 +152,7 @@ impl Run<'_> {
         self.program.is_running = true;
         let (probe, mut period) = (self.probe(&cluster)?, Duration::ZERO);
         loop {
+            self.serve_request(&cluster)?;
             self.request_final_checkpoint(&cluster)?;
             let injection = self.view.0.borrow_mut().poll();
             for (pid, fault) in injection.faults {
@@ -305,6 +306,32 @@ impl Run<'_> {
         }
     }
 
+    fn serve_request(&mut self, cluster: &Cluster) -> Result<()> {
+        let request = self.view.0.borrow_mut().poll_request();
+        match request {
+            Some(UserRequest::Checkpoint(id)) => {
+                let (cluster, inputs) = (cluster.clone(), self.remote.inputs.clone());
+                spawn("plurix-request", move || {
+                    let result = checkpoint::take(&cluster, EXTENDED_TIMEOUT, None);
+                    let status = cluster.status();
+                    let has_ended = |it| checkpoint_timings(it).count() == 0;
+                    let result = result.and(match status.as_ref().is_ok_and(has_ended) {
+                        true => Err(CheckpointError::Ended),
+                        false => Ok(()),
+                    });
+                    inputs(Input::Status(Instant::now(), status.map(Box::new)));
+                    inputs(Input::Event(Event::Checkpointed(id, result)));
+                })?;
+            }
+            Some(UserRequest::Stop(reason)) => {
+                let now = self.remote.clock.now();
+                self.stop(now, StopCause::Requested(reason));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
     /// Starts a due final checkpoint in the background, so that failures are still handled.
     fn request_final_checkpoint(&mut self, cluster: &Cluster) -> Result<()> {
         if let Some(waited) = self.preemption.take_request(self.remote.clock.now()) {
@@ -316,6 +343,12 @@ impl Run<'_> {
             );
             spawn("plurix-preempt", move || {
                 let result = checkpoint::take(&cluster, timeout, earlier.as_deref());
+                if result.is_ok() {
+                    inputs(Input::Status(
+                        Instant::now(),
+                        cluster.status().map(Box::new),
+                    ));
+                }
                 inputs(Input::FinalCheckpoint(result));
             })?;
         }
@@ -327,6 +360,8 @@ impl Run<'_> {
             // The coordinator is verifying the result.
             _ if self.preemption.stage == Stage::Finish => {}
             Some(report) if report.is_fault => self.view.warning(report.text),
+            // An executable reports no progress between its checkpoints.
+            Some(_) if self.config.is_native => {}
             Some(report) => self.view.print(Level::Progress, report.text),
             None => {}
         }
@@ -343,7 +378,7 @@ impl Run<'_> {
             && self.config.settings.recovery != Recovery::Heap
             && preemption.stage != Stage::Finish;
         match &preemption.result {
-            Some(Ok(())) => view.print(Level::Failures, "the final checkpoint has committed"),
+            Some(Ok(())) => view.print(Level::Failures, "the final checkpoint is stored"),
             Some(Err(error)) if loses_work => view.warning(format_args!(
                 "there is no final checkpoint: {error}; the job will resume from its previous \
                  checkpoint, or start over if it has none"

@@ -75,11 +75,12 @@ impl StallDetector {
         }
         self.report_after *= 2;
         let fault = self.fault(now);
-        let reason = fault.as_deref().unwrap_or(
-            "waiting for the program; the page server responds and all stations are connected",
-        );
+        let stalled = format_duration(stalled);
         Some(StallReport {
-            text: format!("no progress for {}: {reason}", format_duration(stalled)),
+            text: match &fault {
+                Some(reason) => format!("no progress for {stalled}: {reason}"),
+                None => format!("the program has been working on one step for {stalled}"),
+            },
             is_fault: fault.is_some(),
         })
     }

@@ -101,9 +101,9 @@ typedef struct {
 
 /* Runs a team program. Call it once. Errors are printed to standard error.
  *
- * Under `plurix run` or `plurix submit`, each worker is a process. After a failure, all of them
- * start again at `main`, so the code before the call must not create or truncate files. The call
- * returns PLURIX_OK only in the process of worker 0, whose exit code is the job's.
+ * Under `plurix run` or `plurix cluster submit`, each worker is a process. After a failure, all of
+ * them start again at `main`, so the code before the call must not create or truncate files. The
+ * call returns PLURIX_OK only in the process of worker 0, whose exit code is the job's.
  *
  * If the executable is started directly, each worker is a thread, and there are no checkpoints.
  * $PLURIX_WORKERS sets the number of threads; the default is one per CPU. */

@@ -9,7 +9,8 @@ use plurix_wire::PageNumber;
 pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
 use plurix_wire::message::PageRange;
 pub use plurix_wire::message::introspection::{
-    CacheLineConflicts, CheckpointTiming, Conflicts, PageRangeInfo, StationConflicts, StationStats,
+    CacheLineConflicts, CheckpointTiming, Conflicts, PageRangeInfo, ProcessStats, ProgramStats,
+    StationConflicts, StationStats, Transfer,
 };
 use plurix_wire::message::introspection::{Query, QueryResponse};
 use plurix_wire::message::shards::{StoreRequest, StoreResponse};

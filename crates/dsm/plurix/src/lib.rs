@@ -78,9 +78,9 @@ mod transaction;
 
 pub use admin::{
     CacheLineConflicts, CheckpointStatus, CheckpointTiming, Conflicts, LatencyHistogram,
-    PageRangeInfo, Percentiles, RaftRole, ServerStatus, ShardStatus, StationConflicts,
-    StationStats, StationStatus, Status, StoreStatus, change_servers, checkpoint, conflicts,
-    drain_store, page_holders, shutdown, status,
+    PageRangeInfo, Percentiles, ProcessStats, ProgramStats, RaftRole, ServerStatus, ShardStatus,
+    StationConflicts, StationStats, StationStatus, Status, StoreStatus, Transfer, change_servers,
+    checkpoint, conflicts, drain_store, page_holders, shutdown, status,
 };
 #[cfg(feature = "page-server")]
 pub use cluster::{Cluster, ClusterOptions};

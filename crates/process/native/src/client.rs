@@ -1,4 +1,4 @@
-//! The part of a native job that runs in `plurix run` or `plurix submit`.
+//! The part of a native job that runs in `plurix run` or `plurix cluster submit`.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read as _, Seek as _};
@@ -36,7 +36,7 @@ pub enum ClientError {
     Input(#[from] io::Error),
     /// The command does not match the job that it would resume. The text names the difference.
     #[error(
-        "the heap holds a job that differs from this command in {0}; repeat the original command \
+        "the directory holds a job that differs from this command in {0}; repeat the original command \
          to resume it, or use a new --dir"
     )]
     Mismatch(String),

@@ -27,6 +27,7 @@ mod obstacles;
 mod output;
 mod page_map;
 mod peers;
+mod processes;
 mod profile;
 mod script;
 mod signals;

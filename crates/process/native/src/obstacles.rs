@@ -26,7 +26,8 @@ pub(crate) struct Obstacle {
 /// Looks for obstacles between checkpoints, and reports each pause of the checkpoints once.
 pub(crate) struct Obstacles {
     are_fatal: bool,
-    is_reported: bool,
+    /// The obstacle that has been reported since the latest checkpoint.
+    pub(crate) reported: Option<String>,
     next_check: Instant,
     /// The start of the period in which every check has found an obstacle.
     since: Option<Instant>,
@@ -38,7 +39,7 @@ impl Obstacles {
     pub(crate) fn new(are_fatal: bool) -> Self {
         Self {
             are_fatal,
-            is_reported: false,
+            reported: None,
             next_check: Instant::now() + PERIOD,
             since: None,
             grace: PERIOD,
@@ -47,7 +48,7 @@ impl Obstacles {
 
     /// Examines the running program if a check is due.
     pub(crate) fn poll(&mut self, main: &MainThread, heap: &Heap) -> Result<()> {
-        if self.is_reported || Instant::now() < self.next_check {
+        if self.reported.is_some() || Instant::now() < self.next_check {
             return Ok(());
         }
         let (result, cost) = main.call(|process, _| {
@@ -70,7 +71,7 @@ impl Obstacles {
         if self.are_fatal {
             return Err(host_error(WorkerError::Unprotected(cause)));
         }
-        if std::mem::replace(&mut self.is_reported, true) {
+        if self.reported.replace(cause.clone()).is_some() {
             return Ok(());
         }
         // A program that opens a device in a loop must not flood its output.
@@ -83,7 +84,7 @@ impl Obstacles {
 
     pub(crate) fn on_checkpoint(&mut self, heap: &Heap) -> Result<()> {
         self.since = None;
-        match std::mem::take(&mut self.is_reported) {
+        match self.reported.take().is_some() {
             true => heap.notify(tag::WARNING, "checkpoints have resumed"),
             false => Ok(()),
         }

@@ -14,7 +14,8 @@
 //! writes to its own [`Timeline`], so a restored heap never replaces or expires the backups of
 //! another.
 //!
-//! A [`BackupAgent`] reads the page server's data directory, as `plurix checkpoint list` does, and
+//! A [`BackupAgent`] reads the page server's data directory, as `plurix cluster checkpoint list`
+//! does, and
 //! gets the shards from a [`ShardSource`](plurix_store::ShardSource).
 
 mod agent;

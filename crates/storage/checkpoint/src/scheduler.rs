@@ -22,6 +22,10 @@ pub struct Scheduler {
     interval_start: Instant,
     /// Time of the state to which a failure would now roll back.
     saved_at: Instant,
+    created_at: Instant,
+    /// Number of committed checkpoints, and the total cost of all attempts.
+    count: u64,
+    spent: Duration,
     starts_early: bool,
     is_urgent: bool,
     has_warned: bool,
@@ -53,6 +57,9 @@ impl Scheduler {
             costs: CostModel::default(),
             interval_start: Instant::now(),
             saved_at: Instant::now(),
+            created_at: Instant::now(),
+            count: 0,
+            spent: Duration::ZERO,
             starts_early: false,
             is_urgent: false,
             has_warned: false,
@@ -80,13 +87,18 @@ impl Scheduler {
         })
     }
 
-    /// Returns the figures that `plurix status` shows, or `None` without a policy.
+    /// Returns the figures that `plurix cluster status` shows, or `None` without a policy.
     pub fn timing(&self, pages: u64) -> Option<CheckpointTiming> {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let interval = self.interval(pages)?;
         Some(CheckpointTiming {
-            interval_ms: ms(self.interval(pages)?),
+            interval_ms: ms(interval),
             cost_ms: ms(self.costs.cost(pages)),
             at_risk_ms: ms(self.saved_at.elapsed()),
+            due_in_ms: ms(interval.saturating_sub(self.interval_start.elapsed())),
+            elapsed_ms: ms(self.created_at.elapsed()),
+            spent_ms: ms(self.spent),
+            count: self.count,
             served_request: self.served_request,
         })
     }
@@ -106,6 +118,7 @@ impl Scheduler {
     /// interval needs once, such as saving the old contents of a file.
     pub fn add_cost(&mut self, time: Duration) {
         self.costs.deferred += time;
+        self.spent += time;
     }
 
     /// Makes a checkpoint due immediately.
@@ -144,7 +157,9 @@ impl Scheduler {
     pub fn end(&mut self, attempt: &Attempt, is_committed: bool) {
         let cost = is_committed.then(|| attempt.started.elapsed() + attempt.preparation);
         self.costs.record(cost, attempt.pages);
+        self.spent += attempt.started.elapsed() + attempt.preparation;
         if is_committed {
+            self.count += 1;
             self.saved_at = attempt.started;
             self.served_request = self.served_request.max(attempt.request);
         }

@@ -112,7 +112,7 @@ pub enum ServerError {
     /// The checkpoint for the final backup timed out while waiting for other page servers.
     #[error(
         "the final checkpoint timed out waiting for a quorum, so the backup may lack the latest \
-         commits; start the page servers again, and stop them with 'plurix shutdown'"
+         commits; start the page servers again, and stop them with 'plurix cluster shutdown'"
     )]
     FinalCheckpointStalled,
     /// A listen address could not be bound.

@@ -362,7 +362,7 @@ pub enum CheckpointError {
 #[non_exhaustive]
 pub enum NoSuchCheckpoint {
     /// The store has no checkpoints.
-    #[error("there is no checkpoint yet; run 'plurix checkpoint now' to take one")]
+    #[error("there is no checkpoint yet; run 'plurix cluster checkpoint now' to take one")]
     None,
     /// No checkpoint has the requested id.
     #[error("there is no checkpoint {}; available checkpoints: {}", id.0, ids(known))]

@@ -163,7 +163,9 @@ impl Cluster {
         let authority = self.files.0.join("authority");
         let [mut init, mut issue] = ["init", "issue"].map(|subcommand| {
             let mut command = Command::new(&self.settings.plurix);
-            command.args(["keys", subcommand]).arg(&authority);
+            command
+                .args(["cluster", "keys", subcommand])
+                .arg(&authority);
             command
         });
         let keys = self.files.keys();

@@ -6,7 +6,7 @@
 //!   seed --> plan: faults, transports, workload mix
 //!               |
 //!               v
-//!   runner --starts, kills, freezes--> plurix page-server, workers (this executable)
+//!   runner --starts, kills, freezes--> plurix cluster page-server, workers (this executable)
 //!       |  --closes, stalls, drops---> their connections
 //!       |                                   |
 //!       |   after each round, faults stop   | histories (JSON lines), WAL

@@ -58,7 +58,7 @@ pub enum ConnectError {
     /// The address is on another machine, but no TLS keys are configured.
     #[error(
         "{0} is on another machine, and the connection would be unencrypted; pass --keys (see \
-         plurix keys issue), or allow unencrypted traffic with --insecure-plain"
+         plurix cluster keys issue), or allow unencrypted traffic with --insecure-plain"
     )]
     KeysNeeded(Address),
     /// The server runs as another user, and neither a secret nor TLS authenticates it.

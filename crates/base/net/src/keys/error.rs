@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 #[non_exhaustive]
 pub enum KeysError {
     /// A file cannot be read.
-    #[error("cannot read {path}: {source}; create keys with: plurix keys issue")]
+    #[error("cannot read {path}: {source}; create keys with: plurix cluster keys issue")]
     Unreadable {
         /// The path of the file.
         path: PathBuf,
@@ -25,7 +25,7 @@ pub enum KeysError {
         source: io::Error,
     },
     /// A file has invalid contents.
-    #[error("{path} is invalid: {reason}; recreate it with: plurix keys issue --force")]
+    #[error("{path} is invalid: {reason}; recreate it with: plurix cluster keys issue --force")]
     Malformed {
         /// The path of the file.
         path: PathBuf,
@@ -55,7 +55,7 @@ pub enum KeysError {
         authority: PathBuf,
     },
     /// A certificate has expired.
-    #[error("{path} expired {days} days ago; renew it with: plurix keys issue --force")]
+    #[error("{path} expired {days} days ago; renew it with: plurix cluster keys issue --force")]
     Expired {
         /// The path of the certificate.
         path: PathBuf,

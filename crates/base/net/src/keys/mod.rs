@@ -65,7 +65,7 @@ struct Inner {
 }
 
 impl Keys {
-    /// Loads a key directory created by [`Authority::issue`] or `plurix keys issue`.
+    /// Loads a key directory created by [`Authority::issue`] or `plurix cluster keys issue`.
     ///
     /// # Errors
     /// If a file is unreadable or malformed, or if the certificate has expired, does not match the

@@ -10,20 +10,20 @@ use rustls::{AlertDescription, CertificateError};
 pub enum TlsError {
     /// The peer's certificate has expired or is not valid yet.
     #[error(
-        "the peer's certificate has expired or is not valid yet; renew it (plurix keys issue), or \
-         check the clocks"
+        "the peer's certificate has expired or is not valid yet; renew it (plurix cluster keys \
+         issue), or check the clocks"
     )]
     Expired,
     /// The peer's certificate was issued by an untrusted CA.
     #[error(
         "the peer's certificate was issued by an unknown certificate authority; issue both \
-         machines' keys from the same authority (plurix keys issue)"
+         machines' keys from the same authority (plurix cluster keys issue)"
     )]
     UnknownAuthority,
     /// The peer's certificate does not match the host that was connected to.
     #[error(
         "the peer's certificate is valid for {presented}, not for {expected}; connect to one of \
-         those names, or reissue it with this name (plurix keys issue --host)"
+         those names, or reissue it with this name (plurix cluster keys issue --host)"
     )]
     WrongHost {
         /// The host name or IP address that was connected to.
@@ -34,7 +34,7 @@ pub enum TlsError {
     /// The extended key usage of the peer's certificate does not permit the peer's role.
     #[error(
         "the peer's certificate is not valid for accepting connections; reissue it with \
-         plurix keys issue --host"
+         plurix cluster keys issue --host"
     )]
     WrongPurpose,
     /// The peer presented no certificate.
@@ -122,17 +122,17 @@ impl From<AlertDescription> for TlsError {
         let reason = match alert {
             AlertDescription::UnknownCA => {
                 "unknown certificate authority; issue both machines' keys from the same authority \
-                 (plurix keys issue)"
+                 (plurix cluster keys issue)"
             }
             AlertDescription::CertificateExpired => {
-                "the certificate has expired; renew it (plurix keys issue), or check the clocks"
+                "the certificate has expired; renew it (plurix cluster keys issue), or check the clocks"
             }
             AlertDescription::CertificateRequired => "no certificate was presented; pass --keys",
             AlertDescription::BadCertificate
             | AlertDescription::UnsupportedCertificate
             | AlertDescription::CertificateUnknown
             | AlertDescription::AccessDenied => {
-                "the certificate is invalid or unsupported; reissue it (plurix keys issue)"
+                "the certificate is invalid or unsupported; reissue it (plurix cluster keys issue)"
             }
             AlertDescription::BadRecordMac
             | AlertDescription::DecryptError

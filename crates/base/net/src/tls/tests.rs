@@ -252,7 +252,7 @@ fn expired_certificate_is_rejected() {
     };
     assert!(matches!(expiry_error, KeysError::Expired { days: 0, .. }));
     let text = expiry_error.to_string();
-    assert!(text.contains("plurix keys issue"), "{text}");
+    assert!(text.contains("plurix cluster keys issue"), "{text}");
     let (client_result, served) = run_handshake(old.clone(), &ca.machine("client"));
     assert_tls_error!(client_result.unwrap_err(), TlsError::Expired);
     assert!(served.is_err());

@@ -58,6 +58,43 @@ pub struct TeamHealth {
     pub checkpoint_overdue_ms: u64,
     /// The timing of the team's checkpoints, if it takes any. Only rank 0 reports it.
     pub checkpoints: Option<CheckpointTiming>,
+    /// Set by the worker that runs an unmodified executable.
+    pub program: Option<ProgramStats>,
+}
+
+/// The state of an unmodified executable.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct ProgramStats {
+    /// Why no checkpoint is possible.
+    pub obstacle: Option<String>,
+    /// The checkpoint that is being stored or loaded.
+    pub transfer: Option<Transfer>,
+    /// The largest of the program's processes.
+    pub processes: Vec<ProcessStats>,
+}
+
+/// The progress of storing or loading a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct Transfer {
+    /// Whether the checkpoint is being loaded.
+    pub is_restore: bool,
+    /// Number of bytes so far.
+    pub bytes: u64,
+    /// Estimated number of bytes in total.
+    pub expected_bytes: u64,
+}
+
+/// One process of an unmodified executable.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct ProcessStats {
+    /// The id that the program sees.
+    pub pid: i32,
+    /// The name of its executable, up to 15 bytes.
+    pub name: String,
+    /// CPU time since it was started or restored.
+    pub cpu_ms: u64,
+    /// Size of its resident memory.
+    pub resident_bytes: u64,
 }
 
 /// The timing of a team's checkpoints. Times are in milliseconds.
@@ -69,6 +106,14 @@ pub struct CheckpointTiming {
     pub cost_ms: u64,
     /// The run time that a failure would lose now.
     pub at_risk_ms: u64,
+    /// The time until the next checkpoint is due.
+    pub due_in_ms: u64,
+    /// The time since the team was started or restored.
+    pub elapsed_ms: u64,
+    /// The part of that time in which a checkpoint was in progress.
+    pub spent_ms: u64,
+    /// Number of checkpoints committed in that time. An executable also counts earlier ones.
+    pub count: u64,
     /// Number of the latest on-demand checkpoint request that a committed checkpoint satisfies, or
     /// zero.
     pub served_request: u64,

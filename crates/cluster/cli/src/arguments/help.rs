@@ -5,12 +5,12 @@ use clap::builder::styling::Style;
 
 /// The commands by heading, in the order in which they are documented.
 pub(super) const GROUPS: [(&str, &str); 5] = [
-    ("Running jobs", "run submit jobs logs cancel doctor"),
     (
-        "Operating a cluster",
-        "page-server station members drain add-host keys checkpoint restore shutdown",
+        "Jobs",
+        "run status top logs report checkpoint stop resume clean restore",
     ),
-    ("Monitoring a cluster", "status top tasks inspect"),
+    ("Hosts", "doctor drain add-host"),
+    ("Permanent clusters", "cluster"),
     ("Research", "demo trace compare"),
     ("Shell integration", "completions man"),
 ];

@@ -17,11 +17,14 @@ use crate::{executable, run};
 
 /// The options of `plurix run` by heading. `-h` shows only the first group.
 const OPTIONS: [(&str, &str); 5] = [
-    ("Common options", "dir hosts stations checkpoint-interval"),
+    (
+        "Common options",
+        "dir requeue hosts stations checkpoint-interval",
+    ),
     ("Cluster", "hostfile ssh page-servers failure-timeout"),
     (
         "Checkpoints",
-        "checkpoint-overhead mtbf backup-to require-checkpoints",
+        "checkpoint-overhead backup-to require-checkpoints",
     ),
     ("Job", "workers always-distribute timeout kill"),
     ("Output", "hold-output profile json quiet verbose"),
@@ -40,6 +43,8 @@ Plurix's options come before the program. All arguments after the program are pa
 Examples:
   plurix run --dir job pigz -k data.tar
       Run an unmodified executable; after Ctrl-C, kill -9 or a reboot, the same command resumes
+  plurix run --requeue ./job.sh
+      In a Slurm batch script: stop before the time limit, and requeue the job until it is done
   plurix run --kill 1@2s fasttreeMP -nt alignment.fa > tree
       Kill the program's station after two seconds, to test its recovery
   plurix run --hosts a,b,c --dir job ./solver
@@ -73,6 +78,20 @@ pub(crate) struct Job {
     pub(crate) matches: ArgMatches,
 }
 
+impl Job {
+    /// Parses a command line of the [`Complete`] form.
+    pub(crate) fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
+        let complete = super::accept_any_socket_path(Complete::command());
+        let matches = complete.try_get_matches_from(line)?;
+        let parsed = Complete::from_arg_matches(&matches)?;
+        Ok(Self {
+            program: parsed.program,
+            cluster: parsed.cluster,
+            matches,
+        })
+    }
+}
+
 impl Args for Job {
     fn augment_args(mut command: Command) -> Command {
         let complete = Complete::command();
@@ -91,7 +110,7 @@ impl Args for Job {
             .help_heading("Cluster")
             .hide_short_help(true)
             .help(
-                "Pass an option of 'plurix page-server' to the job's page servers, such as \
+                "Pass an option of 'plurix cluster page-server' to the job's page servers, such as \
                  heap-bytes=4TiB, replicas=3 or restore=3. May be repeated",
             );
         command
@@ -112,15 +131,7 @@ impl Args for Job {
 
 impl FromArgMatches for Job {
     fn from_arg_matches(given: &ArgMatches) -> Result<Self, clap::Error> {
-        let complete = super::accept_any_socket_path(Complete::command());
-        let line = expand(&complete, given);
-        let matches = complete.try_get_matches_from(line)?;
-        let parsed = Complete::from_arg_matches(&matches)?;
-        Ok(Self {
-            program: parsed.program,
-            cluster: parsed.cluster,
-            matches,
-        })
+        Self::parse(expand(&Complete::command(), given))
     }
 
     fn update_from_arg_matches(&mut self, given: &ArgMatches) -> Result<(), clap::Error> {

@@ -1,7 +1,7 @@
 //! Top-level command-line definition and parsing.
 
 mod help;
-mod job;
+pub(crate) mod job;
 pub(crate) mod man_and_completions;
 #[cfg(test)]
 #[cfg(feature = "research")]
@@ -27,16 +27,22 @@ const EXAMPLES: &str = "\
 Examples:
   plurix run --dir job ./solver input.dat
       Run any program with checkpoints; after a crash or a reboot, the same command resumes it
+  plurix status job
+      Show whether that job is protected, and how much work a failure would lose
   plurix run --hosts a,b,c ./program
       Run a program on three hosts over SSH, tolerating the failure of any one of them
-  plurix page-server --dir heap --listen 0.0.0.0:7700 --keys keys
-  plurix station --join node-1:7700 --keys keys
+
+Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted.";
+
+const CLUSTER_EXAMPLES: &str = "\
+Examples:
+  plurix cluster page-server --dir heap --listen 0.0.0.0:7700 --keys keys
+  plurix cluster station --join node-1:7700 --keys keys
       Start a cluster manually, with one command on each machine
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 fatal station error, 130 interrupted.";
 
-/// Fault-tolerant distributed shared memory. Programs on several machines share one heap and
-/// survive the failure of any machine.
+/// Runs programs so that they outlast crashes, time limits and the failure of any machine.
 #[derive(Debug, Parser)]
 #[command(name = "plurix", version, after_help = EXAMPLES, max_term_width = 100)]
 struct Arguments {
@@ -48,48 +54,22 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start a cluster on this machine or on several hosts, and run a program on it.
+    /// Run a program with checkpoints, on this machine or on several hosts.
     Run(Box<job::Job>),
-    /// Run a page server, which orders commits, serves pages and stores the heap.
-    PageServer(Box<page_server::Options>),
-    /// Run a station, a compute process that executes tasks and jobs.
-    Station(station::Options),
-    /// Show the status of a page server and its stations.
-    #[command(after_help = status::EXAMPLES)]
-    Status(status::Options),
-    /// Show live statistics of stations and teams.
-    Top(top::Options),
-    /// Show the roots, pages and transaction conflicts of a heap.
-    #[command(subcommand)]
-    Inspect(inspect::Command),
-    /// List pending, running and failed tasks.
-    Tasks(tasks::Options),
-    /// Take and inspect checkpoints of a heap.
-    Checkpoint(checkpoint::Options),
-    /// Restore a page server's data directory from a backup.
+    #[command(flatten)]
+    Job(crate::control::Command),
+    /// Restore a job's directory or a page server's from a backup.
     Restore(restore::Options),
-    /// Create and inspect the TLS certificates of a cluster.
-    Keys(keys::Options),
-    /// List, add or remove page servers.
-    Members(members::Options),
-    /// Move a host's stations and shards to other hosts, so that it can be switched off.
+    /// Move a running job's work and checkpoints off a host, so that it can be switched off.
     Drain(drain::DrainOptions),
-    /// Add a host to a running job, and move stations to it.
+    /// Add a host to a running job, and move work to it.
     AddHost(drain::AddOptions),
+    /// Start, monitor and use a permanent cluster.
+    #[command(subcommand, after_help = CLUSTER_EXAMPLES)]
+    Cluster(ClusterCommand),
     #[cfg(feature = "research")]
     #[command(flatten)]
     Research(Box<crate::research::Command>),
-    /// Shut down a page server and its stations gracefully.
-    Shutdown(shutdown::Options),
-    /// Submit an executable as a job and print the job number.
-    Submit(jobs::SubmitOptions),
-    /// List jobs and their states.
-    #[command(after_help = jobs::LIST_EXAMPLES)]
-    Jobs(QueryArgs),
-    /// Print the output of a job.
-    Logs(jobs::LogsOptions),
-    /// Cancel a running job.
-    Cancel(jobs::CancelOptions),
     /// Check the kernel features, limits and connectivity of hosts.
     Doctor(crate::doctor::Options),
     /// Print a shell completion script.
@@ -102,6 +82,47 @@ pub(crate) enum Command {
     /// Run the test team of `plurix doctor`.
     #[command(hide = true)]
     TestTeam(test_team::Options),
+    /// Run a page server of `plurix run`.
+    #[command(hide = true)]
+    PageServer(Box<page_server::Options>),
+    /// Run a station of `plurix run`.
+    #[command(hide = true)]
+    Station(station::Options),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Run a page server, which orders commits, serves pages and stores the heap.
+    PageServer(Box<page_server::Options>),
+    /// Run a station, a compute process that executes tasks and jobs.
+    Station(station::Options),
+    /// Create and inspect the TLS certificates of a cluster.
+    Keys(keys::Options),
+    /// List, add or remove page servers.
+    Members(members::Options),
+    /// Take and inspect checkpoints of a heap.
+    Checkpoint(checkpoint::Options),
+    /// Shut down a page server and its stations gracefully.
+    Shutdown(shutdown::Options),
+    /// Submit an executable as a job and print the job number.
+    Submit(jobs::SubmitOptions),
+    /// List jobs and their states.
+    #[command(after_help = jobs::LIST_EXAMPLES)]
+    Jobs(QueryArgs),
+    /// Print the output of a job.
+    Logs(jobs::LogsOptions),
+    /// Cancel a running job.
+    Cancel(jobs::CancelOptions),
+    /// Show the status of a page server and its stations.
+    #[command(after_help = status::EXAMPLES)]
+    Status(status::Options),
+    /// Show live statistics of stations and teams.
+    Top(top::Options),
+    /// List pending, running and failed tasks.
+    Tasks(tasks::Options),
+    /// Show the roots, pages and transaction conflicts of a heap.
+    #[command(subcommand)]
+    Inspect(inspect::Command),
 }
 
 /// Returns the clap definition of the `plurix` command.
@@ -188,7 +209,7 @@ mod tests {
             "run --",
             "--log info run --dir a/b -q --workers 2",
             "run --server-option restore",
-            "submit --join a:1",
+            "cluster submit --join a:1",
         ] {
             let program = ["./a", "--json", "-q", "--", "--stations", "x", "--help"];
             let (.., matches) = parse_line(&format!("plurix {start} {}", program.join(" ")));
@@ -264,15 +285,15 @@ mod tests {
             "plurix run --server-option chaos=1s ./program",
             "plurix run --server-option heap-bytes=many ./program",
             "plurix run --fly ./program",
-            "plurix status",
-            "plurix top",
-            "plurix top node-1:7700 --join node-1:7700",
-            "plurix top node-1:7700 --interval 1ms",
-            "plurix checkpoint",
-            "plurix checkpoint list",
-            "plurix checkpoint show --dir heap 0",
-            "plurix page-server --dir heap --restore never",
-            "plurix status --join 127.0.0.1:7700 --log fly",
+            "plurix cluster status",
+            "plurix cluster top",
+            "plurix cluster top node-1:7700 --join node-1:7700",
+            "plurix cluster top node-1:7700 --interval 1ms",
+            "plurix cluster checkpoint",
+            "plurix cluster checkpoint list",
+            "plurix cluster checkpoint show --dir heap 0",
+            "plurix cluster page-server --dir heap --restore never",
+            "plurix cluster status --join 127.0.0.1:7700 --log fly",
         ] {
             let code = parse(line.split(' ').map(OsString::from)).unwrap_err();
             assert_eq!(code, ExitCode::from(EXIT_USAGE), "{line}");

@@ -1,4 +1,4 @@
-//! `plurix checkpoint list`, `show` and `verify`.
+//! `plurix cluster checkpoint list`, `show` and `verify`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -84,7 +84,9 @@ pub(crate) fn format_position(status: &CheckpointStatus) -> String {
 pub(super) fn list(args: &DirArgs) -> anyhow::Result<Exit> {
     let rows = rows(open(args)?.checkpoints());
     output::print_result(args.json, &rows, |rows| match rows[..] {
-        [] => output::print_line("no checkpoints yet; take one with 'plurix checkpoint now'"),
+        [] => {
+            output::print_line("no checkpoints yet; take one with 'plurix cluster checkpoint now'")
+        }
         _ => print_table(rows),
     })
 }
@@ -118,7 +120,7 @@ impl From<&CheckpointFileInfo> for FileRow {
     }
 }
 
-/// JSON output of `plurix checkpoint show`.
+/// JSON output of `plurix cluster checkpoint show`.
 #[derive(Debug, Serialize)]
 struct CheckpointDetails {
     #[serde(flatten)]
@@ -173,7 +175,7 @@ fn print_details(details: &CheckpointDetails) {
     table::print("file|pages|size|", rows);
 }
 
-/// JSON output of `plurix checkpoint verify`.
+/// JSON output of `plurix cluster checkpoint verify`.
 #[derive(Debug, Serialize)]
 struct VerifyOutput {
     is_intact: bool,

@@ -1,4 +1,4 @@
-//! `plurix checkpoint`: takes checkpoints, and inspects those in a data directory.
+//! `plurix cluster checkpoint`: takes checkpoints, and inspects those in a data directory.
 //!
 //! ```text
 //!            now ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify
@@ -24,9 +24,9 @@ use progress::with_spinner;
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix checkpoint now --join 127.0.0.1:7700
-  plurix checkpoint list --dir heap
-  plurix page-server --dir heap --restore 16
+  plurix cluster checkpoint now --join 127.0.0.1:7700
+  plurix cluster checkpoint list --dir heap
+  plurix cluster page-server --dir heap --restore 16
       Roll the heap back to checkpoint 16
 
 Exit codes: 0 success, 1 failure or damaged data, 2 usage error.";
@@ -52,8 +52,8 @@ enum Action {
 
 const NOW_EXAMPLES: &str = "\
 Examples:
-  plurix checkpoint now --join 127.0.0.1:7700
-  plurix checkpoint now --join node-1:7700 --keys keys --json | jq .id
+  plurix cluster checkpoint now --join 127.0.0.1:7700
+  plurix cluster checkpoint now --join node-1:7700 --keys keys --json | jq .id
 
 The checkpoint includes every commit made before this command. If nothing was committed since the
 newest checkpoint, that checkpoint is reported instead.";
@@ -93,9 +93,9 @@ struct ShowOptions {
 
 const VERIFY_EXAMPLES: &str = "\
 Examples:
-  plurix checkpoint verify --dir heap
+  plurix cluster checkpoint verify --dir heap
       Verify all checkpoints, reading each checkpoint file once
-  plurix checkpoint verify 17 --dir heap --json
+  plurix cluster checkpoint verify 17 --dir heap --json
 
 Exits with code 1 if a checkpoint is damaged, or if one of its shards is not in the directory.";
 
@@ -134,7 +134,7 @@ pub(crate) fn parse_id(text: &str) -> Result<CheckpointId, String> {
     match text.parse() {
         Ok(id @ 1..) => Ok(CheckpointId(id)),
         _ => Err(format!(
-            "invalid checkpoint id '{text}': use an id from 'plurix checkpoint list'"
+            "invalid checkpoint id '{text}': use an id from 'plurix cluster checkpoint list'"
         )),
     }
 }

@@ -38,8 +38,8 @@ pub(crate) struct QueryArgs {
 /// Options for authenticating and encrypting connections.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SecurityArgs {
-    /// Directory with this machine's TLS keys, from 'plurix keys issue'. Enables mutual TLS on TCP
-    /// connections. Required between machines.
+    /// Directory with this machine's TLS keys, from 'plurix cluster keys issue'. Enables mutual TLS
+    /// on TCP connections. Required between machines.
     #[arg(long, global = true, value_name = "DIR", env = "PLURIX_KEYS")]
     keys: Option<PathBuf>,
     /// File with the cluster's shared secret: at least 16 bytes, identical on every machine
@@ -110,7 +110,7 @@ impl SecurityArgs {
                 if let Some(days) = keys.expires_in_days() {
                     output::eprint_line(format_args!(
                         "warning: this machine's certificate expires in {days} days; renew it \
-                         with 'plurix keys issue --force'"
+                         with 'plurix cluster keys issue --force'"
                     ));
                 }
             }

@@ -19,11 +19,15 @@ use sha2::{Digest, Sha256};
 
 /// Larger files are compared by size and modification time instead of by contents.
 const CHECKSUM_BYTES_MAX: u64 = 256 << 20;
-/// Variables that describe the login session or the machine, and differ between two terminals.
-const SESSION_VARIABLES: &str = "_ CI COLORTERM COLUMNS DISPLAY EDITOR HOME HOST HOSTNAME LANG \
-    LANGUAGE LINES LOGNAME MAIL NAME NO_COLOR OLDPWD PAGER PATH PWD SHELL SHLVL STY TEMP TERM TMP \
-    TMPDIR TMUX TZ USER WINDOW";
-const SESSION_PREFIXES: &str = "CARGO CLICOLOR LC_ LD_ PLURIX_ RUST SLURM SSH_ TERM_ XDG_";
+/// Variables that describe the login session, the allocation or the machine, and differ between two
+/// runs of one job.
+const SESSION_VARIABLES: &str = "_ CI COLORTERM COLUMNS CUDA_VISIBLE_DEVICES DISPLAY EDITOR \
+    ENVIRONMENT GPU_DEVICE_ORDINAL HOME HOST HOSTNAME JOB_ID JOB_NAME LANG LANGUAGE LINES LOGNAME \
+    MAIL NAME NO_COLOR OLDPWD PAGER PATH PROMPT_COMMAND PS1 PWD ROCR_VISIBLE_DEVICES SHELL SHLVL \
+    STY TEMP TERM TMP TMPDIR TMUX TZ USER WINDOW";
+const SESSION_PREFIXES: &str = "CARGO CLICOLOR DBUS_ FLUX_ HIST HYDRA_ I_MPI_HYDRA_ KRB5 LC_ LD_ \
+    LSB_ LSF_ OAR_ OMPI_MCA_plm_ PBS_ PLURIX_ PMI RUST SALLOC_ SBATCH_ SGE_ SLURM SRUN_ SSH_ TERM_ \
+    TMUX_ VSCODE_ XDG_";
 /// The description of the job's options. Their value starts with the number of workers.
 const OPTIONS: &str = "the workers or the model";
 
@@ -119,21 +123,22 @@ impl Inputs {
         }
     }
 
+    /// Accepts the environment of the `original` run in place of this one.
+    pub(crate) fn adopt_variables(&mut self, original: &Self) {
+        self.values.retain(|name, _| !name.starts_with(VARIABLE));
+        let variables = original.values.clone().into_iter();
+        (self.values).extend(variables.filter(|it| it.0.starts_with(VARIABLE)));
+    }
+
     /// Accepts the executable of the `original` run in place of this one. Returns whether they
     /// differ.
     pub(crate) fn adopt_executable(&mut self, original: &Self) -> bool {
         let differs = self.values.get(EXECUTABLE) != original.values.get(EXECUTABLE);
         if differs {
             // The environment variables that count as inputs depend on the executable.
-            let is_adopted = |name: &String| name == EXECUTABLE || name.starts_with(VARIABLE);
-            self.values.retain(|name, _| !is_adopted(name));
-            self.values.extend(
-                original
-                    .values
-                    .clone()
-                    .into_iter()
-                    .filter(|it| is_adopted(&it.0)),
-            );
+            self.adopt_variables(original);
+            let digest = original.values.get(EXECUTABLE).cloned();
+            (self.values).insert(EXECUTABLE.to_owned(), digest.unwrap_or_default());
         }
         differs
     }

@@ -24,10 +24,11 @@ use plurix_jobs::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
+use crate::control::OutputTail;
 use delivery::Delivery;
 use inputs::Inputs;
 use native::Native;
-pub(crate) use options::{Options, StartOptions};
+pub(crate) use options::{Intent, Options, StartOptions, find_program};
 
 /// The heap root of the [`JobRecord`].
 const NAME: &str = "program";
@@ -81,6 +82,7 @@ pub(crate) struct JobApp {
     is_temporary: bool,
     local_directory: Option<PathBuf>,
     is_heap_copied: bool,
+    intent: Intent,
     /// The size of the streams at the latest poll, and the time until which they count as fast.
     streamed: (u64, Instant),
 }
@@ -101,13 +103,14 @@ impl JobApp {
             submission,
             workers: start.workers,
             number: 0,
-            output: Delivery::new(options.keeps_output, start.is_temporary)?,
+            output: Delivery::new(options)?,
             waits: WaitReporter::default(),
             native,
             is_quiet: options.is_quiet,
             is_temporary: start.is_temporary,
             local_directory: None,
             is_heap_copied: options.is_heap_copied,
+            intent: options.intent,
             streamed: (0, Instant::now()),
         })
     }
@@ -117,13 +120,21 @@ impl JobApp {
         directory.try_for_each(|it| NativeState::spool(station, number, it, !self.is_heap_copied))
     }
 
-    /// Cancels a job that cannot be resumed, and deletes the backups of its files.
-    fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
-        if self.is_temporary && self.native.is_some() {
-            let clean_up = |it: &mut Station| native::clean_up(it, self.number);
-            plurix_jobs::cancel_with(station, self.number, clean_up)?.transpose()?;
-        }
+    /// Cancels the job, and deletes the backups of its files.
+    fn discard(&self, station: &mut Station) -> Result<(), AppError> {
+        let clean_up = |it: &mut Station| match self.native {
+            Some(_) => native::clean_up(it, self.number),
+            None => Ok(()),
+        };
+        plurix_jobs::cancel_with(station, self.number, clean_up)?.transpose()?;
         Ok(())
+    }
+
+    fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
+        match self.is_temporary && self.native.is_some() {
+            true => self.discard(station),
+            false => Ok(()),
+        }
     }
 }
 
@@ -136,7 +147,12 @@ fn to_app_error(error: JobError) -> AppError {
 
 impl App for JobApp {
     fn root(&self) -> &'static str {
-        NAME
+        // A job that is discarded does not count as resumed.
+        if self.intent == Intent::Discard {
+            ""
+        } else {
+            NAME
+        }
     }
 
     fn set_local_directory(&mut self, path: PathBuf) {
@@ -157,12 +173,19 @@ impl App for JobApp {
             let inputs: Inputs = load_json(tx, INPUTS, record.inputs)?;
             Ok(Some((record.number, inputs)))
         })?;
+        if self.intent == Intent::Discard {
+            self.number = existing.as_ref().map_or(0, |it| it.0);
+            return existing.map_or(Ok(()), |_| self.discard(station));
+        }
         self.number = match existing {
             Some((number, original)) => {
                 let job = find(station, number).map_err(to_app_error)?;
                 let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
                 if self.workers.is_none_or(|it| usize::from(it) == job.workers) {
                     self.inputs.adopt_workers(&original);
+                }
+                if self.intent == Intent::Resume {
+                    self.inputs.adopt_variables(&original);
                 }
                 let is_resumable = job.language == Language::Native && job.state == State::Running;
                 let mut changed = Vec::new();
@@ -181,7 +204,7 @@ impl App for JobApp {
                 }
                 if let Some(input) = self.inputs.difference(&original, ended) {
                     return Err(AppError::Input(format!(
-                        "the heap holds a job that differs from this command in {input}; repeat \
+                        "the directory holds a job that differs from this command in {input}; repeat \
                          the original command to resume it, or use a new --dir"
                     )));
                 }
@@ -200,7 +223,12 @@ impl App for JobApp {
                 self.stored = original;
                 number
             }
+            None if self.intent == Intent::Resume => {
+                let text = "the job's data is missing; start it again with 'plurix run'";
+                return Err(AppError::Input(text.to_owned()));
+            }
             None => {
+                self.output.tail.iter().for_each(OutputTail::on_new_job);
                 self.stored = self.inputs.clone();
                 let save_record = |tx: &mut Transaction<'_>, number| {
                     self.native
@@ -229,6 +257,9 @@ impl App for JobApp {
     }
 
     fn resume(&mut self, station: &mut Station, _: u32) -> Result<Option<u64>, AppError> {
+        if self.intent == Intent::Discard {
+            return Ok(None);
+        }
         // The stations spread the job's workers among themselves.
         let is_running = set_checkpoint_policy(station, self.number, self.submission.checkpoints)?;
         let job = poll(station, self.number).map_err(to_app_error)?;
@@ -236,6 +267,9 @@ impl App for JobApp {
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
+        if self.intent == Intent::Discard {
+            return Ok(Progress::default());
+        }
         let job = poll(station, self.number).map_err(to_app_error)?;
         let is_suspended = station
             .transaction(|tx| suspension(tx, self.number))?
@@ -285,6 +319,9 @@ impl App for JobApp {
     }
 
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
+        if self.intent == Intent::Discard {
+            return Ok(Report::default());
+        }
         self.output.close(station)?;
         if let Some(code) = station.transaction(|tx| suspension(tx, self.number))? {
             let mut report = Report::default()

@@ -17,7 +17,7 @@ use super::options::{InvalidationPolicy, StartOptions};
 use crate::output;
 use crate::signals::IS_STOPPING;
 
-/// Time after which `plurix submit` explains that it waits for its input.
+/// Time after which `plurix cluster submit` explains that it waits for its input.
 const INPUT_NOTICE_AFTER: Duration = Duration::from_secs(2);
 /// Time for which the end of a resumable job's input is held back. A stop signal also kills the
 /// writer of a pipe, and may reach it first.

@@ -10,9 +10,10 @@ use rustix::fs::{Access, access};
 
 use super::native::Native;
 use super::{stdin, to_app_error};
+use crate::control::OutputTail;
 
 /// Options for running an executable.
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Options {
     /// The job's configuration.
     #[command(flatten)]
@@ -29,6 +30,23 @@ pub(crate) struct Options {
     /// Whether the heap has replicas or backups, which must contain the job's streams.
     #[arg(skip)]
     pub(crate) is_heap_copied: bool,
+    #[arg(skip)]
+    pub(crate) intent: Intent,
+    /// Receives a copy of the output, if the job has a directory.
+    #[arg(skip)]
+    pub(crate) tail: Option<OutputTail>,
+}
+
+/// What a command does with the job in its directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// Start it, or resume it if the command and its environment are the same.
+    #[default]
+    Run,
+    /// Resume it, in any environment.
+    Resume,
+    /// Cancel it, and delete the backups of its files.
+    Discard,
 }
 
 /// The configuration of a job, apart from its command line.
@@ -94,7 +112,7 @@ impl StartOptions {
             }
             Language::Rust if self.profile => {
                 "--profile applies only to executables that are not linked with Plurix; use \
-                 'plurix top' for a Rust job"
+                 'plurix cluster top' for a Rust job"
             }
             Language::Rust if self.always_distribute => {
                 "--always-distribute applies only to executables that are not linked with Plurix"
@@ -171,7 +189,7 @@ fn search_path(name: &OsStr) -> Option<PathBuf> {
     candidates.find(|it| it.is_file() && access(it, Access::EXEC_OK).is_ok())
 }
 
-fn find_program(name: &OsStr) -> PathBuf {
+pub(crate) fn find_program(name: &OsStr) -> PathBuf {
     search_path(name).unwrap_or_else(|| name.into())
 }
 

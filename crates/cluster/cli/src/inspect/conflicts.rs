@@ -1,5 +1,5 @@
-//! `plurix inspect conflicts`: shows the cache lines that cause transaction conflicts, the objects
-//! that contain them, and suggested fixes.
+//! `plurix cluster inspect conflicts`: shows the cache lines that cause transaction conflicts, the
+//! objects that contain them, and suggested fixes.
 //!
 //! ```text
 //!  page server: cache lines, rejected stations, bytes written ──┐
@@ -18,10 +18,10 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix inspect conflicts 127.0.0.1:7700
-  plurix inspect conflicts node-1:7700 --reset
+  plurix cluster inspect conflicts 127.0.0.1:7700
+  plurix cluster inspect conflicts node-1:7700 --reset
       Show the counters and then reset them
-  plurix inspect conflicts node-1:7700 --json |
+  plurix cluster inspect conflicts node-1:7700 --json |
       jq '.cache_lines[] | select(.kind == \"false_sharing\")'
 
 Two transactions conflict if one reads a 64-byte cache line that the other writes, even if they

@@ -1,4 +1,4 @@
-//! `plurix inspect`: shows what a running cluster's heap contains and how it is used.
+//! `plurix cluster inspect`: shows what a running cluster's heap contains and how it is used.
 
 mod conflicts;
 mod pages;

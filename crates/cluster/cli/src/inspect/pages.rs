@@ -1,5 +1,5 @@
-//! `plurix inspect pages`: shows how the heap's pages are allocated, which stations cache them, and
-//! which commit last wrote them.
+//! `plurix cluster inspect pages`: shows how the heap's pages are allocated, which stations cache
+//! them, and which commit last wrote them.
 
 use std::str::FromStr;
 
@@ -13,8 +13,8 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix inspect pages 127.0.0.1:7700
-  plurix inspect pages node-1:7700 --range 65568..66000 --json | jq '.[] | select(.use == \"slab\")'
+  plurix cluster inspect pages 127.0.0.1:7700
+  plurix cluster inspect pages node-1:7700 --range 65568..66000 --json | jq '.[] | select(.use == \"slab\")'
 
 A page is 4 KiB. For a large block, only the first 256 pages are queried, which is marked with '+'.";
 

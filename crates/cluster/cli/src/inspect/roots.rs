@@ -1,4 +1,5 @@
-//! `plurix inspect roots`: lists the named roots of a heap with their types, offsets and sizes.
+//! `plurix cluster inspect roots`: lists the named roots of a heap with their types, offsets and
+//! sizes.
 
 use clap::Args;
 
@@ -8,8 +9,8 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix inspect roots 127.0.0.1:7700
-  plurix inspect roots node-1:7700 --keys keys --json | jq '.[] | [.name, .bytes]'
+  plurix cluster inspect roots 127.0.0.1:7700
+  plurix cluster inspect roots node-1:7700 --keys keys --json | jq '.[] | [.name, .bytes]'
 
 The type column is a fingerprint of the value's layout. Equal fingerprints mean equal types.";
 

@@ -1,4 +1,4 @@
-//! `plurix cancel`: cancels a running job.
+//! `plurix cluster cancel`: cancels a running job.
 
 use anyhow::bail;
 use clap::Args;
@@ -11,7 +11,7 @@ use crate::executable::native::clean_up;
 
 const EXAMPLES: &str = "\
 Example:
-  plurix cancel 3 --join node-1:7700";
+  plurix cluster cancel 3 --join node-1:7700";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -1,4 +1,4 @@
-//! `plurix jobs`: lists the jobs in a heap and their states.
+//! `plurix cluster jobs`: lists the jobs in a heap and their states.
 
 use plurix_jobs::{Job, State, list};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use crate::{Exit, output};
 
 pub(crate) const EXAMPLES: &str = "\
 Example:
-  plurix jobs --join node-1:7700 --json";
+  plurix cluster jobs --join node-1:7700 --json";
 
 pub(crate) fn list_jobs(options: &QueryArgs) -> anyhow::Result<Exit> {
     let jobs = list(&mut join_observer(&options.server)?)?;
@@ -21,7 +21,7 @@ pub(crate) fn list_jobs(options: &QueryArgs) -> anyhow::Result<Exit> {
         return Ok(Exit::Done);
     }
     if jobs.is_empty() {
-        output::eprint_line("no jobs; submit one with 'plurix submit'");
+        output::eprint_line("no jobs; submit one with 'plurix cluster submit'");
         return Ok(Exit::Done);
     }
     let header = "number|state|exit code|workers|checkpoints|elapsed|command";

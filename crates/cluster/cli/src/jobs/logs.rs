@@ -1,5 +1,5 @@
-//! `plurix logs`: prints a job's committed output, which a rollback after a station failure cannot
-//! undo.
+//! `plurix cluster logs`: prints a job's committed output, which a rollback after a station failure
+//! cannot undo.
 
 use std::io::{Write as _, stderr};
 use std::time::{Duration, SystemTime};
@@ -22,8 +22,8 @@ const RECONNECTS_MAX: u32 = 20;
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix logs 3 --join node-1:7700
-  plurix logs 3 --join node-1:7700 --follow
+  plurix cluster logs 3 --join node-1:7700
+  plurix cluster logs 3 --join node-1:7700 --follow
       Stream the output until the job finishes, and exit with the job's exit code";
 
 #[derive(Debug, Args)]

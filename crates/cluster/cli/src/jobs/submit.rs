@@ -1,4 +1,4 @@
-//! `plurix submit`: stores an executable in the heap as a job for the stations to run.
+//! `plurix cluster submit`: stores an executable in the heap as a job for the stations to run.
 
 use std::ffi::OsString;
 
@@ -13,11 +13,11 @@ use crate::{Exit, UsageError, output};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix submit --join node-1:7700 --workers 4 ./fft -m20 -p4
+  plurix cluster submit --join node-1:7700 --workers 4 ./fft -m20 -p4
       Print the job number and return; the cluster's stations run the job
-  plurix submit --join node-1:7700 pigz -k data.tar
-  plurix logs 1 --join node-1:7700 --follow
-  plurix submit --join node-1:7700 ./barnes < input";
+  plurix cluster submit --join node-1:7700 pigz -k data.tar
+  plurix cluster logs 1 --join node-1:7700 --follow
+  plurix cluster submit --join node-1:7700 ./barnes < input";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

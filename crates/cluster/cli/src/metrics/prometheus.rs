@@ -121,7 +121,10 @@ const STATION_STATS: Metrics<StationStats> = metrics! { |it|
     plurix_station_commit_seconds Histogram(it.commit_latency) "Time from a commit's request to its reply."
     plurix_station_miss_seconds Histogram(it.miss_latency) "Time to fetch a page after a cache miss."
     plurix_team_checkpoint_overdue_seconds Gauge(it.team.checkpoint_overdue_ms) / 1e3 "Time since the team's last checkpoint if the next one is overdue, otherwise 0."
-    plurix_team_warning Gauge(u32::from(it.team.warning.is_some())) "Whether the station reports a problem of its team; plurix status shows which."
+    plurix_job_checkpoints_total Counter(it.team.checkpoints.unwrap_or_default().count) "Checkpoints of the job that the station runs."
+    plurix_job_at_risk_seconds Gauge(it.team.checkpoints.unwrap_or_default().at_risk_ms) / 1e3 "Run time that a failure of that job would lose now."
+    plurix_job_blocked Gauge(u32::from(it.team.program.as_ref().is_some_and(|it| it.obstacle.is_some()))) "Whether the state of that job prevents checkpoints."
+    plurix_team_warning Gauge(u32::from(it.team.warning.is_some())) "Whether the station reports a problem of its team; plurix cluster status shows which."
 };
 
 const REPLICA: Metrics<ServerStatus> = metrics! { |it|

@@ -7,11 +7,13 @@ mod checkpoint_stats;
 mod config;
 mod fault_injection;
 mod hosts;
+mod job_monitor;
 mod kill_spec;
 mod monitor;
 pub(crate) mod options;
 mod progress;
 mod recovery_times;
+mod requeue;
 mod stats;
 mod summary;
 mod timeline_recorder;
@@ -22,6 +24,7 @@ use plurix_launcher::{EXIT_PREEMPTED, Error, Outcome};
 
 use crate::{Exit, output};
 use config::Config;
+use job_monitor::JobMonitor;
 use monitor::Monitor;
 pub(crate) use options::Options;
 pub(crate) use workload::Workload;
@@ -37,6 +40,9 @@ pub(crate) fn run(
     options.verbose |= app.executable().is_none();
     let has_summary = options.verbose || options.chaos.duration().is_some();
     let json = options.json;
+    let allocation = requeue::prepare(&mut options, app.executable().is_some())?;
+    let job = app.executable();
+    let mut job = job.and_then(|it| JobMonitor::new(it, (&options, matches), allocation));
     let Config {
         app,
         cluster,
@@ -44,7 +50,13 @@ pub(crate) fn run(
     } = config::resolve(app, &mut options, matches)?;
     options.timeline.iter().try_for_each(|file| file.check())?;
     let mut monitor = Monitor::new(&options, chaos);
+    job.iter_mut().for_each(|it| it.configure(&cluster));
+    (monitor.job, monitor.hides_members) = (job, cluster.is_native && !options.verbose);
     let outcome = plurix_launcher::run(cluster, app, &mut monitor);
+    let ending = monitor
+        .job
+        .take()
+        .map(|it| it.finish(&outcome, &monitor.view));
     let backup_error = monitor
         .stats
         .backup_error
@@ -60,11 +72,20 @@ pub(crate) fn run(
             Ok(Outcome::Preempted) => Exit::Code(EXIT_PREEMPTED),
             Ok(_) => Exit::Interrupted,
         };
-        if let Some(dir) = &options.dir {
-            monitor.view.info(format_args!(
-                "interrupted; the heap is in {}, run the same command to resume",
+        let ending = ending.unwrap_or_default();
+        if let Some(allocation) = ending.expired {
+            return allocation.requeue(ending.has_progressed, &monitor.view);
+        }
+        match &options.dir {
+            Some(dir) => monitor.view.info(format_args!(
+                "interrupted; the job is in {}, run the same command to resume",
                 dir.display()
-            ));
+            )),
+            None if ending.is_executable => monitor.view.announce(
+                "warning: the job's work is discarded, because it has no directory; a job that is \
+                 started with --dir can be resumed",
+            ),
+            None => {}
         }
         return Ok(exit);
     };

@@ -3,10 +3,11 @@
 use std::time::Instant;
 
 use plurix_jobs::app::{self, Progress};
-use plurix_launcher::{Event, ExitCause, Injection, MemberId, Observer, Report};
+use plurix_launcher::{Event, ExitCause, Injection, MemberId, Observer, Report, UserRequest};
 
 use super::chaos::ChaosSchedule;
 use super::fault_injection::Injector;
+use super::job_monitor::JobMonitor;
 use super::kill_spec::KillSchedule;
 use super::options::Options;
 use super::progress::ProgressView;
@@ -23,12 +24,19 @@ pub(super) struct Monitor {
     pub(super) stats: RunStats,
     recorder: TimelineRecorder,
     injector: Injector,
+    /// Set for a user's executable.
+    pub(super) job: Option<JobMonitor>,
+    /// Set if the user need not know about stations and page servers.
+    pub(super) hides_members: bool,
     progress: Option<Progress>,
     started_at: Instant,
 }
 
 impl Observer for Monitor {
     fn on_event(&mut self, at: Instant, event: Event) {
+        if let Some(job) = &mut self.job {
+            job.on_event(&event, &self.view);
+        }
         let stats = &mut self.stats;
         match event {
             Event::Message(level, text) => self.view.print(level, text),
@@ -54,6 +62,7 @@ impl Observer for Monitor {
                 self.progress = Some(progress);
                 self.on_commit(at, commit);
             }
+            Event::Checkpointed(..) => {}
             Event::WorkDone => {
                 stats.work_done = Some(at);
                 self.recorder.begin_stage("finish", at);
@@ -83,6 +92,10 @@ impl Observer for Monitor {
         }
         injection
     }
+
+    fn poll_request(&mut self) -> Option<UserRequest> {
+        self.job.as_mut()?.poll()
+    }
 }
 
 impl Monitor {
@@ -95,6 +108,8 @@ impl Monitor {
         Self {
             view: ProgressView::new(options.verbosity()),
             recorder: TimelineRecorder::new(options.timeline.clone()),
+            job: None,
+            hides_members: false,
             progress: None,
             started_at: Instant::now(),
             stats,
@@ -178,7 +193,15 @@ impl Monitor {
             format!("at {:.2} s", since.as_secs_f64())
         });
         self.view
-            .info(format_args!("{member} failed ({cause}) {when}"));
+            .info(match (self.hides_members, member.is_server()) {
+                (false, _) => format!("{member} failed ({cause}) {when}"),
+                (true, false) => {
+                    format!("plurix: a process that runs the job failed ({cause}) {when}")
+                }
+                (true, true) => {
+                    format!("plurix: a process that stores the job failed ({cause}) {when}")
+                }
+            });
     }
 
     fn on_ready(&mut self, at: Instant, member: MemberId, ready: &Ready) {
@@ -221,8 +244,9 @@ impl Monitor {
             failure.ready_after_ms = Some(after.as_secs_f64() * 1e3);
             failure.incarnation = incarnation;
             let after = format_duration(after);
-            self.view
-                .info(format_args!("{member} recovered after {after} {detail}"));
+            if !self.hides_members {
+                (self.view).info(format_args!("{member} recovered after {after} {detail}"));
+            }
         }
     }
 

@@ -57,9 +57,14 @@ pub(crate) struct Options {
         default_value_t
     )]
     pub(super) on_failure: OnFailure,
-    /// Data directory for the heap. An existing heap is resumed [default: a temporary directory].
+    /// The job's directory, which holds its checkpoints. An existing job is resumed [default: a
+    /// temporary directory].
     #[arg(long, global = true)]
     pub(super) dir: Option<PathBuf>,
+    /// In a Slurm batch job, stop before the time limit and requeue the job until it is done. The
+    /// default for --dir is then plurix-JOB_ID.
+    #[arg(long, global = true)]
+    pub(super) requeue: bool,
     /// Address for the page server to listen on, so that stations on other machines can join
     /// [default: a Unix socket in the data directory].
     #[arg(long, global = true, value_name = "ADDR")]
@@ -136,6 +141,11 @@ pub(crate) enum OnFailure {
 }
 
 impl Options {
+    /// Makes the run print nothing but warnings.
+    pub(crate) fn silence(&mut self) {
+        (self.quiet, self.verbose, self.json) = (true, false, false);
+    }
+
     pub(super) fn verbosity(&self) -> Level {
         if self.quiet {
             Level::Warnings
@@ -179,7 +189,7 @@ impl ForwardedArgs {
 }
 
 /// Returns the options of `A` that the user set, as arguments to forward to a child process.
-fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
+pub(super) fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
     let mut args = Vec::new();
     for option in A::augment_args(clap::Command::new("")).get_arguments() {
         let id = option.get_id().as_str();

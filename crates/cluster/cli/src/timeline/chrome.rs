@@ -68,7 +68,7 @@ pub(super) fn trace(timeline: &Timeline) -> String {
 /// Returns a synthetic pid for `lane`. A lane spans several real processes, one per restart.
 fn pid(lane: Lane) -> u32 {
     match lane {
-        Lane::Program => 1,
+        Lane::Program | Lane::Job | Lane::Checkpoints | Lane::Repeated => 1,
         Lane::Server(0) => 2,
         // There are at most nine page servers, so this cannot collide with a station's pid.
         Lane::Server(number) => u32::MAX - number,

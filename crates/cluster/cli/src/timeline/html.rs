@@ -1,7 +1,7 @@
 //! Writes a timeline as a self-contained HTML page: a scrollable SVG chart, followed by the run's
 //! report.
 
-use super::model::Timeline;
+use super::model::{Lane, Timeline};
 use super::svg::{self, WIDTH, escape};
 
 /// Horizontal scale of the chart. The total width is clamped to [`WIDTH`] and [`WIDTH_MAX`].
@@ -27,7 +27,9 @@ box.addEventListener('scroll',stay);document.querySelector('#fit').addEventListe
 
 /// Returns the timeline as an HTML document.
 pub(super) fn page(timeline: &Timeline) -> String {
-    let width = timeline.duration().as_secs_f64() * PIXELS_PER_SECOND;
+    // A job's report is an overview of hours or days.
+    let is_job = timeline.tracks.contains_key(&Lane::Job);
+    let width = timeline.duration().as_secs_f64() * PIXELS_PER_SECOND * f64::from(!is_job);
     let chart = svg::render(timeline, width.clamp(WIDTH, WIDTH_MAX).round());
     let title = escape(&timeline.title);
     let report = timeline.report.as_deref().map(escape);

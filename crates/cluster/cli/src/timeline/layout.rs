@@ -26,9 +26,13 @@ pub(super) fn rows(track: &Track, end: Timestamp) -> (Vec<&Span>, Vec<Vec<&Span>
 }
 
 /// Returns the smallest tick interval that divides `total` into at most `max_ticks` parts. The
-/// interval is 1, 2 or 5 times a power of ten.
+/// interval is 1, 2 or 5 times a power of ten of microseconds, minutes or hours.
 pub(super) fn tick_interval(total: Duration, max_ticks: u32) -> Duration {
-    let mut unit = Duration::from_micros(1);
+    let mut unit = match total.as_secs() / u64::from(max_ticks.max(1)) {
+        ..50 => Duration::from_micros(1),
+        50..1200 => Duration::from_secs(60),
+        _ => Duration::from_secs(3600),
+    };
     loop {
         for factor in [1, 2, 5] {
             let step = unit * factor;
@@ -43,6 +47,8 @@ pub(super) fn tick_interval(total: Duration, max_ticks: u32) -> Duration {
 /// Formats an axis label with the precision that the tick interval `step` requires.
 pub(super) fn format_tick(at: Duration, step: Duration) -> String {
     match step {
+        step if step.as_secs() >= 3600 => format!("{} h", at.as_secs() / 3600),
+        step if step.as_secs() >= 60 => format!("{} min", at.as_secs() / 60),
         step if step >= Duration::from_secs(1) => format!("{} s", at.as_secs()),
         step if step >= Duration::from_millis(100) => format!("{:.1} s", at.as_secs_f64()),
         step if step >= Duration::from_millis(1) => format!("{} ms", at.as_millis()),

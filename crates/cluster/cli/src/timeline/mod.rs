@@ -72,6 +72,10 @@ impl TryFrom<PathBuf> for TimelineFile {
 }
 
 impl TimelineFile {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Checks that the file is writable, so that a bad path is reported before the run starts.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         let created = self.temp_file();

@@ -2,6 +2,7 @@
 //! number.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -23,6 +24,11 @@ pub(crate) enum Lane {
     Server(u32),
     /// A station, by number. 0 if the number is unknown.
     Station(u32),
+    /// The runs of a job, with its processes below.
+    Job,
+    Checkpoints,
+    /// The work that a job has done again after a failure.
+    Repeated,
 }
 
 impl Lane {
@@ -33,6 +39,9 @@ impl Lane {
             Self::Server(number) => format!("page server {number}"),
             Self::Station(0) => "station".to_owned(),
             Self::Station(number) => format!("station {number}"),
+            Self::Job => "job".to_owned(),
+            Self::Checkpoints => "checkpoints".to_owned(),
+            Self::Repeated => "repeated work".to_owned(),
         }
     }
 }
@@ -157,6 +166,23 @@ impl Timeline {
             begin: at,
             end: None,
             details,
+        });
+    }
+
+    /// Adds a span that has ended.
+    pub(crate) fn span(
+        &mut self,
+        lane: Lane,
+        kind: SpanKind,
+        name: String,
+        time: Range<Timestamp>,
+    ) {
+        self.tracks.entry(lane).or_default().spans.push(Span {
+            kind,
+            name,
+            begin: time.start,
+            end: Some(time.end.max(time.start)),
+            details: Details::new(),
         });
     }
 

@@ -35,6 +35,21 @@ const MIN_BAR_WIDTH: f64 = 1.5;
 const CHAR_WIDTH: f64 = 6.4;
 /// Minimum distance between two axis labels, in pixels.
 const TICK_SPACING: f64 = 80.0;
+/// The CSS classes of bars, with their meanings.
+const CLUSTER_LEGEND: [(&str, &str); 6] = [
+    ("leader", "page server running"),
+    ("running", "station running"),
+    ("recovery", "recovering"),
+    ("start", "starting"),
+    ("replay", "replaying the log"),
+    ("operation", "other operation"),
+];
+const JOB_LEGEND: [(&str, &str); 4] = [
+    ("running", "run"),
+    ("operation", "process"),
+    ("leader", "checkpoint"),
+    ("recovery", "repeated work"),
+];
 const CSS: &str = include_str!("svg.css");
 
 /// Renders `timeline` as an SVG document that is `width` pixels wide.
@@ -138,7 +153,7 @@ impl Renderer<'_> {
         let (from, to) = (self.x(span.begin), self.x(end));
         let bar_width = (to - from).max(MIN_BAR_WIDTH);
         let class = match (span.kind, lane) {
-            (SpanKind::Running, Lane::Server(_)) => "leader",
+            (SpanKind::Running, Lane::Server(_) | Lane::Checkpoints) => "leader",
             (SpanKind::Reported, _) if span.name == "replay" => "replay",
             (kind, _) => kind.name(),
         };
@@ -214,14 +229,11 @@ impl Renderer<'_> {
     fn legend(&self, y: f64) -> String {
         let mut out = String::new();
         let mut x = LEFT;
-        for (class, text) in [
-            ("leader", "page server running"),
-            ("running", "station running"),
-            ("recovery", "recovering"),
-            ("start", "starting"),
-            ("replay", "replaying the log"),
-            ("operation", "other operation"),
-        ] {
+        let (classes, failure) = match self.timeline.tracks.contains_key(&Lane::Job) {
+            true => (&JOB_LEGEND[..], "failure"),
+            false => (&CLUSTER_LEGEND[..], "kill -9"),
+        };
+        for (class, text) in classes {
             out += &format!(
                 "<rect class=\"{class}\" x=\"{x:.1}\" y=\"{:.1}\" width=\"12\" height=\"10\" \
                      rx=\"2\"/><text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">{text}</text>",
@@ -232,7 +244,7 @@ impl Renderer<'_> {
         }
         out.push_str(&cross("x", x + 5.0, y - 4.0, 4.5));
         out += &format!(
-            "<text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">kill -9</text>",
+            "<text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">{failure}</text>",
             x + 15.0
         );
         out

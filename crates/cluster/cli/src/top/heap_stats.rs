@@ -1,4 +1,5 @@
-//! Computes the heap and station statistics of `plurix top` from two consecutive status samples.
+//! Computes the heap and station statistics of `plurix cluster top` from two consecutive status
+//! samples.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Formats the heap summary and the station table of `plurix top`.
+//! Formats the heap summary and the station table of `plurix cluster top`.
 
 use super::heap_stats::{HeapView, StationRow};
 use super::team_table::{Line, LineKind, UNKNOWN, table_lines};

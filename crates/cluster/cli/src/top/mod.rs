@@ -1,4 +1,4 @@
-//! `plurix top`: shows live statistics of stations and teams.
+//! `plurix cluster top`: shows live statistics of stations and teams.
 //!
 //! ```text
 //!  teams ──slots in the heap──► Observer ──► TeamsView ──┬─► text lines ──┬─► terminal UI
@@ -33,12 +33,12 @@ use team_table::Line;
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix top 127.0.0.1:7700
-  plurix top node-1:7700 --keys keys --interval 5s
-  plurix top unix:heap/socket --once
-  plurix top --via a --dir job
-  plurix top node-1:7700 --json | jq '.teams[] | [.name, .phases, .imbalance]'
-  plurix top node-1:7700 --json | jq '.stations[] | [.station, .recent.commits_per_s]'
+  plurix cluster top 127.0.0.1:7700
+  plurix cluster top node-1:7700 --keys keys --interval 5s
+  plurix cluster top unix:heap/socket --once
+  plurix cluster top --via a --dir job
+  plurix cluster top node-1:7700 --json | jq '.teams[] | [.name, .phases, .imbalance]'
+  plurix cluster top node-1:7700 --json | jq '.stations[] | [.station, .recent.commits_per_s]'
 
 Keys: q, Esc or Ctrl-C quits, v switches the view, s changes the sort column, r reverses the order.
 If stdout is not a terminal, a table is printed for each sample until the command is interrupted or

@@ -1,4 +1,4 @@
-//! The interactive terminal UI of `plurix top`.
+//! The interactive terminal UI of `plurix cluster top`.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -178,7 +178,7 @@ impl Screen {
     /// Returns the rows to draw, starting at the top of the screen.
     fn rows(&self) -> Vec<StyledContent<String>> {
         let title = format!(
-            "plurix top  {}, every {}; q quits, v view, s sort ({}), r reverse",
+            "plurix cluster top  {}, every {}; q quits, v view, s sort ({}), r reverse",
             self.address,
             format_duration(self.interval),
             self.sort.name()
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(
             rows(&loaded_screen()),
             [
-                "plurix top  node-1:7700, every 1.00 s; q quits, v view, s sort (number), r reverse",
+                "plurix cluster top  node-1:7700, every 1.00 s; q quits, v view, s sort (number), r reverse",
                 "",
                 "jacobi: running; stations 2, workers 4; 12.00 s; imbalance 25 %",
                 "rank    state  phase  wait  phases/s  faults/s  fetches/s  pages/s  diffs/s  notices/s  bytes/s",

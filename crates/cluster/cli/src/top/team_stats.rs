@@ -1,5 +1,5 @@
-//! Computes the team statistics of `plurix top` from two consecutive samples of the stations'
-//! counters.
+//! Computes the team statistics of `plurix cluster top` from two consecutive samples of the
+//! stations' counters.
 
 use std::time::Duration;
 

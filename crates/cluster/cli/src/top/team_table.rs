@@ -1,4 +1,4 @@
-//! Formats the team tables of `plurix top`, for both the terminal UI and plain output.
+//! Formats the team tables of `plurix cluster top`, for both the terminal UI and plain output.
 
 use super::team_stats::{Station, StationState, Team, TeamRates, TeamState, TeamsView};
 use crate::table;

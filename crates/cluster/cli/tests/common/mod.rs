@@ -109,12 +109,12 @@ pub(crate) fn stations(address: &str) -> Vec<(u64, u64)> {
 }
 
 pub(crate) fn status_json(address: &str) -> Value {
-    json(&format!("status --join {address} --json"))
+    json(&format!("cluster status --join {address} --json"))
 }
 
 /// Returns the leader's list of page servers, which is empty if there is no leader.
 pub(crate) fn page_servers(address: &str) -> Vec<Value> {
-    let list = output(&format!("members list --join {address} --json"));
+    let list = output(&format!("cluster members list --join {address} --json"));
     serde_json::from_slice(&list.stdout).unwrap_or_default()
 }
 
@@ -382,14 +382,16 @@ impl Member {
 pub(crate) fn issue_keys() -> (Scratch, TestPath) {
     let dir = Scratch::new();
     let authority = dir.join("authority");
-    json(&format!("keys init {} --json", authority.display()));
+    json(&format!("cluster keys init {} --json", authority.display()));
     let node = issue_machine_keys(&authority, "node-1", "--host 0.0.0.0");
     (dir, node)
 }
 
 /// Issues keys for the machine `name`, and returns their directory.
 pub(crate) fn issue_machine_keys(authority: &TestPath, name: &str, options: &str) -> TestPath {
-    text(&format!("keys issue {authority} --name {name} {options}"));
+    text(&format!(
+        "cluster keys issue {authority} --name {name} {options}"
+    ));
     authority.join(name)
 }
 

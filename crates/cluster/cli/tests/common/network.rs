@@ -68,7 +68,7 @@ impl Network {
         let lan = plurix_skip::or_skip("namespaces", Lan::new(count, None))?;
         let dir = Scratch::new();
         let authority = dir.join("authority");
-        json(&format!("keys init {authority} --json"));
+        json(&format!("cluster keys init {authority} --json"));
         let host = |namespace, name: &str, ip: String| Host {
             namespace: Namespace(namespace),
             disk: dir.join(format!("disk-of-{name}")),

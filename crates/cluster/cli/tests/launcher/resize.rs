@@ -152,13 +152,13 @@ fn slow_status_and_top_reach_a_job_through_any_of_its_hosts() {
     let hosts = Hosts::new();
     let mut run = hosts.run(&format!("--hosts a,b,c --dir job {JACOBI} 100000000"));
     run.wait_for_log("commits/s");
-    for line in ["status --via b", "top --once --via c"] {
+    for line in ["cluster status --via b", "cluster top --once --via c"] {
         wait_until(line, || {
             let shown = assert_succeeds(&mut hosts.command(&format!("{line} --dir job"))).stdout;
             String::from_utf8_lossy(&shown).contains("a failure now would lose")
         });
     }
-    let other = hosts.command("status --via a --dir other").output();
+    let other = hosts.command("cluster status --via a --dir other").output();
     assert_fails(&other.unwrap(), 1, &["host a does not run a job"]);
     run.signal(Signal::INT);
     assert_eq!(run.wait(), Some(85), "{}", run.log());

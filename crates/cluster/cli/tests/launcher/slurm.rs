@@ -43,12 +43,12 @@ impl Slurm {
         let hostname = hostname.trim().split('.').next().unwrap();
         let mut config = format!(
             "ClusterName=test\nSlurmctldHost={hostname}({controller})\nSlurmUser=root\n\
-             AuthInfo=socket={dir}/munge.socket\nStateSaveLocation={dir}/state\n\
+             AuthInfo=socket={dir}/munge.socket,cred_expire=5\nStateSaveLocation={dir}/state\n\
              SlurmdSpoolDir={dir}/spool-%n\nSlurmctldPidFile={dir}/slurmctld.pid\n\
              SlurmdPidFile={dir}/%n.pid\nSlurmctldLogFile={dir}/slurmctld.log\n\
              SlurmdLogFile={dir}/%n.log\nProctrackType=proctrack/linuxproc\n\
              TaskPlugin=task/none\nMpiDefault=none\nSelectType=select/cons_tres\n\
-             SlurmdParameters=config_overrides\nSchedulerParameters=batch_sched_delay=0\n"
+             SlurmdParameters=config_overrides\nSchedulerParameters=batch_sched_delay=0,sched_interval=2\n"
         );
         for (number, host) in network.hosts().iter().enumerate() {
             config += &format!("NodeName=node{number} NodeAddr={} CPUs=1\n", host.ip);
@@ -93,6 +93,12 @@ impl Slurm {
         self.command(self.network.switch(), program, arguments)
     }
 
+    fn is_idle(&self) -> bool {
+        let jobs = self.client("squeue", "--noheader").output().unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+        jobs.status.success() && jobs.stdout.is_empty()
+    }
+
     fn daemon(&mut self, node: Option<usize>, program: &str, arguments: &str) {
         let host = node.map_or(self.network.switch(), |it| self.network.host(it));
         let mut command = self.command(host, program, arguments);
@@ -112,11 +118,7 @@ fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let job = format!("--json {} fill 4 x", job::program());
     sbatch.arg(script).args(job.split(' '));
     assert!(sbatch.output().unwrap().status.success());
-    wait_until("the end of the batch job", || {
-        let jobs = slurm.client("squeue", "--noheader").output().unwrap();
-        std::thread::sleep(Duration::from_millis(100));
-        jobs.status.success() && jobs.stdout.is_empty()
-    });
+    wait_until("the end of the batch job", || slurm.is_idle());
     let read = |name| fs::read_to_string(slurm.network.dir().join(name)).unwrap();
     let sample = serde_json::from_str::<Value>(&read("batch.out"));
     let sample = sample.unwrap_or_else(|_| panic!("{}", read("batch.err")));
@@ -148,4 +150,42 @@ fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let down = "update NodeName=node1 State=DOWN Reason=test";
     assert!(slurm.client("scontrol", down).status().unwrap().success());
     run.summary();
+}
+
+/// Tasks 1 and 2 of an array need three minutes. Task 3 holds a device that prevents checkpoints.
+#[test]
+#[ignore = "takes four minutes"]
+fn requeued_array_tasks_outlast_their_time_limit_or_stop_without_progress() {
+    let Some(slurm) = Slurm::start() else {
+        return;
+    };
+    let dir = slurm.network.dir();
+    let script = r#"#!/bin/bash
+        echo >>allocations-$SLURM_ARRAY_TASK_ID
+        plurix run --requeue bash -c '[ $0 != 3 ] || exec 9</dev/fuse
+            for i in $(seq 180); do echo $i; echo $i >>file-$0; sleep 1; done' $SLURM_ARRAY_TASK_ID
+        echo "exit $?""#;
+    write_file(dir, "job.sh", script.as_bytes());
+    let options = "--array=1-3 --time=1 --output=out-%a --error=err-%a job.sh";
+    assert_succeeds(&mut slurm.client("sbatch", options));
+    let read = |name: &str, task| fs::read_to_string(dir.join(format!("{name}-{task}")));
+    // Each step must make progress within the timeout.
+    let progress = || [1, 2].map(|it| read("file", it).unwrap_or_default().len());
+    while !slurm.is_idle() {
+        let before = progress();
+        wait_until("progress", || progress() != before || slurm.is_idle());
+    }
+    let numbers = String::from_iter((1..=180).map(|it| format!("{it}\n")));
+    for task in [1, 2] {
+        let errors = read("err", task).unwrap();
+        assert_eq!(
+            read("out", task).unwrap(),
+            format!("{numbers}exit 0\n"),
+            "{errors}"
+        );
+        assert_eq!(read("file", task).unwrap(), numbers, "{errors}");
+        assert!(read("allocations", task).unwrap().len() >= 4);
+    }
+    assert!(read("err", 3).unwrap().contains("is not requeued"));
+    assert_eq!(read("allocations", 3).unwrap().len(), 1);
 }

@@ -2,6 +2,7 @@
 //!
 //! All programs run as an unprivileged user, unless they need several hosts.
 
+mod control;
 mod distributed;
 mod files;
 mod inventory;
@@ -195,7 +196,7 @@ impl Run<'_> {
 
     /// Returns the number of checkpoints of a job that was started with [`RUN`].
     fn checkpoints(&self) -> u64 {
-        let script = "$PLURIX jobs --json --join unix:../heap/socket";
+        let script = "$PLURIX cluster jobs --json --join unix:../heap/socket";
         let output = self.sandbox.shell("native", script).output().unwrap();
         let jobs: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         jobs[0]["checkpoints"].as_u64().unwrap_or(0)
@@ -204,7 +205,7 @@ impl Run<'_> {
     /// Waits until a job on `cluster` has a checkpoint, or has ended.
     fn wait_for_remote_checkpoint(&mut self, cluster: &Cluster) {
         let line = format!(
-            "status --json --via node1 --dir {}",
+            "cluster status --json --via node1 --dir {}",
             self.sandbox.0.join("heap")
         );
         poll_every(Duration::from_millis(50), "a checkpoint", || {

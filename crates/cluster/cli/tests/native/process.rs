@@ -134,9 +134,9 @@ fn libraries_come_from_the_heap() {
     // The job waits for a station until its executable and its own copy of libc are gone.
     let script = "mkdir ../lib; cp $(ldd ../streams | grep -o '/.*libc.so.6') ../lib; ../streams \
                   count; $PLURIX page-server --dir heap --listen unix:socket >/dev/null & until \
-                  $PLURIX submit --join unix:socket ../streams count >/dev/null; do sleep 0.05; \
+                  $PLURIX cluster submit --join unix:socket ../streams count >/dev/null; do sleep 0.05; \
                   done; echo broken >../lib/libc.so.6; rm ../streams; $PLURIX station --join \
-                  unix:socket >/dev/null & $PLURIX logs 1 --follow --join unix:socket; $PLURIX \
+                  unix:socket >/dev/null & $PLURIX cluster logs 1 --follow --join unix:socket; $PLURIX cluster \
                   shutdown --join unix:socket >&2; wait";
     let outcome = sandbox.native(script);
     assert_eq!(

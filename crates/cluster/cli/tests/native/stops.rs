@@ -61,7 +61,7 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
         }
         sandbox.release(0);
         let stopped = run.finish();
-        stopped.assert_fails(85, "the final checkpoint has committed");
+        stopped.assert_fails(85, "the final checkpoint is stored");
         assert!(!stopped.log.contains("restarted"), "{}", stopped.log);
         release_all(&sandbox);
         sandbox.start(&script).finish().assert_fails(0, RESTORED);
@@ -101,7 +101,7 @@ fn slow_the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
     shut_down(&run, true);
     signal_all(&process_tree(Pid::from_child(&run.child.0)), Signal::TERM);
     let first = run.finish();
-    first.assert_fails(85, "the final checkpoint has committed");
+    first.assert_fails(85, "the final checkpoint is stored");
     release_all(&sandbox);
     let second = start().finish();
     second.assert_fails(0, RESTORED);

@@ -69,13 +69,13 @@ fn a_new_station_retries_a_submitted_job_that_has_crashed() {
     };
     let script = r"ulimit -c 0; to='--join unix:socket'
         $PLURIX page-server --dir ../heap --listen unix:socket >&2 &
-        until $PLURIX submit $to ../fragile 11 >&2; do sleep 0.1; done
+        until $PLURIX cluster submit $to ../fragile 11 >&2; do sleep 0.1; done
         $PLURIX station $to >&2 &
-        until $PLURIX logs 1 $to 2>&1 | grep -q 'point 1'; do sleep 0.1; done
+        until $PLURIX cluster logs 1 $to 2>&1 | grep -q 'point 1'; do sleep 0.1; done
         kill $!; wait $!; touch ../1 ../2 ../unsuitable; $PLURIX station $to >&2 &
-        $PLURIX logs 1 --follow $to; echo $?; rm ../unsuitable; $PLURIX station $to >&2 &
-        while $PLURIX jobs $to 2>&1 | grep -q 'new station'; do sleep 0.1; done
-        $PLURIX logs 1 --follow $to; $PLURIX shutdown $to >&2; wait";
+        $PLURIX cluster logs 1 --follow $to; echo $?; rm ../unsuitable; $PLURIX station $to >&2 &
+        while $PLURIX cluster jobs $to 2>&1 | grep -q 'new station'; do sleep 0.1; done
+        $PLURIX cluster logs 1 --follow $to; $PLURIX cluster shutdown $to >&2; wait";
     let outcome = sandbox.start(script).finish();
     assert_eq!(outcome.text(), format!("139\n{SUM}"), "{}", outcome.log);
 }

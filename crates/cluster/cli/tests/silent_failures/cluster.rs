@@ -99,7 +99,7 @@ impl Cluster {
 
     /// A client command, such as `status`, with further `arguments`.
     pub(crate) fn client(&self, command: &str, arguments: &str) -> Command {
-        let line = format!("{command} --join {} {arguments}", self.addresses());
+        let line = format!("cluster {command} --join {} {arguments}", self.addresses());
         self.network.switch().plurix_with_keys(&line)
     }
 
@@ -124,7 +124,7 @@ impl Cluster {
     /// Returns the host of the leader.
     pub(super) fn leader(&self) -> usize {
         wait_for("a leader", || {
-            let members = self.query("members list");
+            let members = self.query("cluster members list");
             let mut members = members.as_array()?.iter();
             let leader = members.find(|member| member["role"] == "leader")?;
             let mut addresses = self.addresses();

@@ -11,7 +11,7 @@ const STEPS: u64 = 1500;
 /// A job that has taken a checkpoint, and runs slowly until the test lets it finish.
 struct Job {
     cluster: Cluster,
-    /// `plurix logs --follow`, which runs through all faults.
+    /// `plurix cluster logs --follow`, which runs through all faults.
     follower: Member,
 }
 
@@ -42,7 +42,7 @@ impl Job {
         let count = || {
             let job = &self.cluster.query("jobs")[0];
             assert_eq!(job["state"], "running", "{job}");
-            let overview = self.cluster.query("top --once");
+            let overview = self.cluster.query("cluster top --once");
             overview["teams"][0]["stations"][0]["total"]["checkpoints"].as_u64()
         };
         // The count starts from zero when the team re-forms. Wait for two increases, because the

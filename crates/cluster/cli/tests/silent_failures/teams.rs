@@ -111,7 +111,7 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
         "demo jacobi --side {side} --iterations {iterations} --stations 2 --dir {dir} --json"
     ));
     let is_running = wait_for("the first phases", || {
-        let top = output(&format!("top unix:{dir}/socket --json --once"));
+        let top = output(&format!("cluster top unix:{dir}/socket --json --once"));
         let top: Value = serde_json::from_slice(&top.stdout).unwrap_or_default();
         let is_running = top["teams"][0]["state"] == "running";
         (is_running || run.has_exited()).then_some(is_running)

@@ -111,8 +111,9 @@ impl RunDir {
         ensure!(
             intact.len() > lost.len(),
             Directory: "only {} of {} page servers in {dir} have their data, which is not a \
-             quorum; restore a backup, or start and stop 'plurix page-server --force-new-cluster \
-             --dir {survivor}' and resume with --page-servers 1 --dir {survivor}",
+             quorum; restore a backup, or start and stop 'plurix cluster page-server \
+             --force-new-cluster --dir {survivor}' and resume with --page-servers 1 --dir \
+             {survivor}",
             intact.len(),
             self.servers
         );

@@ -31,6 +31,9 @@ pub(crate) enum StopCause {
     /// A stop signal to the named member or host.
     #[error("{0} has received a stop signal")]
     Reported(String),
+    /// A request of the run's observer, with its reason.
+    #[error("{0}")]
+    Requested(&'static str),
     /// The launcher cannot deliver the program's output.
     #[error("the job's output cannot be written")]
     Output,

@@ -14,7 +14,7 @@ use plurix_checkpoint::{
 };
 use plurix_protocol::team::{BarrierKind, CheckpointChain, CheckpointRequest};
 use plurix_wire::message::PageRange;
-use plurix_wire::message::introspection::TeamHealth;
+use plurix_wire::message::introspection::{CheckpointTiming, ProgramStats, TeamHealth, Transfer};
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointState};
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, TeamId};
@@ -50,6 +50,9 @@ pub struct CheckpointStore {
     loaded: Vec<Extent>,
     /// Pages that the next checkpoint should include, so that old shards can be deleted.
     rewrite: Vec<Range<u32>>,
+    program: ProgramStats,
+    /// The arguments of the latest call of [`is_due`](Self::is_due).
+    outlook: Option<(u64, bool)>,
 }
 
 #[derive(Debug)]
@@ -106,6 +109,8 @@ impl CheckpointStore {
             upload: None,
             loaded: Vec::new(),
             rewrite: Vec::new(),
+            program: ProgramStats::default(),
+            outlook: None,
         })
     }
 
@@ -158,6 +163,7 @@ impl CheckpointStore {
     /// Waits until requested pages have arrived, or until one of `wake` is readable.
     pub fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<Extent>> {
         self.wait(wake, Duration::MAX, |store| !store.loaded.is_empty())?;
+        self.report_transferred(self.loaded.iter().map(|it| it.0.len() as u64).sum());
         Ok(std::mem::take(&mut self.loaded))
     }
 
@@ -175,14 +181,28 @@ impl CheckpointStore {
     /// Returns whether a checkpoint of about `pages` pages is due. Also publishes the schedule and
     /// whether a checkpoint `is_overdue` in the cluster's status.
     pub fn is_due(&mut self, pages: u64, is_overdue: bool) -> bool {
-        let checkpoints = self.scheduler.timing(pages);
-        let overdue = checkpoints.filter(|_| is_overdue);
+        self.outlook = Some((pages, is_overdue));
+        self.report(|it| it.transfer = None);
+        self.scheduler.is_due(pages)
+    }
+
+    /// Changes what the cluster's status shows about the process.
+    pub fn report(&mut self, change: impl FnOnce(&mut ProgramStats)) {
+        change(&mut self.program);
+        let timing = self.outlook.and_then(|it| self.scheduler.timing(it.0));
+        let overdue = timing.filter(|_| self.outlook.is_some_and(|it| it.1));
+        let count = self.count;
         self.session.set_health(TeamHealth {
             checkpoint_overdue_ms: overdue.map_or(0, |it| it.at_risk_ms),
-            checkpoints,
+            checkpoints: timing.map(|it| CheckpointTiming { count, ..it }),
+            program: Some(self.program.clone()),
             ..TeamHealth::default()
         });
-        self.scheduler.is_due(pages)
+    }
+
+    fn report_transferred(&mut self, pages: u64) {
+        let bytes = pages * PAGE_BYTES as u64;
+        self.report(|it| it.transfer.iter_mut().for_each(|it| it.bytes += bytes));
     }
 
     /// Starts a checkpoint. It must contain the pages that have changed since the last committed
@@ -197,6 +217,10 @@ impl CheckpointStore {
         let barrier = CheckpointBarrier { ordinal, base };
         self.client.machine.submit(self.chain.begin(barrier, None));
         self.upload = Some(Upload { barrier, attempt });
+        self.program.transfer = Some(Transfer {
+            expected_bytes: self.outlook.map_or(0, |it| it.0) * PAGE_BYTES as u64,
+            ..Transfer::default()
+        });
     }
 
     /// Adds pages to the checkpoint, replacing any earlier version. Returns `false` if the
@@ -234,10 +258,9 @@ impl CheckpointStore {
         let Some(upload) = &mut self.upload else {
             return Ok(false);
         };
-        upload.attempt.pages += batch
-            .iter()
-            .map(|it| u64::from(it.range.count))
-            .sum::<u64>();
+        let pages = batch.iter().map(|it| u64::from(it.range.count)).sum();
+        upload.attempt.pages += pages;
+        self.report_transferred(pages);
         self.client.machine.on_collected(Some((batch, is_last)));
         self.handle_events().map(|()| true)
     }

@@ -34,6 +34,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 const BUSY_JOURNAL_BYTES: u64 = 1 << 20;
 /// Time after which the user is first told that a due checkpoint is not possible.
 const WARN_AFTER: Duration = Duration::from_secs(1);
+/// Minimum interval between two reports of the program's processes.
+const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// Number of bytes that are read and sent together.
 const BATCH_BYTES: u64 = 256 << 10;
 /// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
@@ -104,6 +106,7 @@ pub(crate) struct Checkpointer {
     /// How long the next obstacle must last to be reported.
     warn_after: Duration,
     obstacles: Obstacles,
+    report_at: Instant,
 }
 
 impl Checkpointer {
@@ -139,6 +142,7 @@ impl Checkpointer {
             has_failed: false,
             warn_after: WARN_AFTER,
             obstacles,
+            report_at: Instant::now(),
         }
     }
 
@@ -198,6 +202,7 @@ impl Checkpointer {
                 // The cost grows with the number of processes.
                 measure_at = now + (500 * now.elapsed()).min(Duration::from_secs(1));
             }
+            self.report_program()?;
             let resident = resident.max(self.shared.modified_pages.load(Ordering::Relaxed));
             if self.shared.needs_space.swap(false, Ordering::Relaxed) {
                 // An obstacle makes the checkpoint follow as soon as it is possible.
@@ -241,6 +246,7 @@ impl Checkpointer {
                 Ok(()) => {
                     obstacle = None;
                     self.obstacles.on_checkpoint(&self.shared.heap)?;
+                    self.store.report(|it| it.obstacle = None);
                 }
                 Err(Process(Error::Gone)) => {}
                 Err(Process(error @ (Error::Host { .. } | Error::NodeLost(_)))) => {
@@ -250,6 +256,22 @@ impl Checkpointer {
             }
             period = POLL_PERIOD;
         }
+    }
+
+    /// Publishes the obstacle and the processes for `plurix status` and `plurix top`.
+    fn report_program(&mut self) -> Result<()> {
+        let now = Instant::now();
+        if now >= self.report_at {
+            let ids = self.main.call(|process, _| Ok(process.ids()))?;
+            let (start, processes) = (Instant::now(), crate::processes::largest(&ids));
+            self.report_at = now
+                + REPORT_PERIOD
+                    .max(500 * start.elapsed())
+                    .min(10 * REPORT_PERIOD);
+            let obstacle = self.obstacles.reported.clone();
+            (self.store).report(|it| (it.obstacle, it.processes) = (obstacle, processes));
+        }
+        Ok(())
     }
 
     /// Takes a checkpoint if that is possible soon, and deletes the backups of all but the latest.

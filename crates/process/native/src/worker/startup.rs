@@ -3,8 +3,8 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
-use plurix::Station;
 use plurix::checkpoint::CheckpointStore;
+use plurix::{Station, Transfer};
 use plurix_jobs::Job;
 use plurix_jobs::native::{NativeState, Program, tag};
 use plurix_process::distributed::{Home, HomeOptions};
@@ -48,6 +48,12 @@ impl Startup {
         let heap = Heap::new(station, number, store.failure_timeout());
         let latest = load_latest(&mut store, &state)?;
         let saved = latest.as_ref().map(|(_, state)| state);
+        let transfer = saved.map(|it| Transfer {
+            is_restore: true,
+            bytes: 0,
+            expected_bytes: it.index.pages.len(),
+        });
+        store.report(|it| it.transfer = transfer);
         let output = saved.map_or_else(Output::default, |it| it.output.clone());
         let shared = Arc::new(Shared {
             output: Mutex::new(output.resume(

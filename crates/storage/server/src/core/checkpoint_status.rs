@@ -1,5 +1,5 @@
 //! Exchanges the status of the latest checkpoint among the replicated page servers, for
-//! `plurix members list`.
+//! `plurix cluster members list`.
 
 use std::collections::BTreeMap;
 

@@ -19,6 +19,7 @@ use plurix_jobs::native::NativeState;
 use plurix_jobs::{Entry, OutputReader, Stream};
 use serde::{Deserialize, Serialize};
 
+use crate::control::OutputTail;
 use crate::output;
 use destination::{Destination, History, Position};
 use revision::RevisionStore;
@@ -84,6 +85,7 @@ pub(super) struct Delivery {
     pub(super) reader: OutputReader,
     /// The whole output, if it is captured instead of being written to standard output.
     pub(super) captured: Option<String>,
+    pub(super) tail: Option<OutputTail>,
     /// The entries that have been read, but not completely written.
     queue: VecDeque<Entry>,
     /// Standard output, followed by standard error unless that is the same file.
@@ -98,7 +100,8 @@ pub(super) struct Delivery {
 
 impl Delivery {
     /// Inspects the standard streams. Call this before anything is printed.
-    pub(super) fn new(is_captured: bool, is_temporary: bool) -> Result<Self, AppError> {
+    pub(super) fn new(options: &super::Options) -> Result<Self, AppError> {
+        let (is_captured, is_temporary) = (options.keeps_output, options.start.is_temporary);
         let mut destinations = vec![
             Destination::open(io::stdout()).map_err(AppError::file(NAMES[0]))?,
             Destination::open(io::stderr()).map_err(AppError::file(NAMES[1]))?,
@@ -107,6 +110,7 @@ impl Delivery {
         Ok(Self {
             reader: OutputReader::new(0),
             captured: is_captured.then(String::new),
+            tail: options.tail.clone(),
             queue: VecDeque::new(),
             destinations,
             record: (!is_captured && !is_temporary).then(Record::default),
@@ -235,6 +239,7 @@ impl Delivery {
             for Destination { history, .. } in &mut self.destinations {
                 history.written = history.written.max(Position::after(entry));
             }
+            self.tail.iter().for_each(|it| it.push(entry));
             self.queue.pop_front();
         }
         Ok(())

@@ -36,9 +36,9 @@ const WORKERS: &str = "PLURIX_WORKERS";
 
 /// Runs `program` on a team and returns its result. Call it once, from `main`.
 ///
-/// - Started with `plurix run` or `plurix submit`, the executable runs as one process per worker,
-///   takes checkpoints, and survives the failure of any process or host. The call returns only in
-///   the process of worker 0, and the exit code of that process is the job's.
+/// - Started with `plurix run` or `plurix cluster submit`, the executable runs as one process per
+///   worker, takes checkpoints, and survives the failure of any process or host. The call returns
+///   only in the process of worker 0, and the exit code of that process is the job's.
 /// - Started directly, it runs on one thread per CPU, or on `PLURIX_WORKERS` threads, without
 ///   checkpoints and without a [heap](super::Setup::transaction).
 ///

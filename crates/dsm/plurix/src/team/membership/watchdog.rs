@@ -81,6 +81,7 @@ impl Warnings {
             is_incomplete,
             checkpoint_overdue_ms: overdue.map_or(0, |age| age.as_millis() as u64),
             checkpoints: self.checkpoints,
+            program: None,
         };
         if health == self.current {
             return;

@@ -174,7 +174,7 @@ impl Checkpoints {
         self.scheduler.interval(self.expected_pages(dirty_pages))
     }
 
-    /// The figures that `plurix status` shows, or `None` if the team takes no checkpoints.
+    /// The figures that `plurix cluster status` shows, or `None` if the team takes no checkpoints.
     pub(crate) fn timing(&self, dirty_pages: u64) -> Option<CheckpointTiming> {
         self.scheduler.timing(self.expected_pages(dirty_pages))
     }

@@ -125,7 +125,8 @@ impl<V: View> Peer<V> {
         self.try_pass()
     }
 
-    /// Opens the barrier on a station that has released others, in response to [`Command::OpenBarrier`].
+    /// Opens the barrier on a station that has released others, in response to
+    /// [`Command::OpenBarrier`].
     pub fn open_barrier(&mut self) -> Result<(), Error> {
         self.try_pass()?;
         self.drain_loopback()

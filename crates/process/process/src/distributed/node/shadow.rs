@@ -30,7 +30,7 @@ use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee};
 use crate::{PAGE_BYTES, RangeSet, procfs};
 
-/// Missing, unmapped and write-protected shared memory (Linux 5.19), with the details of each fault.
+/// Missing, unmapped and write-protected shared memory (Linux 5.19), with the details of faults.
 const FEATURES: u32 = uapi::UFFD_FEATURE_MISSING_SHMEM
     | uapi::UFFD_FEATURE_MINOR_SHMEM
     | uapi::UFFD_FEATURE_WP_HUGETLBFS_SHMEM

@@ -1,0 +1,162 @@
+//! Reads and writes the files in a job's control directory.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use plurix::envelope::Format;
+use plurix::private;
+use plurix_launcher::lease::CONTROL_DIRECTORY;
+use rustix::fs::OFlags;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::record::{Record, State, unix_ms};
+
+pub(super) const STATUS: (&str, Format) = ("status", Format::new("job status", 1));
+pub(super) const INVOCATION: (&str, Format) = ("invocation", Format::new("job invocation", 1));
+pub(super) const EVENTS: &str = "events";
+pub(super) const OUTPUT: &str = "output";
+pub(super) const REQUESTS: &str = "requests";
+
+/// Maximum interval between two updates of a running job's record.
+pub(super) const UPDATE_PERIOD: Duration = Duration::from_secs(2);
+/// Interval at which commands read the record while they wait.
+pub(super) const POLL_PERIOD: Duration = Duration::from_millis(200);
+/// A record of this age is watched for an update, because the hosts' clocks may differ.
+const STALE_AFTER: Duration = Duration::from_secs(10);
+/// A log of this size replaces its predecessor.
+const LOG_BYTES_MAX: u64 = 2 << 20;
+
+/// The command that has last run a job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Invocation {
+    /// The explicit options, each as `--NAME` or `--NAME=VALUE`.
+    pub(crate) options: Vec<OsString>,
+    pub(crate) command: Vec<OsString>,
+    pub(crate) working_directory: OsString,
+    /// The file on standard input, and the offset at which the program has started to read it.
+    #[serde(default)]
+    pub(crate) input: Option<(OsString, u64)>,
+    /// The canonical path of the job's directory.
+    pub(crate) dir: OsString,
+}
+
+/// A job's directory, as the user has named it.
+#[derive(Debug, Clone)]
+pub(super) struct Directory(pub(super) PathBuf);
+
+impl Directory {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.0.join(CONTROL_DIRECTORY).join(name)
+    }
+
+    pub(super) fn load<T: DeserializeOwned>(
+        &self,
+        (name, format): (&str, Format),
+    ) -> io::Result<T> {
+        let bytes = read(&self.path(name))?;
+        let json = format.payload(&bytes).map_err(io::Error::other)?;
+        Ok(serde_json::from_slice(json)?)
+    }
+
+    /// Replaces a file atomically.
+    pub(super) fn store(
+        &self,
+        (name, format): (&str, Format),
+        value: &impl Serialize,
+        is_durable: bool,
+    ) -> io::Result<()> {
+        let temporary = self.path(name).with_extension("new");
+        let mut file = private::create(&temporary)?;
+        file.write_all(&format.wrap(&serde_json::to_vec(value)?))?;
+        is_durable.then(|| file.sync_data()).transpose()?;
+        drop(file);
+        fs::rename(temporary, self.path(name))
+    }
+
+    /// Appends to a log, of which the directory retains the most recent part.
+    pub(super) fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let path = self.path(name);
+        if path.metadata().is_ok_and(|it| it.len() >= LOG_BYTES_MAX) {
+            fs::rename(&path, path.with_extension("old"))?;
+        }
+        let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE | OFlags::NOFOLLOW;
+        private::open_with(&path, flags)?.write_all(bytes)
+    }
+
+    /// Opens the older and the newer part of a log, if they exist.
+    pub(super) fn open_log(&self, name: &str) -> [Option<File>; 2] {
+        let path = self.path(name);
+        [path.with_extension("old"), path].map(|it| private::open(&it).ok())
+    }
+
+    /// Returns the job's record, with the state [`Lost`](State::Lost) if its run has vanished.
+    pub(super) fn record(&self) -> anyhow::Result<Record> {
+        let (start, first) = (Instant::now(), self.load_record()?);
+        let mut record = first.clone();
+        while record.state.is_active() {
+            let age = Duration::from_millis(unix_ms().abs_diff(record.updated_unix_ms));
+            if record.owner.exists() == Some(false) || start.elapsed() > 2 * UPDATE_PERIOD {
+                // The run may have ended normally since the record was read.
+                let mut last = self.load_record()?;
+                if last == record {
+                    (last.state, last.transfer, last.processes) = (State::Lost, None, Vec::new());
+                }
+                return Ok(last);
+            }
+            if age < STALE_AFTER || record != first {
+                break;
+            }
+            std::thread::sleep(POLL_PERIOD);
+            record = self.load_record()?;
+        }
+        Ok(record)
+    }
+
+    fn load_record(&self) -> anyhow::Result<Record> {
+        let dir = self.0.display();
+        match self.load(STATUS) {
+            // Another NFS client has replaced the file.
+            Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => {
+                std::thread::sleep(POLL_PERIOD);
+                Ok(self.load(STATUS)?)
+            }
+            Err(error) if private::is_gone(&error) && self.0.is_dir() => bail!(
+                "{dir} has no record of a job; it gets one when 'plurix run --dir {dir}' has \
+                 started or resumed a program"
+            ),
+            Err(error) if private::is_gone(&error) => bail!(
+                "the directory {dir} does not exist; name the --dir of 'plurix run', or see \
+                 'plurix cluster --help' for a permanent cluster"
+            ),
+            loaded => loaded.with_context(|| {
+                format!("cannot read the job's status in {dir}, which the next run writes again")
+            }),
+        }
+    }
+
+    /// Returns the disk space that the directory occupies on this host, in bytes.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        use std::os::unix::fs::MetadataExt as _;
+        let (mut directories, mut bytes) = (vec![self.0.clone()], 0);
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+                let Ok(metadata) = entry.metadata() else {
+                    continue;
+                };
+                bytes += metadata.blocks() * 512;
+                directories.extend(metadata.is_dir().then(|| entry.path()));
+            }
+        }
+        bytes
+    }
+}
+
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    private::open(path)?.read_to_end(&mut bytes).map(|_| bytes)
+}

@@ -1,0 +1,59 @@
+//! `plurix logs`: prints the copy of a job's recent output.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
+use std::os::unix::fs::MetadataExt as _;
+
+use clap::Args;
+
+use super::DirArgs;
+use super::directory::{Directory, OUTPUT, POLL_PERIOD};
+use crate::{Exit, output};
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    job: DirArgs,
+    /// Print new output until the job stops.
+    #[arg(long, short)]
+    follow: bool,
+}
+
+pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
+    let directory = Directory(options.job.dir.clone());
+    // The inode that was read last, and the offset in it. The files are opened again each time,
+    // because an NFS client would not notice their growth.
+    let mut position = None::<(u64, u64)>;
+    loop {
+        let is_last = !directory.record()?.state.is_active() || !options.follow;
+        let files = Vec::from_iter(directory.open_log(OUTPUT).into_iter().flatten());
+        let inode = |it: &File| it.metadata().map_or(0, |it| it.ino());
+        let known = files
+            .iter()
+            .position(|it| Some(inode(it)) == position.map(|it| it.0));
+        if position.is_none() && files.len() > 1 {
+            output::eprint_line("warning: the directory keeps only the most recent output");
+        }
+        for file in &files[known.unwrap_or(0)..] {
+            let offset = position
+                .filter(|it| it.0 == inode(file))
+                .map_or(0, |it| it.1);
+            let bytes = read_from(file, offset)?;
+            if !output::print_bytes(&bytes) {
+                return Ok(Exit::Done);
+            }
+            position = Some((inode(file), offset + bytes.len() as u64));
+        }
+        if is_last {
+            return Ok(Exit::Done);
+        }
+        std::thread::sleep(POLL_PERIOD);
+    }
+}
+
+fn read_from(mut file: &File, offset: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.seek(io::SeekFrom::Start(offset))?;
+    file.read_to_end(&mut bytes).map(|_| bytes)
+}

@@ -1,0 +1,200 @@
+//! What a run records about its job. Times are in milliseconds, and cover all runs of the job.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::time::UNIX_EPOCH;
+
+use plurix::{CheckpointTiming, Transfer};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum State {
+    /// The program is being started or restored.
+    #[default]
+    Starting,
+    Running,
+    /// The run was asked to stop.
+    Stopped,
+    /// The run has ended with an error, and the job can be resumed.
+    Failed,
+    /// The run has stopped updating its record. Only readers of the record set this.
+    Lost,
+    Finished,
+}
+
+impl State {
+    pub(crate) fn is_active(self) -> bool {
+        matches!(self, Self::Starting | Self::Running)
+    }
+}
+
+/// How a job saves its work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Method {
+    #[default]
+    Checkpoints,
+    Transactions,
+    None,
+}
+
+/// The `plurix run` process of a job.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) host: String,
+    pub(crate) pid: i32,
+    /// Identifies the boot and the namespace in which `pid` is valid.
+    scope: String,
+}
+
+impl Owner {
+    pub(crate) fn current() -> Self {
+        let read =
+            |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+        let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+        Self {
+            host: read("hostname").trim().to_owned(),
+            pid: std::process::id() as i32,
+            scope: format!("{} {}", read("random/boot_id").trim(), namespace.display()),
+        }
+    }
+
+    /// Returns whether the process is alive, or `None` if this host cannot tell.
+    pub(super) fn exists(&self) -> Option<bool> {
+        let pid = Pid::from_raw(self.pid).filter(|_| self.scope == Self::current().scope)?;
+        // The link of a zombie cannot be read.
+        let link = fs::read_link(format!("/proc/{}/exe", self.pid));
+        let is_visible = || fs::metadata(format!("/proc/{}", self.pid)).is_ok();
+        let is_zombie = link.is_err_and(|it| it.kind() == ErrorKind::NotFound) && is_visible();
+        Some(test_kill_process(pid) != Err(Errno::SRCH) && !is_zombie)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Process {
+    pub(crate) pid: i32,
+    pub(crate) name: String,
+    pub(crate) cpu_percent: u64,
+    pub(crate) resident_bytes: u64,
+}
+
+/// One execution of the program, from its start or restore until it ends or fails. On several
+/// hosts, it can outlive a run.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Execution {
+    pub(crate) incarnation: u64,
+    pub(crate) first: CheckpointTiming,
+    pub(crate) latest: CheckpointTiming,
+    /// The work before this execution.
+    pub(crate) base_ms: u64,
+}
+
+/// The latest state of a job.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    pub(crate) state: State,
+    pub(crate) exit_code: Option<i32>,
+    pub(crate) error: Option<String>,
+    pub(crate) command: String,
+    pub(crate) owner: Owner,
+    /// Empty for a job on one host.
+    pub(crate) hosts: Vec<String>,
+    pub(crate) updated_unix_ms: u64,
+    pub(crate) method: Method,
+    /// The failures after which the job can continue, once it has a checkpoint.
+    pub(crate) survives: Vec<String>,
+    /// Why no checkpoint is possible.
+    pub(crate) obstacle: Option<String>,
+    pub(crate) checkpoints: u64,
+    pub(crate) next_checkpoint_ms: Option<u64>,
+    /// The expected duration of the next checkpoint, and the total duration of all so far.
+    pub(crate) checkpoint_cost_ms: u64,
+    pub(crate) checkpointing_ms: u64,
+    pub(crate) transfer: Option<Transfer>,
+    /// The run time without repetitions, and the part of it that no checkpoint contains.
+    pub(crate) work_ms: u64,
+    pub(crate) at_risk_ms: u64,
+    pub(crate) recoveries: u64,
+    pub(crate) repeated_ms: u64,
+    pub(crate) processes: Vec<Process>,
+    /// The size of the job's data on all hosts.
+    pub(crate) stored_bytes: u64,
+    /// The errors of this run's latest checkpoint requests, by their ids.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) answers: BTreeMap<u64, Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) execution: Option<Execution>,
+    /// The position of the first output that has not been copied to the directory.
+    pub(super) next_sequence: u64,
+}
+
+impl Record {
+    /// Returns the record of a new job.
+    pub(crate) fn new(command: String) -> Self {
+        Self {
+            command,
+            ..Self::default()
+        }
+    }
+
+    /// Takes over the totals of the `previous` run, and its command unless this one `is_explicit`.
+    pub(crate) fn continue_from(&mut self, previous: Self, is_explicit: bool) {
+        let new = std::mem::take(self);
+        *self = Self {
+            command: if is_explicit {
+                new.command
+            } else {
+                previous.command
+            },
+            checkpoints: previous.checkpoints,
+            checkpoint_cost_ms: previous.checkpoint_cost_ms,
+            checkpointing_ms: previous.checkpointing_ms,
+            work_ms: previous.work_ms,
+            at_risk_ms: previous.at_risk_ms,
+            recoveries: previous.recoveries,
+            repeated_ms: previous.repeated_ms,
+            execution: previous.execution,
+            next_sequence: previous.next_sequence,
+            ..new
+        };
+    }
+}
+
+/// An entry of a job's history.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "event", rename_all = "snake_case")]
+pub(crate) enum Event {
+    Start {
+        host: String,
+    },
+    End {
+        state: State,
+    },
+    Checkpoint {
+        number: u64,
+        duration_ms: u64,
+    },
+    /// The program continues from an earlier state.
+    Recovery {
+        failed_unix_ms: u64,
+        lost_ms: u64,
+    },
+    /// A process of the program has ended.
+    Process {
+        name: String,
+        duration_ms: u64,
+    },
+    Message {
+        text: String,
+    },
+}
+
+/// Returns the time since the Unix epoch.
+pub(crate) fn unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}

@@ -1,0 +1,110 @@
+//! `plurix report`: draws a job's history as a [timeline](crate::timeline).
+
+use std::io::{BufRead as _, BufReader};
+
+use clap::Args;
+
+use super::DirArgs;
+use super::directory::{Directory, EVENTS};
+use super::record::{Event, State};
+use super::status::Summary;
+use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, TimelineFile};
+use crate::timestamp::Timestamp;
+use crate::units::format_span;
+use crate::{Exit, output};
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    job: DirArgs,
+    /// The file to write: .html, .svg, or .json for ui.perfetto.dev.
+    #[arg(long, short, value_name = "FILE", default_value = "report.html")]
+    output: TimelineFile,
+}
+
+pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
+    let directory = Directory(options.job.dir.clone());
+    let summary = Summary::new(&directory, directory.record()?);
+    let files = directory.open_log(EVENTS).into_iter().flatten();
+    let lines = files.flat_map(|it| BufReader::new(it).split(b'\n').map_while(Result::ok));
+    // A crash can leave an incomplete line.
+    let mut events: Vec<(u64, Event)> = lines.flat_map(|it| serde_json::from_slice(&it)).collect();
+    // Some events are appended only when their consequences are known.
+    events.sort_by_key(|it| it.0);
+    options.output.write(&draw(&summary, events))?;
+    output::print_line(format_args!("wrote {}", options.output.path().display()));
+    Ok(Exit::Done)
+}
+
+fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
+    let (time, record) = (Timestamp::from_millis, &summary.record);
+    let begin = events.first().map_or(record.updated_unix_ms, |it| it.0);
+    let (mut timeline, mut history) = (Timeline::new(time(begin)), Vec::new());
+    for lane in [Lane::Job, Lane::Checkpoints, Lane::Repeated] {
+        timeline.close(lane, time(begin));
+    }
+    for (at, event) in events {
+        let until_now = |duration_ms| time(at.saturating_sub(duration_ms))..time(at);
+        let text = match event {
+            Event::Start { host } => {
+                timeline.switch(
+                    Lane::Job,
+                    SpanKind::Running,
+                    &host,
+                    time(at),
+                    Details::new(),
+                );
+                format!("a run starts on {host}")
+            }
+            Event::End { state } => {
+                timeline.close(Lane::Job, time(at));
+                match state {
+                    State::Finished => "the job finishes",
+                    State::Failed => "the run fails",
+                    State::Lost => "the run is killed",
+                    _ => "the run stops",
+                }
+                .to_owned()
+            }
+            Event::Checkpoint {
+                number,
+                duration_ms,
+            } => {
+                let name = format!("checkpoint {number}");
+                timeline.span(
+                    Lane::Checkpoints,
+                    SpanKind::Running,
+                    name,
+                    until_now(duration_ms),
+                );
+                continue;
+            }
+            Event::Process { name, duration_ms } => {
+                timeline.span(Lane::Job, SpanKind::Reported, name, until_now(duration_ms));
+                continue;
+            }
+            Event::Recovery {
+                failed_unix_ms,
+                lost_ms,
+            } => {
+                let (lost, failed) = (format_span(lost_ms), time(failed_unix_ms));
+                timeline.mark(Lane::Job, MarkKind::Kill, "failure", failed, Details::new());
+                let repetition = time(at)..time(at + lost_ms);
+                timeline.span(Lane::Repeated, SpanKind::Recovery, lost.clone(), repetition);
+                format!("the program recovers, and repeats {lost} of work")
+            }
+            Event::Message { text } => text.trim_end().to_owned(),
+        };
+        let at = std::time::UNIX_EPOCH + std::time::Duration::from_millis(at);
+        history.push(format!("{}  {text}", humantime::format_rfc3339_seconds(at)));
+    }
+    let text = [summary.lines().join("\n"), history.join("\n")].join("\n\n");
+    let title = format!(
+        "{}: {}",
+        record.command.replace(": ", " "),
+        summary.headline()
+    );
+    timeline.finish(time(record.updated_unix_ms), title, Some(text));
+    timeline
+}

@@ -1,0 +1,123 @@
+//! `plurix checkpoint` and `plurix stop`, which send a request to the job's run and await the
+//! result.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use plurix_launcher::UserRequest;
+
+use super::directory::{Directory, POLL_PERIOD, REQUESTS};
+use super::record::{Method, Record, State, unix_ms};
+use super::status::{Summary, describe_state, describe_transfer};
+use super::{DirArgs, QueryArgs, quote};
+use crate::{Exit, output};
+
+/// Interval between two reports of a long checkpoint.
+const REPORT_PERIOD: Duration = Duration::from_secs(5);
+const STOP: &str = "stop\n";
+const CHECKPOINT: &str = "checkpoint ";
+
+pub(super) fn parse(line: &str) -> Option<UserRequest> {
+    match line.strip_prefix(CHECKPOINT) {
+        Some(id) => id.trim_end().parse().ok().map(UserRequest::Checkpoint),
+        None => (line == STOP).then_some(UserRequest::Stop("'plurix stop' has requested it")),
+    }
+}
+
+/// Sends `request` to the run that wrote `first`. Returns the first record for which `is_answered`
+/// holds, or in which that run has ended.
+fn send(
+    directory: &Directory,
+    first: &Record,
+    request: &str,
+    is_answered: impl Fn(&Record) -> bool,
+) -> anyhow::Result<Record> {
+    let sent = directory.append(REQUESTS, request.as_bytes());
+    sent.with_context(|| format!("cannot write to {}", directory.0.display()))?;
+    let mut reported_at = Instant::now();
+    loop {
+        let record = directory.record()?;
+        ensure!(
+            record.owner == first.owner,
+            "another run has taken over the job; repeat the command"
+        );
+        if is_answered(&record) || !record.state.is_active() {
+            return Ok(record);
+        }
+        if reported_at.elapsed() >= REPORT_PERIOD {
+            reported_at = Instant::now();
+            output::eprint_line(match (record.transfer, record.obstacle) {
+                (Some(transfer), _) => describe_transfer(transfer),
+                (None, Some(cause)) => format!("waiting for a checkpoint: {cause}"),
+                (None, None) => "waiting for a checkpoint".to_owned(),
+            });
+        }
+        std::thread::sleep(POLL_PERIOD);
+    }
+}
+
+pub(super) fn checkpoint(options: &QueryArgs) -> anyhow::Result<Exit> {
+    let directory = Directory(options.job.dir.clone());
+    let mut record = directory.record()?;
+    if record.state.is_active() {
+        match (record.method, &record.obstacle) {
+            (Method::None, _) => bail!("the job was started without checkpoints"),
+            (Method::Transactions, _) => bail!("the job saves its work continuously"),
+            (Method::Checkpoints, Some(cause)) => bail!("no checkpoint is possible: {cause}"),
+            (Method::Checkpoints, None) => {}
+        }
+        // The ids increase, because the record keeps the highest.
+        let id = unix_ms() * 4096 + plurix_launcher::random() % 4096;
+        let is_answered = |it: &Record| it.answers.contains_key(&id);
+        record = send(
+            &directory,
+            &record,
+            &format!("{CHECKPOINT}{id}\n"),
+            is_answered,
+        )?;
+        match record.answers.get(&id) {
+            Some(Some(error)) => bail!("there is no new checkpoint: {error}"),
+            Some(None) => {
+                let number = record.checkpoints;
+                let print =
+                    |_: &_| output::print_line(format_args!("checkpoint {number} is stored"));
+                return output::print_result(
+                    options.json,
+                    &Summary::new(&directory, record),
+                    print,
+                );
+            }
+            None => {}
+        }
+    }
+    bail!("the job is not running: {}", describe_state(&record))
+}
+
+pub(super) fn stop(options: &DirArgs) -> anyhow::Result<Exit> {
+    let (directory, dir) = (
+        Directory(options.dir.clone()),
+        quote(options.dir.as_os_str()),
+    );
+    let mut record = directory.record()?;
+    let was_active = record.state.is_active();
+    if was_active {
+        record = send(&directory, &record, STOP, |_| false)?;
+    }
+    ensure!(
+        record.state != State::Lost || record.hosts.is_empty(),
+        "the job's 'plurix run' does not respond, but the job may still run on its hosts; attach \
+         to it with 'plurix resume {dir}', and then stop it"
+    );
+    ensure!(
+        record.state != State::Lost || record.owner.exists() != Some(true),
+        "the job does not respond; if it is suspended, continue it with SIGCONT or 'scontrol \
+         resume', and then stop it"
+    );
+    let is_saved = record.at_risk_ms == 0 && !matches!(record.state, State::Lost | State::Failed);
+    output::print_line(Summary::new(&directory, record).headline());
+    Ok(if is_saved || !was_active {
+        Exit::Done
+    } else {
+        Exit::Failed
+    })
+}

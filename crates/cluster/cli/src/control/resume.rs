@@ -1,0 +1,122 @@
+//! `plurix resume` and `plurix clean`, which run the job's recorded command again.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{Seek as _, SeekFrom};
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use plurix_launcher::lease::CONTROL_DIRECTORY;
+
+use super::directory::{Directory, INVOCATION, Invocation};
+use super::record::{Record, State};
+use super::status::describe_state;
+use super::{DirArgs, quote};
+use crate::arguments::job::Job;
+use crate::executable::Intent;
+use crate::{Exit, output, run};
+
+#[derive(Debug, Args)]
+pub(crate) struct ResumeOptions {
+    #[command(flatten)]
+    job: DirArgs,
+    /// In a Slurm batch job, stop before the time limit and requeue the job until it is done.
+    #[arg(long)]
+    requeue: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CleanOptions {
+    #[command(flatten)]
+    job: DirArgs,
+    /// Delete an unfinished job, with all of its work. The program's files stay as they are.
+    #[arg(long, short)]
+    force: bool,
+}
+
+pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
+    let directory = Directory(options.job.dir.clone());
+    let record = directory.record()?;
+    // A requeued job may start before its previous run counts as lost. The lease then decides.
+    ensure!(
+        !record.state.is_active() || options.requeue,
+        "the job is already {}",
+        describe_state(&record)
+    );
+    let mut job = prepare(&directory, &record, options.requeue.then_some("--requeue"))?;
+    job.program.intent = Intent::Resume;
+    run::run(job.program, job.cluster, &job.matches)
+}
+
+pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
+    let (directory, dir) = (
+        Directory(options.job.dir.clone()),
+        quote(options.job.dir.as_os_str()),
+    );
+    let (record, path) = (directory.record()?, directory.0.canonicalize()?);
+    ensure!(
+        !record.state.is_active(),
+        "the job is {}; stop it first with 'plurix stop {dir}'",
+        describe_state(&record)
+    );
+    ensure!(
+        options.force || record.state == State::Finished,
+        "the job has not finished; continue it with 'plurix resume {dir}', or delete its \
+             work with --force"
+    );
+    // The backups that a copy names belong to the original.
+    let is_copy =
+        |it: Invocation| it.dir != path && Path::new(&it.dir).join(CONTROL_DIRECTORY).exists();
+    if record.state != State::Finished && !directory.load(INVOCATION).is_ok_and(is_copy) {
+        // Only the job's own data names the backups of its files.
+        let mut job = prepare(&directory, &record, None)?;
+        job.program.intent = Intent::Discard;
+        job.cluster.silence();
+        let exit = run::run(job.program, job.cluster, &job.matches)?;
+        ensure!(exit == Exit::Done, "the job was not deleted");
+    }
+    plurix_launcher::lease::remove_job(&path, output::eprint_line)?;
+    if !record.hosts.is_empty() {
+        output::eprint_line(format_args!(
+            "if {dir} is not on a shared file system, delete it on {} too",
+            record.hosts.join(", ")
+        ));
+    }
+    Ok(Exit::Done)
+}
+
+/// Enters the job's working directory, and returns its command with one `extra` option.
+fn prepare(directory: &Directory, record: &Record, extra: Option<&str>) -> anyhow::Result<Job> {
+    let invocation = directory.load::<Invocation>(INVOCATION);
+    let invocation = invocation.context("cannot read the job's command; repeat it by hand")?;
+    let (dir, original) = (directory.0.canonicalize()?, Path::new(&invocation.dir));
+    // The files of a copy must not be confused with those of the original.
+    ensure!(
+        dir == original,
+        "the job was moved or copied from {}; in its new working directory, run: plurix run --dir \
+         {} {}",
+        original.display(),
+        dir.display(),
+        record.command
+    );
+    let working = Path::new(&invocation.working_directory);
+    std::env::set_current_dir(working).with_context(|| {
+        format!(
+            "cannot enter the job's working directory {}",
+            working.display()
+        )
+    })?;
+    // If the file is missing, the run reports that its input differs.
+    if let Some((path, offset)) = invocation.input
+        && let Ok(mut file) = File::open(path)
+    {
+        file.seek(SeekFrom::Start(offset))?;
+        rustix::stdio::dup2_stdin(file)?;
+    }
+    let line = [OsString::from("--dir"), dir.into()].into_iter();
+    let line = line.chain(invocation.options).chain(extra.map(Into::into));
+    Ok(Job::parse(
+        line.chain(["--".into()]).chain(invocation.command),
+    )?)
+}

@@ -1,0 +1,244 @@
+//! `plurix status` and `plurix top`: whether a job is protected, and what it is doing.
+
+use std::io::IsTerminal as _;
+
+use clap::Args;
+use crossterm::cursor::MoveTo;
+use crossterm::terminal::{Clear, ClearType};
+use plurix::Transfer;
+use serde::Serialize;
+
+use super::directory::{Directory, UPDATE_PERIOD};
+use super::record::{Method, Record, State, unix_ms};
+use super::{QueryArgs, quote};
+use crate::units::{format_bytes, format_span};
+use crate::{Exit, output, table};
+
+#[derive(Debug, Args)]
+pub(crate) struct TopOptions {
+    #[command(flatten)]
+    query: QueryArgs,
+    /// Print one sample and exit.
+    #[arg(long)]
+    once: bool,
+}
+
+/// A job's record with the conclusions from it. This is the JSON output.
+#[derive(Debug, Serialize)]
+pub(super) struct Summary {
+    /// Whether a failure loses only the work since a recent checkpoint.
+    is_protected: bool,
+    cause: Option<String>,
+    remedy: Option<String>,
+    overhead_percent: f64,
+    disk_bytes: u64,
+    #[serde(flatten)]
+    pub(super) record: Record,
+    #[serde(skip)]
+    dir: String,
+}
+
+impl Summary {
+    pub(super) fn new(directory: &Directory, mut record: Record) -> Self {
+        (record.answers, record.execution) = Default::default();
+        let dir = quote(directory.0.as_os_str());
+        let (cause, remedy) = find_problem(&record, &dir).unzip();
+        let run_ms = (record.work_ms + record.repeated_ms).max(1);
+        // The other hosts may have the directory on their own disks.
+        let is_spread = !record.hosts.is_empty() && record.state != State::Finished;
+        Self {
+            is_protected: cause.is_none(),
+            overhead_percent: 100.0 * record.checkpointing_ms as f64 / run_ms as f64,
+            disk_bytes: (directory.disk_bytes()).max(record.stored_bytes * u64::from(is_spread)),
+            cause,
+            remedy,
+            record,
+            dir,
+        }
+    }
+
+    /// Returns the most important sentence.
+    pub(super) fn headline(&self) -> String {
+        let (record, dir) = (&self.record, &self.dir);
+        let at_risk = format_span(record.at_risk_ms);
+        match (&self.cause, record.state) {
+            (_, State::Finished) => format!("The job has {}.", describe_state(record)),
+            (None, State::Failed) => format!(
+                "The job has {}. When the cause is removed, 'plurix resume {dir}' continues it.",
+                describe_state(record).replacen("failed", "stopped with an error", 1)
+            ),
+            (None, State::Lost) if record.owner.exists() == Some(true) => format!(
+                "The job is suspended or hangs. If it is suspended, SIGCONT or 'scontrol resume' \
+                 continues it. A failure now would lose {at_risk} of work."
+            ),
+            (Some(cause), _) => format!("The job is NOT protected: {cause}."),
+            (None, State::Starting | State::Running) => {
+                format!("The job is protected. A failure now would lose {at_risk} of work.")
+            }
+            (None, _) if record.at_risk_ms == 0 => {
+                format!(
+                    "The job is stopped with all work saved. 'plurix resume {dir}' continues it."
+                )
+            }
+            (None, _) => format!(
+                "The job is not running. 'plurix resume {dir}' continues it, and repeats {at_risk} \
+                 of work."
+            ),
+        }
+    }
+
+    pub(super) fn lines(&self) -> Vec<String> {
+        let record = &self.record;
+        let mut rows = Vec::from_iter(self.remedy.clone().map(|it| ("remedy", it)));
+        if record.state != State::Finished {
+            let name = ["would survive", "survives"][usize::from(self.is_protected)];
+            rows.push((name, record.survives.join("; ")));
+        }
+        let mut work = format_span(record.work_ms);
+        if !self.is_protected {
+            work += &format!(
+                ", of which a failure loses {}",
+                format_span(record.at_risk_ms)
+            );
+        }
+        let next = record
+            .next_checkpoint_ms
+            .filter(|_| record.state == State::Running);
+        let next = match (record.transfer, next.filter(|_| record.obstacle.is_none())) {
+            (Some(transfer), _) => format!("; {}", describe_transfer(transfer)),
+            (None, Some(ms)) => format!("; the next is due in {}", format_span(ms)),
+            (None, None) => String::new(),
+        };
+        let overhead = self.overhead_percent;
+        let failures = match record.recoveries {
+            0 => "none".to_owned(),
+            count => format!(
+                "{count}; {} of work repeated",
+                format_span(record.repeated_ms)
+            ),
+        };
+        rows.extend([
+            ("command", record.command.clone()),
+            ("state", describe_state(record)),
+            ("work", work),
+            ("checkpoints", format!("{}{next}", record.checkpoints)),
+            (
+                "overhead",
+                format!("checkpoints were in progress for {overhead:.1} % of the time"),
+            ),
+            ("recoveries", failures),
+            ("disk space", format_bytes(self.disk_bytes)),
+        ]);
+        let rows = rows
+            .into_iter()
+            .map(|(name, text)| format!("{name:14} {text}"));
+        [self.headline(), String::new()]
+            .into_iter()
+            .chain(rows)
+            .collect()
+    }
+}
+
+/// Returns why a job is not protected, and what the user can do.
+fn find_problem(record: &Record, dir: &str) -> Option<(String, String)> {
+    let (cause, remedy) = match (record.method, &record.obstacle) {
+        _ if record.state == State::Finished => return None,
+        (Method::Transactions, _) => return None,
+        (Method::None, _) => (
+            "it takes no checkpoints".to_owned(),
+            "start it without --checkpoint none".to_owned(),
+        ),
+        (_, Some(cause)) if record.state.is_active() => (
+            format!("checkpoints are paused: {cause}"),
+            "remove the cause, after which checkpoints continue by themselves; with \
+             --require-checkpoints, a job fails instead of running unprotected"
+                .to_owned(),
+        ),
+        _ if record.checkpoints > 0 => return None,
+        _ if record.state.is_active() => (
+            "it has no checkpoint yet".to_owned(),
+            format!("wait for the first checkpoint, or take it with 'plurix checkpoint {dir}'"),
+        ),
+        // The record is written only every few seconds.
+        _ if record.state == State::Lost => (
+            "it had no checkpoint when it last reported".to_owned(),
+            format!("'plurix resume {dir}' starts the program again, unless it finds a checkpoint"),
+        ),
+        _ => (
+            "it has ended before its first checkpoint".to_owned(),
+            format!("'plurix resume {dir}' starts the program again"),
+        ),
+    };
+    Some((cause, remedy))
+}
+
+pub(super) fn describe_state(record: &Record) -> String {
+    let (host, pid) = (&record.owner.host, record.owner.pid);
+    let age = format_span(unix_ms().saturating_sub(record.updated_unix_ms));
+    let place = match &record.hosts[..] {
+        [] => format!("on {host} (process {pid})"),
+        hosts => format!("on {} (process {pid} on {host})", hosts.join(", ")),
+    };
+    match record.state {
+        State::Starting if record.work_ms > 0 => format!("recovering {place}"),
+        State::Starting => format!("starting {place}"),
+        State::Running => format!("running {place}"),
+        State::Stopped => format!("stopped {age} ago"),
+        State::Failed => format!(
+            "failed {age} ago: {}",
+            record.error.as_deref().unwrap_or("")
+        ),
+        State::Lost if record.hosts.is_empty() => {
+            format!("killed or suspended; it last ran {age} ago {place}")
+        }
+        State::Lost => format!("unknown; it may still run {place}, but has not reported for {age}"),
+        State::Finished => format!("finished with exit code {}", record.exit_code.unwrap_or(0)),
+    }
+}
+
+pub(crate) fn describe_transfer(transfer: Transfer) -> String {
+    let action = ["storing", "restoring"][usize::from(transfer.is_restore)];
+    let [done, total] = [transfer.bytes, transfer.expected_bytes].map(format_bytes);
+    match transfer.bytes < transfer.expected_bytes {
+        true => format!("{action} a checkpoint: {done} of about {total}"),
+        false => format!("{action} a checkpoint: {done}"),
+    }
+}
+
+pub(super) fn status(options: &QueryArgs) -> anyhow::Result<Exit> {
+    let directory = Directory(options.job.dir.clone());
+    let summary = Summary::new(&directory, directory.record()?);
+    output::print_result(options.json, &summary, |it| {
+        output::print_line(it.lines().join("\n"))
+    })
+}
+
+pub(super) fn top(options: &TopOptions) -> anyhow::Result<Exit> {
+    let directory = Directory(options.query.job.dir.clone());
+    let start = match std::io::stdout().is_terminal() && !options.once {
+        true => format!("{}{}", Clear(ClearType::All), MoveTo(0, 0)),
+        false => String::new(),
+    };
+    loop {
+        let summary = Summary::new(&directory, directory.record()?);
+        let processes = &summary.record.processes;
+        let rows = processes.iter().map(|it| {
+            let (cpu, memory) = (
+                format!("{} %", it.cpu_percent),
+                format_bytes(it.resident_bytes),
+            );
+            vec![it.pid.to_string(), it.name.clone(), cpu, memory]
+        });
+        let table = (!processes.is_empty()).then(|| table::format("pid|process|CPU|memory", rows));
+        let lines = [summary.lines(), table.unwrap_or_default()].map(|it| it.join("\n"));
+        let text = match options.query.json {
+            true => format!("{}\n", serde_json::to_string(&summary)?),
+            false => format!("{start}{}\n", lines.join("\n\n").trim_end()),
+        };
+        let is_printed = output::print_bytes(text.as_bytes());
+        if !is_printed || options.once || !summary.record.state.is_active() {
+            return Ok(Exit::Done);
+        }
+        std::thread::sleep(UPDATE_PERIOD);
+    }
+}

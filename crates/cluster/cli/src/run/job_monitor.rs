@@ -1,0 +1,445 @@
+//! Follows a user's job in the cluster's status, tells the user whether it is protected, and
+//! publishes its [record](crate::control).
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::IsTerminal as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::ArgMatches;
+use plurix::{CheckpointTiming, ProcessStats, Status};
+use plurix_launcher::{Config, MemberId, Outcome, Recovery, Report, UserRequest};
+
+use super::options::{Options, explicit_args};
+use super::progress::ProgressView;
+use super::requeue::Allocation;
+use crate::control::{
+    Event, Execution, Invocation, Method, OutputTail, Process, Publisher, Record, State,
+    describe_transfer, quote, unix_ms,
+};
+use crate::executable::{self, Intent, StartOptions};
+use crate::units::format_span;
+
+/// Interval between two reports of a long checkpoint or restore.
+const TRANSFER_REPORT_MS: u64 = 5000;
+/// An allocation brings progress if it saves at least this much work.
+const PROGRESS_MIN_MS: u64 = 1000;
+/// The history omits details that are shorter than the job's run time divided by this.
+const RESOLUTION: u64 = 1000;
+const ANSWERS_MAX: usize = 32;
+/// Options that apply only to the run for which they were given.
+const TRANSIENT_OPTIONS: [&str; 5] = ["--dir", "--requeue", "--kill", "--chaos", "--restore"];
+
+/// How the run of a job has ended.
+#[derive(Debug, Default)]
+pub(super) struct Ending {
+    pub(super) is_executable: bool,
+    /// Set if the job has stopped because of this allocation's time limit.
+    pub(super) expired: Option<Allocation>,
+    pub(super) has_progressed: bool,
+}
+
+pub(super) struct JobMonitor {
+    record: Record,
+    events: Vec<(u64, Event)>,
+    dir: Option<PathBuf>,
+    invocation: Option<Invocation>,
+    tail: OutputTail,
+    publisher: Option<Publisher>,
+    is_set_up: bool,
+    /// The latest sample of each process, with the time of the first one.
+    processes: BTreeMap<(i32, String), (ProcessStats, u64)>,
+    /// When the program was last seen running, and when its processes were last sampled.
+    seen_at: u64,
+    sampled_at: u64,
+    /// When the latest checkpoint was added to the history, and a transfer was last reported.
+    checkpoint_logged_at: u64,
+    transfer_reported_at: u64,
+    is_interactive: bool,
+    allocation: Option<Allocation>,
+    is_expired: bool,
+    /// The first number of finished phases that this run has seen.
+    first_done: Option<u64>,
+    has_progressed: bool,
+}
+
+impl JobMonitor {
+    /// Returns `None` if the run only discards the job.
+    pub(super) fn new(
+        program: &mut executable::Options,
+        (options, matches): (&Options, &ArgMatches),
+        allocation: Option<Allocation>,
+    ) -> Option<Self> {
+        let tail = OutputTail::default();
+        program.tail = options.dir.as_ref().map(|_| tail.clone());
+        let words = Vec::from_iter(program.command.iter().map(|it| quote(it)));
+        (program.intent != Intent::Discard).then(|| Self {
+            record: Record::new(words.join(" ")),
+            events: Vec::new(),
+            dir: options.dir.clone(),
+            invocation: (program.intent == Intent::Run).then(|| invocation(program, matches)),
+            tail,
+            publisher: None,
+            is_set_up: false,
+            processes: BTreeMap::new(),
+            seen_at: 0,
+            sampled_at: 0,
+            checkpoint_logged_at: 0,
+            transfer_reported_at: 0,
+            is_interactive: std::io::stderr().is_terminal(),
+            allocation,
+            is_expired: false,
+            first_done: None,
+            has_progressed: false,
+        })
+    }
+
+    pub(super) fn configure(&mut self, cluster: &Config) {
+        let record = &mut self.record;
+        record.hosts = cluster
+            .hosts
+            .iter()
+            .flat_map(|it| it.names.clone())
+            .collect();
+        record.method = match cluster.settings.recovery {
+            Recovery::Checkpoint => Method::Checkpoints,
+            Recovery::Heap => Method::Transactions,
+            Recovery::Restart => Method::None,
+        };
+        let of_hosts = match (record.hosts.split_first(), cluster.page_servers) {
+            (Some((_, [_, _, ..])), 3..) => "the loss of any one host".to_owned(),
+            (Some((first, [_, ..])), _) => format!("the loss of a host other than {first}"),
+            _ => "the loss of the host, if another shares the directory".to_owned(),
+        };
+        record.survives = vec!["kills, time limits and reboots".to_owned(), of_hosts];
+        let backup = cluster.settings.backup.iter();
+        (record.survives).extend(backup.map(|_| "the loss of the directory, by its backup".into()));
+    }
+
+    pub(super) fn on_event(&mut self, event: &plurix_launcher::Event, view: &ProgressView) {
+        use plurix_launcher::Event::{Checkpointed, Member, Progress, SetUp};
+        match event {
+            SetUp(_) => self.on_set_up(view),
+            _ if !self.is_set_up => return,
+            plurix_launcher::Event::Status(_, status) => self.on_status(status, unix_ms(), view),
+            Checkpointed(id, result) => {
+                let answers = &mut self.record.answers;
+                answers.insert(*id, result.as_ref().err().map(ToString::to_string));
+                (answers.len() > ANSWERS_MAX).then(|| answers.pop_first());
+            }
+            Member(member, host, Report::Failed(cause)) => {
+                let place = host.as_ref().map(|it| format!(" on {it}"));
+                let role = match member {
+                    MemberId::Server(_) => "stores checkpoints",
+                    MemberId::Station(_) => "runs the program",
+                };
+                let place = place.unwrap_or_default();
+                let text = format!("the process that {role}{place} has failed: {cause}");
+                self.events.push((unix_ms(), Event::Message { text }));
+            }
+            Progress(progress, _) if self.record.method == Method::Transactions => {
+                self.has_progressed |=
+                    progress.done > *self.first_done.get_or_insert(progress.done);
+                self.record.state = State::Running;
+            }
+            _ => return,
+        }
+        match &self.publisher {
+            Some(publisher) => publisher.publish(&self.record, &mut self.events),
+            None => self.events.clear(),
+        }
+    }
+
+    fn on_set_up(&mut self, view: &ProgressView) {
+        self.is_set_up = true;
+        let Some(dir) = &self.dir else { return };
+        let (record, seen_at) = (&mut self.record, &mut self.seen_at);
+        let is_original = self.invocation.is_some();
+        let continued = |previous: Record| {
+            *seen_at = previous.updated_unix_ms;
+            record.continue_from(previous, is_original);
+            record.clone()
+        };
+        match Publisher::start(dir, self.invocation.take(), self.tail.clone(), continued) {
+            Ok(publisher) => self.publisher = Some(publisher),
+            // On several hosts, this one need not have the directory.
+            Err(_) if !self.record.hosts.is_empty() && !dir.exists() => {}
+            Err(error) => view.announce(format_args!(
+                "warning: 'plurix status {}' will not work: {error}",
+                dir.display()
+            )),
+        }
+    }
+
+    fn on_status(&mut self, status: &Status, now: u64, view: &ProgressView) {
+        let stores = status.shards.stores.iter();
+        self.record.stored_bytes = status.log_bytes + stores.map(|it| it.bytes).sum::<u64>();
+        let connected = status.stations.iter().filter(|it| it.connected);
+        let reports = connected.filter_map(|it| Some((it.incarnation, &it.stats.as_ref()?.team)));
+        let reports = reports.filter(|it| it.1.checkpoints.is_some() || it.1.program.is_some());
+        let Some((incarnation, health)) = reports.max_by_key(|it| it.0) else {
+            if self.record.method == Method::Checkpoints {
+                (self.record.state, self.record.transfer) = (State::Starting, None);
+            }
+            return;
+        };
+        let program = health.program.clone().unwrap_or_default();
+        let warning = (health.warning.clone()).filter(|_| health.checkpoint_overdue_ms > 0);
+        self.record.obstacle = program.obstacle.or(warning);
+        if self
+            .record
+            .transfer
+            .is_none_or(|old| old.bytes > program.transfer.map_or(0, |it| it.bytes))
+        {
+            self.transfer_reported_at = now;
+        }
+        self.record.transfer = program.transfer;
+        if let Some(transfer) = program.transfer.filter(|_| self.is_interactive)
+            && now >= self.transfer_reported_at + TRANSFER_REPORT_MS
+        {
+            self.transfer_reported_at = now;
+            view.info(format_args!("plurix: {}", describe_transfer(transfer)));
+        }
+        let is_running = health.checkpoints.is_some() || self.record.method == Method::None;
+        self.record.state = [State::Starting, State::Running][usize::from(is_running)];
+        if let Some(timing) = health.checkpoints {
+            self.on_timing(incarnation, timing, now, view);
+        }
+        self.on_processes(program.processes, now);
+    }
+
+    fn on_timing(
+        &mut self,
+        incarnation: u64,
+        timing: CheckpointTiming,
+        now: u64,
+        view: &ProgressView,
+    ) {
+        let is_current = |it: &Execution| {
+            it.incarnation == incarnation && it.latest.elapsed_ms <= timing.elapsed_ms
+        };
+        let mut execution = match self.record.execution.take().filter(is_current) {
+            Some(execution) => execution,
+            None => self.on_new_execution(incarnation, timing, now, view),
+        };
+        let (record, old) = (
+            &mut self.record,
+            std::mem::replace(&mut execution.latest, timing),
+        );
+        let (had_checkpoint, saved_ms) = (
+            record.checkpoints > 0,
+            timing.elapsed_ms.saturating_sub(timing.at_risk_ms),
+        );
+        record.checkpoints += timing.count.saturating_sub(old.count);
+        record.checkpointing_ms += timing.spent_ms.saturating_sub(old.spent_ms);
+        (record.work_ms, record.at_risk_ms) =
+            (execution.base_ms + timing.elapsed_ms, timing.at_risk_ms);
+        (record.next_checkpoint_ms, record.checkpoint_cost_ms) =
+            (Some(timing.due_in_ms), timing.cost_ms);
+        self.has_progressed |= saved_ms >= execution.first.elapsed_ms + PROGRESS_MIN_MS;
+        if timing.count > old.count
+            && now >= self.checkpoint_logged_at + record.work_ms / RESOLUTION
+        {
+            let duration_ms =
+                timing.spent_ms.saturating_sub(old.spent_ms) / (timing.count - old.count);
+            let (number, at) = (
+                record.checkpoints,
+                now.saturating_sub(timing.at_risk_ms.saturating_sub(duration_ms)),
+            );
+            self.events.push((
+                at,
+                Event::Checkpoint {
+                    number,
+                    duration_ms,
+                },
+            ));
+            self.checkpoint_logged_at = now;
+        }
+        if self.is_interactive && !had_checkpoint && record.checkpoints > 0 {
+            view.info(match &self.dir {
+                Some(dir) => format!("plurix: the job is protected; see 'plurix status {}'", quote(dir.as_os_str())),
+                None => "plurix: the job is protected until this command ends; with --dir, it could be resumed".to_owned(),
+            });
+        }
+        if timing != old {
+            self.seen_at = now;
+        }
+        self.record.execution = Some(execution);
+    }
+
+    /// Accounts for the work that the previous execution has lost.
+    fn on_new_execution(
+        &mut self,
+        incarnation: u64,
+        timing: CheckpointTiming,
+        now: u64,
+        view: &ProgressView,
+    ) -> Execution {
+        self.on_processes(Vec::new(), self.seen_at);
+        let record = &mut self.record;
+        // A checkpoint may have been committed after the last sample of the previous execution.
+        let has_saved = timing.at_risk_ms + 1 < timing.elapsed_ms;
+        let restored = timing.count.saturating_sub(has_saved.into());
+        let is_recent = restored > record.checkpoints;
+        let lost_ms = record.at_risk_ms * u64::from(!is_recent);
+        if record.at_risk_ms > 0 {
+            (record.recoveries, record.repeated_ms) =
+                (record.recoveries + 1, record.repeated_ms + lost_ms);
+            let (failed_unix_ms, started) = (self.seen_at, now.saturating_sub(timing.elapsed_ms));
+            self.events.push((
+                started.max(failed_unix_ms),
+                Event::Recovery {
+                    failed_unix_ms,
+                    lost_ms,
+                },
+            ));
+            view.info(format_args!(
+                "plurix: the failure has cost about {} of work",
+                format_span(lost_ms.max(1000))
+            ));
+        }
+        record.checkpoints = record.checkpoints.max(restored);
+        Execution {
+            incarnation,
+            first: timing,
+            latest: CheckpointTiming {
+                count: restored,
+                ..CheckpointTiming::default()
+            },
+            base_ms: record.work_ms.saturating_sub(lost_ms),
+        }
+    }
+
+    fn on_processes(&mut self, samples: Vec<ProcessStats>, now: u64) {
+        let key = |it: &ProcessStats| (it.pid, it.name.clone());
+        let is_known =
+            |it: &ProcessStats| self.processes.get(&key(it)).is_some_and(|old| old.0 == *it);
+        let period = now.saturating_sub(self.sampled_at).max(1);
+        // The status is polled more often than the processes are sampled.
+        if samples.len() == self.processes.len()
+            && samples.iter().all(is_known)
+            && period < TRANSFER_REPORT_MS
+        {
+            return;
+        }
+        let mut previous = std::mem::take(&mut self.processes);
+        self.record.processes.clear();
+        for sample in samples {
+            let old = previous.remove(&key(&sample));
+            let cpu_ms = old
+                .as_ref()
+                .map_or(0, |it| sample.cpu_ms.saturating_sub(it.0.cpu_ms));
+            self.record.processes.push(Process {
+                pid: sample.pid,
+                name: sample.name.clone(),
+                cpu_percent: 100 * cpu_ms / period,
+                resident_bytes: sample.resident_bytes,
+            });
+            self.processes
+                .insert(key(&sample), (sample, old.map_or(now, |it| it.1)));
+        }
+        for ((_, name), (_, since)) in previous {
+            let duration_ms = now.saturating_sub(since);
+            if duration_ms >= self.record.work_ms / RESOLUTION {
+                self.events
+                    .push((now, Event::Process { name, duration_ms }));
+            }
+        }
+        self.sampled_at = now;
+    }
+
+    /// Returns the next request of a command, or that to stop before the time limit.
+    pub(super) fn poll(&mut self) -> Option<UserRequest> {
+        let cost = Duration::from_millis(self.record.checkpoint_cost_ms);
+        if !self.is_expired
+            && self
+                .allocation
+                .as_ref()
+                .is_some_and(|it| it.is_expiring(cost))
+        {
+            self.is_expired = true;
+            return Some(UserRequest::Stop("the time limit is near"));
+        }
+        let request = self.publisher.as_ref()?.next_request()?;
+        // The user's stop is final.
+        self.allocation
+            .take_if(|_| matches!(request, UserRequest::Stop(_)));
+        Some(request)
+    }
+
+    pub(super) fn finish(
+        mut self,
+        outcome: &plurix_launcher::Result<Outcome>,
+        view: &ProgressView,
+    ) -> Ending {
+        self.on_processes(Vec::new(), unix_ms());
+        let record = &mut self.record;
+        (record.state, record.error) = match outcome {
+            Ok(Outcome::Finished(report)) if report.fact("state") == "suspended" => (
+                State::Failed,
+                Some("'plurix logs' shows the cause".to_owned()),
+            ),
+            Ok(Outcome::Finished(report)) => {
+                record.exit_code = report.exit_code;
+                (State::Finished, None)
+            }
+            Ok(_) => (State::Stopped, None),
+            Err(error) => (State::Failed, Some(error.to_string())),
+        };
+        if record.state == State::Finished || matches!(outcome, Ok(Outcome::Preempted)) {
+            record.at_risk_ms = 0;
+        }
+        (record.transfer, record.next_checkpoint_ms, record.execution) = (None, None, None);
+        self.events.push((
+            unix_ms(),
+            Event::End {
+                state: record.state,
+            },
+        ));
+        if let Some(publisher) = self.publisher {
+            publisher.publish(record, &mut self.events);
+            if let Err(error) = publisher.finish() {
+                view.announce(format_args!(
+                    "warning: cannot update the job's status: {error}"
+                ));
+            }
+        }
+        Ending {
+            is_executable: self.is_set_up,
+            expired: self.allocation.filter(|_| self.is_expired),
+            has_progressed: self.has_progressed,
+        }
+    }
+}
+
+/// Returns the command of this run, in a form that does not depend on the environment.
+fn invocation(program: &executable::Options, matches: &ArgMatches) -> Invocation {
+    let mut options = [
+        explicit_args::<Options>(matches),
+        explicit_args::<StartOptions>(matches),
+    ]
+    .concat();
+    let is_transient = |it: &OsString| {
+        let text = it.to_string_lossy();
+        TRANSIENT_OPTIONS.iter().any(|name| text.starts_with(name))
+    };
+    options.retain(|it| !is_transient(it));
+    let mut command = program.command.clone();
+    command[0] = executable::find_program(&command[0]).into();
+    Invocation {
+        options,
+        command,
+        working_directory: std::env::current_dir().unwrap_or_default().into(),
+        input: input_file(),
+        dir: OsString::new(),
+    }
+}
+
+/// Returns the path and the offset of the regular file on standard input.
+fn input_file() -> Option<(OsString, u64)> {
+    let path = std::fs::read_link("/proc/self/fd/0")
+        .ok()
+        .filter(|it| it.is_file())?;
+    Some((path.into(), rustix::fs::tell(std::io::stdin()).ok()?))
+}

@@ -1,0 +1,149 @@
+//! `--requeue`: continues a Slurm batch job in further allocations until it is done.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use plurix_launcher::EXIT_PREEMPTED;
+use signal_hook::consts::SIGTERM;
+
+use super::options::Options;
+use super::progress::ProgressView;
+use crate::{Exit, UsageError};
+
+/// The job stops this long before its time limit, in addition to the time for its checkpoint.
+const MARGIN: Duration = Duration::from_secs(10);
+/// The margin grows by 1 % of the allocation up to this value, in case the file server is busy.
+const EXTRA_MARGIN_MAX: Duration = Duration::from_secs(300);
+/// Time allowed for the final checkpoint, as a multiple of its expected duration.
+const COST_FACTOR: u32 = 3;
+/// Time for Slurm to end a job that has been requeued.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The Slurm allocation of this process.
+#[derive(Debug)]
+pub(super) struct Allocation {
+    /// The job's id, or that of its task in a job array.
+    id: String,
+    /// The time that was left at `queried_at`, unless there is no limit.
+    remaining: Option<Duration>,
+    queried_at: Instant,
+}
+
+/// Returns the allocation if the run has `--requeue`, and then sets the default directory.
+pub(super) fn prepare(
+    options: &mut Options,
+    is_executable: bool,
+) -> anyhow::Result<Option<Allocation>> {
+    if !options.requeue {
+        return Ok(None);
+    }
+    let variable = |name| std::env::var(format!("SLURM_{name}")).ok();
+    // The plain id of an array's last task is also that of the whole array.
+    let task = variable("ARRAY_JOB_ID").zip(variable("ARRAY_TASK_ID"));
+    let id = task
+        .map(|it| format!("{}_{}", it.0, it.1))
+        .or(variable("JOB_ID"));
+    let usage = || UsageError::new("--requeue applies only to a program in a script of sbatch");
+    let id = id.filter(|_| is_executable).ok_or_else(usage)?;
+    let (queried_at, job) = (Instant::now(), scontrol(&["show", "job", &id])?);
+    ensure!(field(&job, "BatchFlag") != Some("0"), usage());
+    if field(&job, "Requeue") == Some("0") {
+        scontrol(&["update", &format!("JobId={id}"), "Requeue=1"])
+            .context("the job cannot be requeued; submit it with sbatch --requeue")?;
+    }
+    let remaining = remaining_time(&job).context("'scontrol show job' reports no time limit")?;
+    options.dir.get_or_insert(format!("plurix-{id}").into());
+    Ok(Some(Allocation {
+        id,
+        remaining,
+        queried_at,
+    }))
+}
+
+impl Allocation {
+    /// Returns whether a final checkpoint with the expected `cost` must start now.
+    pub(super) fn is_expiring(&self, cost: Duration) -> bool {
+        let is_over = |it| self.queried_at.elapsed() >= usable_time(it, cost);
+        self.remaining.is_some_and(is_over)
+    }
+
+    /// Requeues the job, which has stopped because of its time limit.
+    pub(super) fn requeue(self, has_progressed: bool, view: &ProgressView) -> anyhow::Result<Exit> {
+        let id = &self.id;
+        ensure!(
+            has_progressed,
+            "job {id} is not requeued, because it has saved no new work in this allocation; \
+             'plurix status' shows whether checkpoints are possible, and otherwise it needs a \
+             longer time limit"
+        );
+        let job = scontrol(&["show", "job", id])?;
+        let has_time = remaining_time(&job) != Some(Some(Duration::ZERO));
+        if has_time && field(&job, "JobState") != Some("RUNNING") {
+            bail!("job {id} is not requeued, because it has been canceled");
+        }
+        view.info(format_args!("plurix: requeueing job {id}"));
+        signal_hook::flag::register_conditional_default(SIGTERM, Arc::new(true.into()))?;
+        scontrol(&["requeue", id]).context("cannot requeue the job; submit it again")?;
+        // The batch script must not continue as if the program had ended.
+        std::thread::sleep(KILL_TIMEOUT);
+        Ok(Exit::Code(EXIT_PREEMPTED))
+    }
+}
+
+/// Returns the part of the `remaining` time before the final checkpoint, which takes `cost`.
+fn usable_time(remaining: Duration, cost: Duration) -> Duration {
+    let margin = MARGIN + EXTRA_MARGIN_MAX.min(remaining / 100) + COST_FACTOR * cost;
+    remaining.saturating_sub(margin).max(remaining / 4)
+}
+
+fn scontrol(arguments: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new("scontrol").args(arguments).output();
+    let output = output.context("cannot run scontrol, which --requeue needs")?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "scontrol: {}", errors.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into())
+}
+
+/// Returns a value in the output of `scontrol show job`.
+fn field<'t>(job: &'t str, name: &str) -> Option<&'t str> {
+    let mut pairs = job.split_whitespace().filter_map(|it| it.split_once('='));
+    pairs.find(|it| it.0 == name).map(|it| it.1)
+}
+
+/// Returns `Some(None)` for a job without a time limit.
+fn remaining_time(job: &str) -> Option<Option<Duration>> {
+    let parse = |text: &str| {
+        let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
+        let seconds = parts.map(|(count, unit)| Some(count.parse::<u64>().ok()? * unit));
+        seconds.sum::<Option<u64>>().map(Duration::from_secs)
+    };
+    Some(match field(job, "TimeLimit")? {
+        "UNLIMITED" => None,
+        limit => Some(parse(limit)?.saturating_sub(parse(field(job, "RunTime")?)?)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_job_stops_in_time_for_its_checkpoint() {
+        let seconds = Duration::from_secs;
+        let remaining = remaining_time("JobId=1\n RunTime=00:01:40 TimeLimit=3-00:00:00");
+        assert_eq!(remaining, Some(Some(seconds(259_100))));
+        assert_eq!(
+            remaining_time("RunTime=00:00:01 TimeLimit=UNLIMITED"),
+            Some(None)
+        );
+        assert_eq!(remaining_time("RunTime=INVALID TimeLimit=01:00:00"), None);
+        assert_eq!(
+            usable_time(seconds(259_100), seconds(100)),
+            seconds(258_490)
+        );
+        assert_eq!(usable_time(seconds(100), seconds(1)), seconds(86));
+        assert_eq!(usable_time(seconds(100), seconds(60)), seconds(25));
+    }
+}

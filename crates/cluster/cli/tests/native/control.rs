@@ -1,0 +1,200 @@
+//! The commands that name a job by its directory.
+
+use std::fs;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::{Outcome, RESTORED, Sandbox};
+use crate::common::{assert_contains, items, wait_for, wait_until};
+
+/// Replaces a file, and prints a line before and after hold point 1.
+const SCRIPT: &str = "echo old >data; exec $PLURIX run --dir ../heap --checkpoint-interval 1h \
+                      bash -c 'rm data; echo first; until [ -e ../1 ]; do sleep 0.05; done; echo last'";
+
+impl Sandbox {
+    /// Runs `plurix` in another directory than the job's.
+    fn plurix(&self, arguments: &str) -> Outcome {
+        self.native(&format!("$PLURIX {arguments}"))
+    }
+
+    #[track_caller]
+    fn succeeds(&self, arguments: &str) -> String {
+        let outcome = self.plurix(arguments);
+        assert_eq!(outcome.code, Some(0), "{arguments}: {}", outcome.log);
+        outcome.text().to_owned()
+    }
+
+    #[track_caller]
+    fn wait_for_status(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        wait_for(what, || {
+            let status = self.plurix("status ../heap --json").output;
+            serde_json::from_slice(&status).ok().filter(&holds)
+        })
+    }
+
+    fn backups(&self) -> usize {
+        let names = fs::read_dir(self.0.join("job")).unwrap().flatten();
+        (names.filter(|it| it.file_name().to_string_lossy().starts_with(".plurix"))).count()
+    }
+}
+
+#[test]
+fn a_job_is_watched_stopped_resumed_and_deleted_by_its_directory() {
+    let sandbox = Sandbox::new();
+    sandbox
+        .plurix("status ../heap")
+        .assert_fails(1, "does not exist");
+    let run = sandbox.start(SCRIPT);
+    let status = sandbox.wait_for_status("the program", |it| {
+        it["state"] == "running" && items(&it["processes"]).any(|it| it["name"] == "bash")
+    });
+    assert_eq!(
+        (&status["is_protected"], &status["checkpoints"]),
+        (&false.into(), &0.into())
+    );
+    assert_contains(
+        &sandbox.succeeds("top ../heap --once"),
+        "NOT protected: it has no checkpoint",
+    );
+    assert_eq!(
+        sandbox.succeeds("checkpoint ../heap"),
+        "checkpoint 1 is stored\n"
+    );
+    let text = sandbox.succeeds("status ../heap");
+    assert!(text.starts_with("The job is protected."), "{text}");
+    for word in ["station", "commit", "incarnation"] {
+        assert!(!text.contains(word), "{text}");
+    }
+    wait_until("the output", || {
+        sandbox.succeeds("logs ../heap") == "first\n"
+    });
+    sandbox
+        .plurix("resume ../heap")
+        .assert_fails(1, "already running");
+    sandbox
+        .plurix("clean ../heap --force")
+        .assert_fails(1, "stop it first");
+
+    assert_contains(&sandbox.succeeds("stop ../heap"), "all work saved");
+    assert_eq!(run.finish().code, Some(85));
+    sandbox
+        .plurix("checkpoint ../heap")
+        .assert_fails(1, "not running");
+    sandbox.plurix("clean ../heap").assert_fails(1, "--force");
+
+    sandbox.release(1);
+    // Bash's executable contains the name of this variable.
+    let resumed = sandbox.native("POSIXLY_CORRECT=1 $PLURIX resume ../heap");
+    assert_eq!(
+        (resumed.code, resumed.text()),
+        (Some(0), "last\n"),
+        "{}",
+        resumed.log
+    );
+    let log = sandbox.succeeds("logs ../heap --follow");
+    assert_eq!(log, format!("first\nplurix: {RESTORED} 2\nlast\n"));
+    let status = sandbox.wait_for_status("the end", |it| it["state"] == "finished");
+    assert_eq!(
+        (&status["exit_code"], &status["recoveries"]),
+        (&0.into(), &0.into())
+    );
+    sandbox.succeeds("clean ../heap");
+    assert!(!sandbox.0.join("heap").exists());
+}
+
+#[test]
+fn a_killed_job_reports_its_lost_work_and_can_be_discarded() {
+    let sandbox = Sandbox::new();
+    let run = sandbox.start(SCRIPT);
+    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    sandbox.succeeds("checkpoint ../heap");
+    sandbox.wait_for_status("work", |it| it["at_risk_ms"].as_u64() > Some(1500));
+    run.signal(Signal::KILL);
+    run.finish();
+    assert_contains(&sandbox.succeeds("status ../heap"), "is not running");
+
+    let mut run = sandbox.start("exec $PLURIX resume ../heap");
+    run.wait_for_log("the failure has cost about");
+    let status = sandbox.wait_for_status("the recovery", |it| it["recoveries"] == 1);
+    assert!(status["repeated_ms"].as_u64() > Some(1500), "{status}");
+    sandbox.succeeds("stop ../heap");
+    run.finish();
+    sandbox.succeeds("report ../heap");
+    let page = fs::read_to_string(sandbox.0.join("native/report.html")).unwrap();
+    for part in [
+        "checkpoint 1",
+        "job: bash",
+        "job: failure",
+        "the run is killed",
+    ] {
+        assert_contains(&page, part);
+    }
+
+    sandbox.native("cp -a ../heap ../copy");
+    sandbox.succeeds("clean ../copy --force");
+    assert!(!sandbox.0.join("copy").exists());
+
+    let others = ["notes", "images/plot.png", "log/1.log"];
+    sandbox.native(&format!("cd ../heap; touch {}", others.join(" ")));
+    assert!(sandbox.backups() > 0);
+    sandbox.succeeds("clean ../heap --force");
+    assert_eq!(sandbox.backups(), 0);
+    let left = sandbox.native("cd ../heap; find * -type f");
+    assert_eq!(left.text(), "images/plot.png\nlog/1.log\nnotes\n");
+}
+
+#[test]
+fn a_job_is_resumed_with_its_standard_input() {
+    let sandbox = Sandbox::new();
+    let run = sandbox.start(
+        "seq 2 >input; exec $PLURIX run --dir ../heap \
+         sh -c 'until [ -e ../1 ]; do sleep 0.05; done; cat' <input",
+    );
+    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    sandbox.succeeds("stop ../heap");
+    run.finish();
+    sandbox.release(1);
+    assert_eq!(sandbox.succeeds("resume ../heap"), "1\n2\n");
+}
+
+#[test]
+fn a_job_whose_restore_has_failed_is_not_reported_as_saved() {
+    let sandbox = Sandbox::new();
+    let run = sandbox.start(SCRIPT);
+    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    sandbox.succeeds("stop ../heap");
+    run.finish();
+    sandbox.native("rm ../heap/shards/*.shard");
+    sandbox.plurix("resume ../heap").assert_fails(1, "shard");
+    let text = sandbox.succeeds("status ../heap");
+    assert!(
+        text.starts_with("The job has stopped with an error"),
+        "{text}"
+    );
+}
+
+#[test]
+fn status_names_the_cause_of_paused_checkpoints() {
+    let sandbox = Sandbox::new();
+    let script = "mkfifo fifo; sleep 60 >fifo & exec $PLURIX run --dir ../heap bash -c \
+                  'exec 9<fifo; until [ -e ../1 ]; do sleep 0.05; done; exec 9<&- sleep 60'";
+    let run = sandbox.start(script);
+    let status = sandbox.wait_for_status("the obstacle", |it| it["obstacle"].is_string());
+    assert_eq!(status["is_protected"], false);
+    assert_contains(status["cause"].as_str().unwrap(), "fifo");
+    sandbox.plurix("checkpoint ../heap").assert_fails(1, "fifo");
+    sandbox.release(1);
+    sandbox.wait_for_status("a checkpoint", |it| it["is_protected"] == true);
+    sandbox.succeeds("stop ../heap");
+    run.finish();
+}
+
+#[test]
+fn an_interrupted_job_without_a_directory_says_that_it_is_discarded() {
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start("exec $PLURIX run sh -c 'echo started >&2; sleep 60'");
+    run.wait_for_log("started");
+    run.signal(Signal::TERM);
+    run.finish().assert_fails(130, "work is discarded");
+}
