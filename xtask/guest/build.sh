@@ -8,7 +8,7 @@ trap 'rm -rf root initramfs' EXIT
 packages=(
     linux-image-amd64 linux-image-6.12-amd64 busybox-static kmod
     base-files bash coreutils dash diffutils findutils grep libc-bin mount sed util-linux
-    openssh-server nfs-kernel-server docker.io apparmor fasttree python3
+    openssh-server nfs-kernel-server docker.io apparmor fasttree python3 python3-pip-whl dpkg
 )
 mmdebstrap --quiet --mode=root --variant=extract --include="${packages[*]}" bookworm root
 

@@ -3,6 +3,7 @@
 
 mod check;
 mod compare;
+mod dist;
 mod doc_commands;
 mod fuzz;
 mod gpu;
@@ -55,6 +56,8 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Build a wheel, a tarball and a Debian package in target/dist. Needs Python and dpkg-deb.
+    Dist,
     /// Run the loom models of the concurrent data structures.
     Loom,
     /// Build a local S3 server and run the backup tests against it.
@@ -128,6 +131,7 @@ fn run(task: Task) -> Result<()> {
         Task::Commands => doc_commands::run_all(&root, &Repository::read(&root)?),
         Task::Verify { steps } => verify::verify(&root, &steps),
         Task::Bench { profile, arguments } => runners::bench(&root, &profile, &arguments),
+        Task::Dist => dist::build(&root).map(drop),
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
         Task::Vm(options) => vm::run(&root, &options),

@@ -3,19 +3,32 @@
 use std::env::var;
 
 const SOURCE: &str = "src/distributed/openmp.c";
-/// The library is not linked with the C library, so that it works with any version of it.
-const FLAGS: &str = "-O2 -s -shared -fPIC -nostdlib -fno-stack-protector -U_FORTIFY_SOURCE -o";
+const COMPILE_FLAGS: &str = "-c -O2 -fPIC -fno-stack-protector -U_FORTIFY_SOURCE -o";
+/// The library is not linked with the C library, so that it works with any version of it. Linking
+/// is a separate step, because with `-nostdlib`, `zig cc` also omits the C library's headers.
+const LINK_FLAGS: &str = "-s -shared -nostdlib -o";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed={SOURCE}");
     if var("CARGO_CFG_TARGET_ARCH")? != "x86_64" || var("CARGO_CFG_TARGET_OS")? != "linux" {
         return Ok(());
     }
-    let mut command = cc::Build::new().try_get_compiler()?.to_command();
-    command.arg(SOURCE).args(FLAGS.split(' '));
-    let status = command.arg(var("OUT_DIR")? + "/openmp.so").status()?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(format!("cannot compile {SOURCE}").into()),
+    let (compiler, out) = (cc::Build::new().try_get_compiler()?, var("OUT_DIR")?);
+    let [object, library] = ["o", "so"].map(|it| format!("{out}/openmp.{it}"));
+    for (input, flags, output) in [
+        (SOURCE, COMPILE_FLAGS, &object),
+        (&object, LINK_FLAGS, &library),
+    ] {
+        let mut command = compiler.to_command();
+        if !command
+            .arg(input)
+            .args(flags.split(' '))
+            .arg(output)
+            .status()?
+            .success()
+        {
+            return Err(format!("cannot build {output}").into());
+        }
     }
+    Ok(())
 }

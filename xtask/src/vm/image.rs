@@ -32,10 +32,16 @@ pub(super) struct Images {
 
 impl Images {
     /// Builds the images in `dir`. `root` is the repository, and `plurix` the executable to test.
-    pub(super) fn build(root: &Path, dir: &Path, plurix: &Path) -> Result<Self> {
+    /// The `packages` are placed next to it.
+    pub(super) fn build(
+        root: &Path,
+        dir: &Path,
+        plurix: &Path,
+        packages: &[PathBuf],
+    ) -> Result<Self> {
         Ok(Self {
             system: build_system(root, dir)?,
-            programs: build_programs(root, dir, plurix)?,
+            programs: build_programs(root, dir, plurix, packages)?,
         })
     }
 }
@@ -75,7 +81,7 @@ fn build_system(root: &Path, dir: &Path) -> Result<PathBuf> {
     Ok(system)
 }
 
-fn build_programs(root: &Path, dir: &Path, plurix: &Path) -> Result<PathBuf> {
+fn build_programs(root: &Path, dir: &Path, plurix: &Path, packages: &[PathBuf]) -> Result<PathBuf> {
     let (contents, disk) = (dir.join("programs"), dir.join("programs.img"));
     create_empty_dir(&contents)?;
     let mut strip = Command::new("strip");
@@ -83,6 +89,12 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path) -> Result<PathBuf> {
     run_checked(&mut strip, "cannot copy the plurix executable")?;
     for script in ["init", "alignment", "pipeline"] {
         fs::copy(root.join(GUEST_FILES).join(script), contents.join(script))?;
+    }
+    for package in packages {
+        fs::copy(
+            package,
+            contents.join(package.file_name().unwrap_or_default()),
+        )?;
     }
     for (folder, name) in [
         (GUEST_FILES, "arrays"),

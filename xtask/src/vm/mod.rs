@@ -50,7 +50,11 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
             target.join("debug/plurix")
         }
     };
-    let images = Images::build(root, &target.join("vm"), &plurix)?;
+    let packages = match options.selects("packages") {
+        true => crate::dist::build(root)?.to_vec(),
+        false => Vec::new(),
+    };
+    let images = Images::build(root, &target.join("vm"), &plurix, &packages)?;
     if !guest::has_kvm() {
         println!("KVM is not available, so the guests are emulated");
     }

@@ -20,7 +20,7 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 14] = [
+pub(super) const ALL: [(&str, Scenario); 15] = [
     ("smoke", smoke),
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
@@ -39,6 +39,7 @@ pub(super) const ALL: [(&str, Scenario); 14] = [
     ("docker", docker),
     ("mixed-hosts", mixed_hosts),
     ("fasttree", fasttree),
+    ("packages", packages),
 ];
 
 /// The part of [`kernel`] that every CI run has time for.
@@ -222,6 +223,30 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     let compare = "diff <(grep 'Total branch-length' log) <(grep 'Total branch-length' progress)";
     job.run(&login, compare)?;
     job.finish(&login)
+}
+
+/// Each package of a release is installed, and its binary recovers a job.
+fn packages(cluster: &Cluster) -> Result<()> {
+    let [guest] = cluster.boot([HASWELL])?;
+    guest.run(
+        "pip=$(echo /usr/share/python-wheels/pip-*.whl)/pip
+        python3 $pip install --no-index --prefix wheel /usr/local/bin/*.whl
+        mkdir tarball; tar -xf /usr/local/bin/*.tar.gz --strip-components=1 -C tarball",
+    )?;
+    // The system's packages are only unpacked, so dpkg does not know that libc6 is present.
+    guest.run_as_root("dpkg --force-depends --install /usr/local/bin/*.deb")?;
+    for prefix in ["wheel/local", "tarball", "/usr"] {
+        // The jobs use the command in this location.
+        guest.run_as_root(&format!(
+            "cd {HOME}; mount --bind {prefix}/bin/plurix /usr/local/bin/plurix"
+        ))?;
+        Job::start(&guest, HOME, "journal")?.roll_back(&guest)?;
+    }
+    guest.run("plurix doctor")?;
+    nbody(&guest, "--stations 2")?;
+    guest
+        .run_as_root("dpkg --remove plurix; test ! -e /usr/bin/plurix")
+        .map(drop)
 }
 
 /// Exports a directory from `server`, which must be `node1`, and mounts it with default options.

@@ -1,0 +1,20 @@
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: write
+
+jobs:
+  packages:
+    runs-on: ubuntu-22.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo xtask dist
+      # A maintainer reviews the draft and publishes it.
+      - run: gh release create --draft "$GITHUB_REF_NAME" target/dist/plurix[-_]*.{whl,tar.gz,deb}
+        env:
+          GH_TOKEN: ${{ github.token }}
