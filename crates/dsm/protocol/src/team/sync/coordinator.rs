@@ -21,7 +21,7 @@ use crate::team::{Error, ensure};
 pub(in crate::team) struct Coordinator {
     interval: Interval,
     arrived: Vec<Option<Arrive>>,
-    /// Whether the reports of the whole [tree](super::tree) have arrived.
+    /// Whether the reports of the whole [tree] have arrived.
     pub(super) is_tree_complete: bool,
     /// Whether this interval has had a request other than an arrival.
     has_requests: bool,
