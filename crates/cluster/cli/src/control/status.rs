@@ -47,7 +47,8 @@ impl Summary {
         // The other hosts may have the directory on their own disks.
         let is_spread = !record.hosts.is_empty() && record.state != State::Finished;
         Self {
-            is_protected: cause.is_none(),
+            // The error may be that the checkpoint cannot be restored.
+            is_protected: cause.is_none() && record.state != State::Failed,
             overhead_percent: 100.0 * record.checkpointing_ms as f64 / run_ms as f64,
             disk_bytes: (directory.disk_bytes()).max(record.stored_bytes * u64::from(is_spread)),
             cause,

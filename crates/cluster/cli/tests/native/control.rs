@@ -167,6 +167,8 @@ fn a_job_whose_restore_has_failed_is_not_reported_as_saved() {
     run.finish();
     sandbox.native("rm ../heap/shards/*.shard");
     sandbox.plurix("resume ../heap").assert_fails(1, "shard");
+    let status = sandbox.wait_for_status("the failure", |it| it["state"] == "failed");
+    assert_eq!(status["is_protected"], false);
     let text = sandbox.succeeds("status ../heap");
     assert!(
         text.starts_with("The job has stopped with an error"),
