@@ -151,8 +151,7 @@ fn wait_flags(should_block: bool) -> libc::c_int {
     libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG }
 }
 
-/// Like [`wait`], for the thread `wanted`.
-pub(crate) fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
+fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
     let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(should_block)) };

@@ -1,10 +1,10 @@
 //! Keeps a node within the memory of its host, by moving pages to the nodes that have room.
 
-use plurix_coherence::{Access, Micros, NodeId};
+use plurix_coherence::{Micros, NodeId};
 use plurix_sys::cgroup::available_memory;
 
 use super::Node;
-use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, team};
+use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN};
 use crate::error::{Error, Result};
 
 /// The memory that a node leaves to everything else on its host. With half of it left, the node's
@@ -48,7 +48,6 @@ impl Node {
             return Ok(it.due.0);
         }
         it.available = available_memory();
-        it.available += self.shadow.limit_retention(it.available)?;
         let deficit = RESERVE_BYTES.saturating_sub(it.available);
         let step = STEP_BYTES.max(it.available / 16);
         let period = [measurement_period(it.available), SHORT_PERIOD][usize::from(deficit > 0)];
@@ -77,14 +76,6 @@ impl Node {
             it.eviction = (resident.saturating_sub(shed / 2), now + EVICTION_TIMEOUT);
         }
         Ok(it.due.0)
-    }
-
-    /// Handles a fault on a page that the threads may access, but that the kernel has not mapped.
-    pub(super) fn remap(&self, address: u64) -> bool {
-        let permits =
-            |it: &Access| team::RANGE.contains(&address) || self.cache.permits(address, *it);
-        let access = [Access::Write, Access::Read].into_iter().find(permits);
-        access.is_some_and(|it| self.shadow.remap(address, it))
     }
 }
 

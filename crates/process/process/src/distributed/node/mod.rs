@@ -6,7 +6,6 @@ mod capacity;
 mod futex;
 mod profiler;
 mod report;
-mod retained;
 mod shadow;
 mod spinning;
 
@@ -161,9 +160,7 @@ impl Node {
 
     /// Returns whether `tid` belongs to the shadow process.
     pub(super) fn owns(&self, tid: Pid) -> bool {
-        [Some(shadow::PID), self.shadow.helper()].contains(&Some(tid))
-            || self.threads.contains_key(&tid)
-            || self.spare.contains(&tid)
+        tid == shadow::PID || self.threads.contains_key(&tid) || self.spare.contains(&tid)
     }
 
     /// Returns whether the companion can poll for messages without taking a CPU from a thread.
@@ -312,7 +309,7 @@ impl Node {
 
     /// Sets the CPUs and the priorities of the companion and of the threads.
     fn bind(&mut self, cpus: &Cpus) {
-        (self.shadow.helper().into_iter().chain([0])).for_each(|it| cpus.bind(it));
+        cpus.bind(0);
         let nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
         for tid in self.spare.iter().copied().chain([shadow::PID]) {
             cpus.bind(tid);
@@ -374,9 +371,6 @@ impl Node {
     pub(super) fn on_faults(&mut self) -> Result<()> {
         let now = self.account();
         for fault in self.shadow.userfault.faults().context("read page faults")? {
-            if self.remap(fault.address) {
-                continue;
-            }
             let fault = Fault {
                 thread: fault.thread,
                 address: fault.address,

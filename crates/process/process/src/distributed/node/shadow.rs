@@ -16,23 +16,21 @@ use linux_raw_sys::general as uapi;
 use plurix_coherence::{Access, Contents, Frames, Pages};
 use plurix_sys::userfault::{Fill, Userfault};
 use plurix_undo::SharedWords;
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::retained::{self, Retained};
 use crate::distributed::layout::{Layout, Region};
 use crate::distributed::team;
 use crate::error::{Context as _, Error, Result};
 use crate::image::{ADDRESS_END, Vdso, clear_address_space};
-use crate::sys::ptrace::{self, Stop};
+use crate::sys::ptrace::Stop;
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee};
-use crate::{PAGE_BYTES, RangeSet, procfs};
+use crate::{PAGE_BYTES, procfs};
 
-/// Missing, unmapped and write-protected shared memory (Linux 5.19), with the details of faults.
+/// Missing and write-protected shared memory (Linux 5.19), with the details of each fault.
 const FEATURES: u32 = uapi::UFFD_FEATURE_MISSING_SHMEM
-    | uapi::UFFD_FEATURE_MINOR_SHMEM
     | uapi::UFFD_FEATURE_WP_HUGETLBFS_SHMEM
     | uapi::UFFD_FEATURE_PAGEFAULT_FLAG_WP
     | uapi::UFFD_FEATURE_THREAD_ID
@@ -51,8 +49,6 @@ pub(in crate::distributed) struct Shadow {
     memory: File,
     pub(super) userfault: Userfault,
     pub(super) layout: Layout,
-    /// `None` if the kernel does not support that.
-    retained: Option<Retained>,
     /// The vDSO of this host's kernel.
     kernel_vdso: Vdso,
     /// The copy of the program's vDSO, whose functions jump to `kernel_vdso`.
@@ -117,7 +113,6 @@ impl Shadow {
         resized.context(ACTION).map_err(limited)?;
         let mut shadow = Self {
             team: SharedWords::map_at(&memory, team::RANGE.start, team::WORDS).context(ACTION)?,
-            retained: retained::is_supported(&userfault).then(Retained::default),
             memory,
             userfault,
             layout: Layout::default(),
@@ -132,27 +127,8 @@ impl Shadow {
 
     /// Frees all pages.
     pub(super) fn clear(&mut self) -> Result<()> {
-        self.retained.iter_mut().for_each(Retained::clear);
-        retained::free(&self.memory, 0..ADDRESS_END)
-    }
-
-    /// Returns the thread that unmaps pages, if there is one.
-    pub(super) fn helper(&self) -> Option<Pid> {
-        self.retained.as_ref()?.thread
-    }
-
-    /// Frees the frames of lost pages if the host has few `available` bytes. Returns their size.
-    pub(super) fn limit_retention(&mut self, available: u64) -> Result<u64> {
-        (self.retained.as_mut()).map_or(Ok(0), |it| it.limit(&self.memory, available))
-    }
-
-    /// Maps the valid page at `address` again if the kernel has unmapped it, for example in order
-    /// to swap it out. Returns whether it had.
-    pub(super) fn remap(&self, address: u64, access: Access) -> bool {
-        let (start, is_protected) = (address / PAGE_BYTES * PAGE_BYTES, access == Access::Read);
-        let fill =
-            || (self.userfault).fill_all(start..start + PAGE_BYTES, Fill::Existing, is_protected);
-        self.retained.is_some() && fill().is_ok()
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(&self.memory, flags, 0, ADDRESS_END).context(ACTION)
     }
 
     fn unmap_all(&mut self, events: &mut Events) -> Result<()> {
@@ -165,22 +141,13 @@ impl Shadow {
         }
         events.run(Tracee::main(PID), &mut batch)?;
         self.layout = Layout::default();
-        let minor = uapi::UFFDIO_REGISTER_MODE_MINOR * u32::from(self.retained.is_some());
-        let register = |it| self.userfault.register(it, MODES | minor);
+        let register = |it| self.userfault.register(it, MODES);
         ADDRESSES.iter().try_for_each(register).context(ACTION)
     }
 
     /// Unmaps everything but a copy of the program's `vdso`.
     pub(super) fn reset(&mut self, events: &mut Events, vdso: &Vdso, code: &[u8]) -> Result<()> {
         self.unmap_all(events)?;
-        // An earlier thread could take an id that the program needs when it starts.
-        if self.retained.is_some() && self.helper().is_none() {
-            let thread = self.create_thread(events)?;
-            ptrace::set_signal_mask(thread, !0).context(ACTION)?;
-            self.retained
-                .iter_mut()
-                .for_each(|it| it.thread = Some(thread));
-        }
         self.program_vdso = vdso.range.clone();
         if code.is_empty() {
             return Ok(());
@@ -225,7 +192,7 @@ impl Shadow {
         self.kernel_vdso.range.contains(&address) || self.program_vdso.contains(&address)
     }
 
-    /// Reads a value. Absent pages have zeros or outdated contents.
+    /// Reads a value. Absent pages read as zeros.
     pub(super) fn peek<T: FromBytes + IntoBytes>(&self, address: u64) -> Result<T> {
         let mut value = T::new_zeroed();
         let read = self.memory.read_exact_at(value.as_mut_bytes(), address);
@@ -252,25 +219,12 @@ impl Frames for Shadow {
     type Error = Error;
 
     fn install(&mut self, range: Range<u64>, bytes: &[u8], access: Access) -> Result<()> {
-        const ACTION: &str = "install a page";
         self.installed += bytes.len() as u64;
-        let of = |part: &Range<u64>| {
-            &bytes[(part.start - range.start) as usize..(part.end - range.start) as usize]
+        let copy = |part: Range<u64>| {
+            let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
+            (self.userfault).fill_all(part, Fill::Bytes(&bytes[offsets]), access == Access::Read)
         };
-        let reused = self.retained.as_mut().map(|it| it.take(range.clone()));
-        let (reused, is_protected) = (reused.unwrap_or_default(), access == Access::Read);
-        for part in reused.iter() {
-            (self.memory.write_all_at(of(&part), part.start)).context(ACTION)?;
-            let map = |part| self.userfault.fill_all(part, Fill::Existing, is_protected);
-            apply(part, map).context(ACTION)?;
-        }
-        let copy = |part| {
-            (self.userfault).fill_all(Range::clone(&part), Fill::Bytes(of(&part)), is_protected)
-        };
-        let new = RangeSet::from(range.clone()).difference(&reused);
-        new.iter()
-            .try_for_each(|it| apply(it, copy))
-            .context(ACTION)
+        apply(range.clone(), copy).context("install a page")
     }
 
     fn protect(&mut self, pages: Pages, access: Access) -> Result<()> {
@@ -300,12 +254,9 @@ impl Frames for Shadow {
                 copies.insert(address, page);
             }
         }
-        pages
-            .ranges()
-            .try_for_each(|range| match &mut self.retained {
-                Some(it) => it.evict(&self.memory, range),
-                None => retained::free(&self.memory, range),
-            })
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let evict = |it: Range<u64>| fallocate(&self.memory, flags, it.start, it.end - it.start);
+        pages.ranges().try_for_each(evict).context("evict a page")
     }
 
     fn mapping(&self, address: u64) -> Range<u64> {
