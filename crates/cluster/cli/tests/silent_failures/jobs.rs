@@ -42,7 +42,7 @@ impl Job {
         let count = || {
             let job = &self.cluster.query("jobs")[0];
             assert_eq!(job["state"], "running", "{job}");
-            let overview = self.cluster.query("cluster top --once");
+            let overview = self.cluster.query("top --once");
             overview["teams"][0]["stations"][0]["total"]["checkpoints"].as_u64()
         };
         // The count starts from zero when the team re-forms. Wait for two increases, because the
