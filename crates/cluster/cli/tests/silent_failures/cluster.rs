@@ -124,7 +124,7 @@ impl Cluster {
     /// Returns the host of the leader.
     pub(super) fn leader(&self) -> usize {
         wait_for("a leader", || {
-            let members = self.query("cluster members list");
+            let members = self.query("members list");
             let mut members = members.as_array()?.iter();
             let leader = members.find(|member| member["role"] == "leader")?;
             let mut addresses = self.addresses();
