@@ -23,15 +23,6 @@ pub(super) struct Holder {
     pub(super) invalidating: u64,
 }
 
-/// Consecutive lost pages that the threads have used in one phase.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Run {
-    pub(super) phase: Phase,
-    /// The address after the last page, and the number of pages.
-    pub(super) end: u64,
-    pub(super) pages: u64,
-}
-
 /// A mask of pages that is empty again in each period, such as a phase.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Recent {
@@ -92,8 +83,8 @@ pub(super) struct Block {
     pub(super) lazy: u64,
     /// Whether a fault has requested pages of the block, for reading and for writing.
     pub(super) has_faulted: [bool; 2],
-    /// The latest run of faults on consecutive pages that ends here, for reading and for writing.
-    pub(super) runs: [Run; 2],
+    /// The phase and the page of the latest fault, for reading and for writing.
+    pub(super) latest_fault: [(Phase, u64); 2],
     pub(super) history: History,
 }
 

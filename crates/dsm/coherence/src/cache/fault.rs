@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use super::block::Run;
 use super::{Cache, Fault, Frames};
 use crate::{Access, Claim, MEMORY, Micros, NodeId, PAGE_BYTES, Pages, Request, ThreadId};
 
@@ -12,8 +11,8 @@ const LONG_SLICE: Micros = 2000;
 const REFAULT: Micros = 30;
 /// Number of recent losses among which contended pages are looked for.
 const LOSSES: usize = 16;
-/// A fault extends a run of used pages by at most one page in this many.
-const RUN_GROWTH: u64 = 4;
+/// After this many faults in one phase, the threads are assumed to use pages in bulk.
+const BULK_FAULTS: u64 = 64;
 /// A fault that fetches this many consecutive pages is not examined for a stride.
 const SWEEP_MIN: u32 = 8;
 
@@ -28,6 +27,17 @@ impl Cache {
     #[must_use]
     pub fn is_waiting(&self, thread: ThreadId) -> bool {
         self.waiting.contains_key(&thread)
+    }
+
+    /// Returns those `pages` that a fault has requested, as opposed to a prediction for a phase.
+    pub fn requested(&mut self, pages: Pages) -> Pages {
+        pages.with(pages.mask & self.block(pages).requested)
+    }
+
+    /// Forgets the transfers that were learned in this phase, because the thread that has caused
+    /// them moves to its pages.
+    pub fn unlearn_phase(&mut self) {
+        (self.blocks.values_mut()).for_each(|it| it.history.unlearn(self.phase));
     }
 
     /// Forgets the waiting threads, because they have left the node.
@@ -64,24 +74,30 @@ impl Cache {
         if self.permits(fault.address, access) {
             return Ok(());
         }
-        let (used, followers) = self.learn(fault, now);
+        let mapping = frames.mapping(fault.address);
+        let used = page
+            .with(self.group(page, access) & Pages::within(page.block, &mapping).mask | page.mask);
+        let followers = self.learn(fault, used, now);
         let block = self.block(page);
         let is_permitted = block.permitted(access) & page.mask != 0;
         if is_permitted && access == Access::Read {
-            return block.map(frames, page.with(used), access);
+            return block.map(
+                frames,
+                used.with(used.mask & block.permitted(access)),
+                access,
+            );
         }
         let is_pending = (block.requested | block.history.expected(phase)) & page.mask != 0;
         // After a snapshot, one fault per block suffices to find the modified pages.
         let unobserved = block.permitted(access) & !block.history.unused(access) & !block.writable;
         self.waiting.insert(fault.thread, fault);
         self.held.remove(&fault.thread);
-        let mapping = frames.mapping(fault.address);
         if is_permitted {
-            let mask = used | unobserved & Pages::within(page.block, &mapping).mask;
+            let mask = used.mask | unobserved & Pages::within(page.block, &mapping).mask;
             self.request(page.with(mask), Claim::Write, 0);
         } else if !is_pending {
             self.classify(fault, now);
-            self.fetch(fault, &mapping, now);
+            self.fetch(fault, used, &mapping, now);
             for (page, access) in followers {
                 let block = self.block(page);
                 let present = block.permitted(access) | block.requested;
@@ -92,9 +108,36 @@ impl Cache {
         Ok(())
     }
 
-    /// Records a fault on a page that the node has lost. Returns the mask of the pages that count
-    /// as used, and the faults that probably follow.
-    fn learn(&mut self, fault: Fault, now: Micros) -> (u64, Vec<(Pages, Access)>) {
+    /// Returns the mask of the pages that are assumed to need `access` together with `page`.
+    ///
+    /// A fault costs as much as the transfer of several pages. In a phase with many faults, such as
+    /// a transpose, the second one in a block therefore stands for the pages ahead of it that were
+    /// lost together, or that the node has never written.
+    fn group(&mut self, page: Pages, access: Access) -> u64 {
+        let phase = self.phase;
+        self.phase_faults += 1;
+        let is_bulk = self.arrived.is_some() && self.phase_faults > BULK_FAULTS;
+        let block = self.block(page);
+        let previous =
+            std::mem::replace(&mut block.latest_fault[access as usize], (phase, page.mask));
+        if !is_bulk || previous.0 != phase {
+            return 0;
+        }
+        let unwritten =
+            Some(!block.written).filter(|it| access == Access::Write && it & page.mask != 0);
+        let group = block.history.lost_with(page.mask, access).or(unwritten);
+        let below = page.mask - 1;
+        let ahead = if previous.1 > page.mask {
+            below
+        } else {
+            !below
+        };
+        group.unwrap_or(0) & ahead & !block.contended
+    }
+
+    /// Records a fault on a page that the node has lost, which stands for the `used` pages. Returns
+    /// the faults that probably follow.
+    fn learn(&mut self, fault: Fault, used: Pages, now: Micros) -> Vec<(Pages, Access)> {
         let (page, access, phase) = (Pages::at(fault.address), fault.access, self.phase);
         let gap = now.saturating_sub(self.stalled_at);
         if self.waiting.is_empty() {
@@ -102,39 +145,17 @@ impl Cache {
         }
         let was_lost = self.block(page).history.unused(access) & page.mask != 0;
         let Some(position) = self.arrivals.position(phase).filter(|_| was_lost) else {
-            return (page.mask, Vec::new());
+            return Vec::new();
         };
         let followers = self.sequences.on_fault(position, (page, access), gap);
-        let is_late = access == Access::Write && !self.sequences.has_just_read(page);
-        let used = self.extend_run(page, access);
+        let is_late = access == Access::Write
+            && self.phase_faults <= BULK_FAULTS
+            && !self.sequences.has_just_read(page);
         let history = &mut self.block(page).history;
         for address in used.addresses() {
             history.on_fault(Pages::at(address).mask, access, phase, is_late);
         }
-        (used.mask, followers)
-    }
-
-    /// Adds `page` to its run. Returns it with the following pages that are assumed to be used too,
-    /// because a fault for each page of a long run would cost more than its transfer.
-    fn extend_run(&mut self, page: Pages, access: Access) -> Pages {
-        let (start, phase) = (page.start(), self.phase);
-        let before = self.blocks.get(&Pages::at(start.saturating_sub(1)).block);
-        // A write includes a read. A page that a read has fetched for writing leaves a gap.
-        let runs = before.iter().flat_map(|it| &it.runs[access as usize..]);
-        let is_adjacent = |it: &&Run| it.phase == phase && start.wrapping_sub(it.end) <= PAGE_BYTES;
-        let length = runs
-            .filter(is_adjacent)
-            .map(|it| it.pages)
-            .max()
-            .unwrap_or(0);
-        let block = self.block(page);
-        let available = block.permitted(access) & block.history.unused(access);
-        let following = (available >> page.mask.trailing_zeros()).trailing_ones();
-        let count = u64::from(following).min(length / RUN_GROWTH).max(1);
-        let end = start + count * PAGE_BYTES;
-        let pages = length + count;
-        block.runs[access as usize] = Run { phase, end, pages };
-        Pages::within(page.block, &(start..end))
+        followers
     }
 
     /// Detects contended pages and thrashing.
@@ -168,8 +189,8 @@ impl Cache {
         self.losses.truncate(LOSSES);
     }
 
-    /// Requests the page of `fault`, together with the predicted pages in its `mapping`.
-    fn fetch(&mut self, fault: Fault, mapping: &Range<u64>, now: Micros) {
+    /// Requests the `used` pages of `fault`, together with the predicted pages in its `mapping`.
+    fn fetch(&mut self, fault: Fault, used: Pages, mapping: &Range<u64>, now: Micros) {
         let (page, phase) = (Pages::at(fault.address), self.phase);
         let block = &self.blocks[&page.block];
         let (seen, written, faulted) = (block.seen, block.written, block.faulted.get(phase));
@@ -186,15 +207,15 @@ impl Cache {
         if is_contended {
             return self.request(page, access.into(), 0);
         }
-        let mut wanted = vec![page];
+        let mut wanted = vec![used];
         if is_exclusive {
             wanted[0].mask |= faulted & [!0, written][access as usize];
         }
         let gap = self.gap(page, access);
         let sweep = self.prefetcher.on_fault(fault.address, access, gap);
         // The faults of a long sweep are equally spaced too.
-        let strided =
-            (sweep.window < SWEEP_MIN).then(|| self.strides.on_fault(fault.address, access));
+        let is_sweep = sweep.window.max(used.mask.count_ones()) >= SWEEP_MIN;
+        let strided = (!is_sweep).then(|| self.strides.on_fault(fault.address, access));
         let sweep = sweep
             .positions()
             .flat_map(u64::try_from)
@@ -210,7 +231,8 @@ impl Cache {
             let mut allowed = Pages::within(pages.block, mapping).mask;
             if let Some(block) = self.blocks.get(&pages.block) {
                 allowed &= !(block.requested | block.permitted(access));
-                allowed &= !(block.history.expected(phase) | block.pushed.get(phase));
+                let pushed = block.pushed.get(phase) & !pages.overlap(used);
+                allowed &= !(block.history.expected(phase) | pushed);
                 allowed &= if is_exclusive { !0 } else { !block.contended };
             }
             let pages = pages.with(pages.mask & allowed | pages.overlap(page));

@@ -148,6 +148,8 @@ pub struct Cache {
     phase: Phase,
     arrived: Option<Phase>,
     arrivals: Arrivals,
+    /// Number of faults in the current phase.
+    phase_faults: u64,
     /// A Lamport clock, and the [age](Request::age) of the latest time slice.
     clock: u64,
     slice_age: u64,
@@ -227,7 +229,7 @@ impl Cache {
 
     /// Notes that all nodes have arrived at `phase`. Call this before the threads continue.
     pub fn on_release<F: Frames>(&mut self, frames: &mut F, phase: Phase) -> Result<(), F::Error> {
-        self.phase = phase;
+        (self.phase, self.phase_faults) = (phase, 0);
         self.synchronize(frames)
     }
 

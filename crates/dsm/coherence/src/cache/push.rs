@@ -62,6 +62,7 @@ struct Rule {
     distance: Phase,
     access: Access,
     mask: u64,
+    learned_in: Phase,
     /// Number of phases in which the rule has applied, and the latest of them.
     uses: u64,
     used_in: Phase,
@@ -174,11 +175,17 @@ impl History {
                 distance,
                 access,
                 mask,
+                learned_in: phase,
                 uses: 0,
                 used_in: 0,
                 probes: [0; 2],
             });
         }
+    }
+
+    /// Removes the rules that were created in `phase`.
+    pub(super) fn unlearn(&mut self, phase: Phase) {
+        self.rules.retain(|it| it.learned_in != phase);
     }
 
     /// Notes that the pages in `mask` now permit `access`. Returns those that can be mapped,
@@ -204,6 +211,13 @@ impl History {
     /// Returns the pages whose next `access` is to be observed.
     pub(super) fn unused(&self, access: Access) -> u64 {
         (self.losses.iter()).fold(0, |all, it| all | it.unused[access as usize])
+    }
+
+    /// Returns the pages that were lost in the same phase as the page in `mask`, if they have not
+    /// had an `access` since.
+    pub(super) fn lost_with(&self, mask: u64, access: Access) -> Option<u64> {
+        let mut unused = self.losses.iter().map(|it| it.unused[access as usize]);
+        unused.find(|it| it & mask != 0)
     }
 
     /// Stops observing the pages in `mask` for `access`.

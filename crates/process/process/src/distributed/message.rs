@@ -70,6 +70,8 @@ pub(super) enum ToNode {
     Exit(Pid),
     /// Removes all threads. The node answers with [`ToHome::Stopped`].
     Stop,
+    /// Forgets the transfers that the node has learned in the current phase.
+    Unlearn,
     /// Freezes the cache. The node answers with [`ToHome::Owned`].
     Freeze,
     /// Begins the snapshot with this number.
@@ -107,6 +109,7 @@ pub(super) enum ToHome {
     Fault(Pid, SignalInfo),
     /// A thread has changed the members of the OpenMP team, and waits for the next round.
     TeamChanged,
+    SerialCost(SerialCost),
     Stopped(Vec<StoppedThread>, Team),
     Owned(Ownership),
     /// Some pages of the snapshot with this number, or its end.
@@ -126,6 +129,23 @@ pub(super) struct Report {
     pub(super) available: u64,
     pub(super) resident: u64,
     pub(super) modified_pages: u64,
+}
+
+/// Transfers of [`BYTES`](Self::BYTES) that the OpenMP team's primary thread has caused between two
+/// regions.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct SerialCost {
+    /// Identifies the serial section.
+    pub(super) phase: Phase,
+    /// The node on which the thread would have avoided the transfers.
+    pub(super) node: NodeId,
+    /// Whether the threads of the sender have mostly waited in this round.
+    pub(super) is_stalled: bool,
+}
+
+impl SerialCost {
+    /// Transferring this much takes somewhat longer than moving the thread.
+    pub(super) const BYTES: u64 = 4 << 20;
 }
 
 /// A system call of a thread on a node.

@@ -67,8 +67,11 @@ struct slot {
     _Atomic uint64_t phase, site, tid, is_remote, padding[4];
 };
 
+/* The state of the primary thread. Only in serial code may it run on another thread's node. */
+enum { PARALLEL, SERIAL, SERIAL_ELSEWHERE };
+
 struct team {
-    _Atomic uint64_t released, has_sleepers, reported, may_spin, size, padding[3];
+    _Atomic uint64_t released, has_sleepers, reported, may_spin, size, serial, padding[2];
     struct region region;
     struct slot slots[THREADS_MAX];
 };
@@ -375,6 +378,11 @@ static void announce_team(uint64_t size) {
     system_call(SYS_futex, &TEAM->size, FUTEX_WAKE_PRIVATE, 0, 0);
 }
 
+/* Returns the primary thread to its own node, where it takes part in the barriers. */
+static void leave_serial_code(void) {
+    if (atomic_exchange(&TEAM->serial, PARALLEL) == SERIAL_ELSEWHERE) announce_team(TEAM->size);
+}
+
 static void serve(void *phase) {
     self.task = (struct task){.id = CALL(omp_get_thread_num), .size = CALL(omp_get_num_threads)};
     self.phase = (uintptr_t)phase;
@@ -406,6 +414,7 @@ static void stop_team(void) {
     if (!TEAM->size) return;
     int max_threads = CALL(omp_get_max_threads), is_dynamic = CALL(omp_get_dynamic);
     switch_context();
+    leave_serial_code();
     TEAM->region.body = NULL;
     synchronize(1, 1);
     CALL(GOMP_parallel_end);
@@ -457,10 +466,12 @@ static unsigned prepare_team(unsigned size) {
 }
 
 static __attribute__((noinline)) void fork_and_join(const struct region *region) {
+    leave_serial_code();
     TEAM->region = *region;
     synchronize(1, (uintptr_t)region->body);
     run_body(region);
     complete_region(1, 0);
+    TEAM->serial = SERIAL;
 }
 
 /* Makes `malloc` reuse the temporary arrays of an iteration instead of unmapping them, unless the

@@ -14,7 +14,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::ops::Range;
 
-use plurix_coherence::Phase;
+use plurix_coherence::{NodeId, Phase};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes as _;
@@ -34,12 +34,16 @@ const HAS_SLEEPERS: usize = 1;
 pub(super) const REPORTED: usize = 2;
 pub(super) const MAY_SPIN: usize = 3;
 pub(super) const SIZE: usize = 4;
+/// Nonzero while the primary thread runs serial code. If the value is `ELSEWHERE`, the thread asks
+/// for a new round before it synchronizes.
+pub(super) const SERIAL: usize = 5;
+const ELSEWHERE: u64 = 2;
 /// The description of the current region, which the primary thread writes before a fork.
 pub(super) const REGION: Range<usize> = 8..24;
 /// Indices within a slot.
 pub(super) const PHASE: usize = 0;
 pub(super) const SITE: usize = 1;
-const TID: usize = 2;
+pub(super) const TID: usize = 2;
 pub(super) const IS_REMOTE: usize = 3;
 const SLOT_WORDS: usize = 8;
 
@@ -94,10 +98,23 @@ impl Team {
         self.get(RELEASED)
     }
 
-    /// Merges the `copies` of stopped nodes into process `pid`, which has `cpus` cores. The first
-    /// copy is that of the primary thread's node.
-    pub(super) fn merge(copies: &[Self], pid: Pid, cpus: usize) -> Result<()> {
-        let Some(first) = copies.first().filter(|it| !it.0.is_empty()) else {
+    /// Lets the primary thread run on another node than its own, if `is_wanted` and it runs serial
+    /// code. Returns whether it does.
+    pub(super) fn move_primary(&mut self, is_wanted: bool) -> bool {
+        let serial = self.0.get_mut(SERIAL).filter(|it| **it != 0);
+        serial
+            .map(|it| *it = ELSEWHERE - u64::from(!is_wanted))
+            .is_some()
+            && is_wanted
+    }
+
+    /// Merges the `copies` of stopped nodes into process `pid`, which has `cpus` cores. The primary
+    /// thread has run on node `primary`.
+    pub(super) fn merge(copies: &[Self], primary: NodeId, pid: Pid, cpus: usize) -> Result<()> {
+        let Some(first) = copies
+            .get(usize::from(primary))
+            .filter(|it| !it.0.is_empty())
+        else {
             return Ok(());
         };
         let mut words = Vec::from_iter(first.words());

@@ -202,7 +202,7 @@ impl Home {
 
     fn dispatch(&mut self, process: &mut Process) -> Result<()> {
         let (pid, nodes) = (self.memory.pid, self.peers.len());
-        let (contexts, team) = (contexts(process, pid)?, Team::read(pid));
+        let (contexts, mut team) = (contexts(process, pid)?, Team::read(pid));
         self.ranks
             .retain(|tid, _| process.tasks.by_id.contains_key(tid));
         (self.phase, self.has_new_team) = (Phase::Distributed, false);
@@ -211,6 +211,7 @@ impl Home {
         let members = team.threads();
         let node_of = |id: usize| (id * nodes.min(members.len()) / members.len()) as NodeId;
         let placement = Vec::from_iter((0..members.len()).map(node_of));
+        self.primary.node *= NodeId::from(team.move_primary(self.primary.node != 0));
         self.round += 1;
         let round = self.round;
         self.broadcast(|| ToNode::Round(round, team.clone(), placement.clone()))?;
@@ -229,7 +230,9 @@ impl Home {
                 }
             }
             let (node, id) = (self.place(tid), members.iter().position(|it| *it == tid));
-            let node = id.map_or(node, node_of);
+            let node = id.map_or(node, |it| {
+                [node_of(it), self.primary.node][usize::from(it == 0)]
+            });
             self.threads.entry(tid).or_insert(Thread::new(node)).node = node;
             self.send(node, ToNode::Start(tid, Box::new(context)))?;
             self.park(process, tid)?;
@@ -282,7 +285,9 @@ impl Home {
         }
         self.phase = Phase::Paused;
         let copies = Vec::from_iter(self.peers.iter_mut().map(|it| std::mem::take(&mut it.team)));
-        Team::merge(&copies, self.memory.pid, self.peers[0].cpus.count())
+        let (primary, cpus) = (self.primary.node, self.peers[0].cpus.count());
+        self.primary.node = self.primary.target.take().unwrap_or(primary);
+        Team::merge(&copies, primary, self.memory.pid, cpus)
     }
 
     /// Returns the size of the pages that the nodes have, in bytes.
@@ -356,6 +361,7 @@ impl Home {
         (self.recall, self.exiting, self.unconfirmed_maps) = Default::default();
         (self.options.modified_pages).store(0, Ordering::Relaxed);
         (self.phase, self.spin_search) = (Phase::Local, (0, 0));
+        self.primary = Default::default();
         // Freeing the pages would delay the end of the job.
         if process.has_ended() {
             return Ok(());

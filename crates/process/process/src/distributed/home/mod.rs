@@ -6,6 +6,7 @@ mod deputy;
 mod futex;
 mod memory;
 mod migration;
+mod primary;
 mod profile;
 mod restore;
 mod signals;
@@ -43,6 +44,7 @@ use crate::{CpuFeatures, Image, procfs};
 use balance::Balance;
 use deputy::Delegation;
 use memory::Memory;
+use primary::Primary;
 use profile::Recorder;
 pub(crate) use restore::Unloaded;
 pub(crate) use snapshot::RemotePages;
@@ -173,8 +175,9 @@ pub struct Home {
     round: u64,
     /// The addresses of the nodes when they last connected to each other.
     addresses: Vec<String>,
-    /// Whether the members of the OpenMP team have changed in this round.
+    /// Whether the members of the OpenMP team, or their nodes, must change.
     has_new_team: bool,
+    primary: Primary,
     /// The earliest time at which threads that run at home are distributed.
     retry_at: Micros,
     /// The latest process that could have been distributed, and since when.
@@ -246,6 +249,7 @@ impl Home {
             round: 0,
             addresses: Vec::new(),
             has_new_team: false,
+            primary: Primary::default(),
             retry_at: 0,
             waiting: None,
             broadcast_at: 0,
@@ -519,6 +523,12 @@ impl Home {
                 return Err(Error::NodeLost(text));
             }
             ToHome::TeamChanged => self.has_new_team = true,
+            ToHome::SerialCost(cost) => {
+                if self.primary.on_cost(cost) {
+                    self.has_new_team = true;
+                    self.send(node, ToNode::Unlearn)?;
+                }
+            }
             ToHome::Owned(owned) => self.snapshot.owners.push(owned),
             ToHome::Saved(number, pages) => self.on_saved(node, number, pages),
             ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),

@@ -87,7 +87,12 @@ impl Node {
 
     /// Tells the cache about arrivals and releases, so that it pushes the pages that are due.
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
-        let (Some(member), words) = (&mut self.member, &self.shadow.team) else {
+        // The node has not finished its phase while it runs serial code for another one.
+        let has_guest = self.id != 0 && self.runs_serial_code();
+        let (Some(member), words) = (
+            self.member.as_mut().filter(|_| !has_guest),
+            &self.shadow.team,
+        ) else {
             return Ok(());
         };
         let phases = member.threads.iter();

@@ -6,6 +6,7 @@ mod capacity;
 mod futex;
 mod profiler;
 mod report;
+mod serial;
 mod shadow;
 mod spinning;
 
@@ -32,6 +33,7 @@ use capacity::Capacity;
 pub(super) use capacity::{RESERVE_BYTES, measurement_period, too_small};
 use futex::Step;
 use profiler::Profiler;
+use serial::Serial;
 pub(super) use shadow::Shadow;
 use spinning::Sampler;
 
@@ -88,6 +90,7 @@ pub(super) struct Node {
     /// The messages of other nodes from the next round.
     early: Vec<Envelope>,
     member: Option<Member>,
+    serial: Serial,
     /// The threads that count as running, but have not been [resumed](Self::resume_released) yet.
     released: Vec<Pid>,
     /// The number of the snapshot that is being sent.
@@ -135,6 +138,7 @@ impl Node {
             rounds: (0, 0),
             early: Vec::new(),
             member: None,
+            serial: Serial::default(),
             released: Vec::new(),
             snapshot: None,
             unconfirmed_waits: VecDeque::new(),
@@ -248,7 +252,7 @@ impl Node {
                 self.bind(&setup.cpus);
             }
             ToNode::Round(round, team, nodes) => {
-                self.rounds.1 = round;
+                (self.rounds.1, self.serial.usage) = (round, self.usage);
                 self.cache.thaw();
                 self.set_team(&team, &nodes)?;
                 (std::mem::take(&mut self.early).into_iter())
@@ -258,6 +262,7 @@ impl Node {
                 let pin = self.unconfirmed_waits.pop_front();
                 pin.into_iter().for_each(|it| self.cache.unpin(it));
             }
+            ToNode::Unlearn => self.cache.unlearn_phase(),
             ToNode::Freeze => {
                 let owned = self.cache.freeze();
                 self.send(Some(ToHome::Owned(owned)));
@@ -356,6 +361,7 @@ impl Node {
         self.sampling = None;
         (self.threads.values_mut()).for_each(|it| it.unchanged_since = None);
         if let Message::Supply(supply) = &message {
+            self.charge_supply(sender, supply.pages);
             self.usage.received_bytes += supply.contents.attachment().len() as u64;
             (self.profiler.iter_mut()).for_each(|it| it.on_supply(&mut self.shadow, supply));
         }
@@ -490,6 +496,7 @@ impl Node {
                 ) {
                     self.report();
                 }
+                self.charge_call();
                 let is_clone = matches!(number, libc::SYS_clone | libc::SYS_clone3);
                 let call = Call {
                     registers,

@@ -1,0 +1,94 @@
+//! Moves an OpenMP team's primary thread to its pages while it runs serial code (Hsieh, Wang and
+//! Weihl, "Computation migration", PPoPP 1993).
+//!
+//! A serial loop over a distributed array would otherwise fetch all of it, and the next region
+//! would distribute it again. The thread returns to the home before it synchronizes, so the barrier
+//! among the nodes is unaffected. The decisions affect only the speed.
+
+use std::collections::BTreeMap;
+
+use plurix_coherence::{NodeId, Phase};
+
+use crate::distributed::message::SerialCost;
+
+/// Initial number of [reports](SerialCost) after which the thread leaves the home. Smaller
+/// transfers are left to the caches, which learn to push them.
+const DEPARTURE_REPORTS: u64 = 4;
+/// That number grows by this factor whenever the thread turns out to need several nodes' pages.
+const BACKOFF: u64 = 4;
+
+#[derive(Debug, Default)]
+pub(super) struct Primary {
+    /// The node that runs the thread, and the one that should run it in the next round.
+    pub(super) node: NodeId,
+    pub(super) target: Option<NodeId>,
+    /// The current serial section, its moves, and each node's reports since the latest move.
+    phase: Phase,
+    moves: u32,
+    reports: BTreeMap<NodeId, u64>,
+    /// Number of moves that have not paid.
+    failures: u32,
+}
+
+impl Primary {
+    /// Handles a report from the thread's node. Returns whether the thread has a new target.
+    pub(super) fn on_cost(&mut self, cost: SerialCost) -> bool {
+        if std::mem::replace(&mut self.phase, cost.phase) != cost.phase {
+            (self.moves, self.reports) = Default::default();
+        }
+        let reports = self.reports.entry(cost.node).or_default();
+        *reports += 1;
+        // The threshold keeps growing in a long section, whose pages thus end up on one node.
+        let threshold = match self.moves {
+            0 => DEPARTURE_REPORTS.saturating_mul(BACKOFF.saturating_pow(self.failures)),
+            moves => 2_u64.saturating_pow(moves / 4),
+        };
+        if *reports < threshold || self.target.is_some() {
+            return false;
+        }
+        let has_failed = self.moves > 0 && cost.is_stalled;
+        self.failures += u32::from(has_failed);
+        self.moves = if has_failed { 0 } else { self.moves + 1 };
+        self.reports.clear();
+        self.target = Some(if has_failed { 0 } else { cost.node }).filter(|it| *it != self.node);
+        self.target.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reports transfers from `node` until the thread moves. Returns their number, and the target.
+    fn next_move(
+        primary: &mut Primary,
+        phase: Phase,
+        node: NodeId,
+        is_stalled: bool,
+    ) -> (u64, NodeId) {
+        let cost = SerialCost {
+            phase,
+            node,
+            is_stalled,
+        };
+        let count = (1..).find(|_| primary.on_cost(cost)).unwrap();
+        primary.node = primary.target.take().unwrap();
+        (count, primary.node)
+    }
+
+    #[test]
+    fn the_thread_follows_its_sweeps() {
+        let primary = &mut Primary::default();
+        let moves = [1, 2, 0, 1, 2].map(|it| next_move(primary, 7, it, false));
+        assert_eq!(moves, [(4, 1), (1, 2), (1, 0), (1, 1), (2, 2)]);
+    }
+
+    #[test]
+    fn a_thread_that_needs_several_nodes_returns_and_stays_longer() {
+        let primary = &mut Primary::default();
+        for (phase, threshold) in [(1, 4), (2, 16), (3, 64)] {
+            assert_eq!(next_move(primary, phase, 1, true), (threshold, 1));
+            assert_eq!(next_move(primary, phase, 2, true), (1, 0));
+        }
+    }
+}

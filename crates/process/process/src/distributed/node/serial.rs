@@ -1,0 +1,70 @@
+//! Reports the transfers that an OpenMP team's primary thread causes between two regions, so that
+//! the home can move the thread to its pages.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
+
+use plurix_coherence::{MEMORY, NodeId, PAGE_BYTES, Pages, Phase};
+
+use super::Node;
+use crate::distributed::message::{SerialCost, ToHome};
+use crate::distributed::profile::Usage;
+use crate::distributed::team;
+use crate::sys::Pid;
+
+/// The bytes whose transfer takes as long as passing a system call to the home.
+const CALL_BYTES: u64 = 16 * PAGE_BYTES;
+
+#[derive(Debug, Default)]
+pub(super) struct Serial {
+    /// The phase of the latest serial section.
+    phase: Phase,
+    /// The unreported transfers of that section in bytes, by the node on which the thread would
+    /// have avoided them.
+    costs: BTreeMap<NodeId, u64>,
+    /// The node's usage at the start of the round.
+    pub(super) usage: Usage,
+}
+
+impl Node {
+    /// Returns whether the primary thread is on this node, and between two regions.
+    pub(super) fn runs_serial_code(&self) -> bool {
+        let word = |index: usize| self.shadow.team[index].load(SeqCst);
+        word(team::SERIAL) != 0 && self.find(word(team::slot(0, team::TID)) as Pid).is_some()
+    }
+
+    /// Accounts for `pages` that are about to be received from `sender`.
+    pub(super) fn charge_supply(&mut self, sender: NodeId, pages: Pages) {
+        let bytes = self.cache.requested(pages).bytes() as u64;
+        self.charge(if sender == MEMORY { 0 } else { sender }, bytes);
+    }
+
+    /// Accounts for a system call that the home executes.
+    pub(super) fn charge_call(&mut self) {
+        self.charge(0, CALL_BYTES);
+    }
+
+    fn charge(&mut self, node: NodeId, bytes: u64) {
+        if node == self.id || !self.runs_serial_code() {
+            return;
+        }
+        let phase = self.shadow.team[team::RELEASED].load(SeqCst);
+        if std::mem::replace(&mut self.serial.phase, phase) != phase {
+            self.serial.costs.clear();
+        }
+        let cost = self.serial.costs.entry(node).or_default();
+        *cost += bytes;
+        if *cost >= SerialCost::BYTES {
+            *cost = 0;
+            let (now, before) = (self.usage, self.serial.usage);
+            let waiting = now.faulting + now.calling - before.faulting - before.calling;
+            let is_stalled = waiting > now.running - before.running;
+            let cost = SerialCost {
+                phase,
+                node,
+                is_stalled,
+            };
+            self.send(Some(ToHome::SerialCost(cost)));
+        }
+    }
+}
