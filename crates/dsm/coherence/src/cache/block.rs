@@ -71,6 +71,8 @@ pub(super) struct Block {
     pub(super) seen: u64,
     /// The pages that have ever been writable.
     pub(super) written: u64,
+    /// The pages that have ever been lost.
+    pub(super) ever_lost: u64,
     /// The pages that were lost since the latest [barrier](super::Cache::on_barrier).
     pub(super) lost: Recent,
     /// The pages that a fault has requested in this phase.

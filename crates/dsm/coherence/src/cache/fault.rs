@@ -29,6 +29,14 @@ impl Cache {
         self.waiting.contains_key(&thread)
     }
 
+    /// Returns whether `thread` waits for a page that the node has never lost (a *cold miss*).
+    #[must_use]
+    pub fn has_cold_miss(&self, thread: ThreadId) -> bool {
+        let page = self.waiting.get(&thread).map(|it| Pages::at(it.address));
+        let lost = |it: Pages| self.blocks.get(&it.block).map_or(0, |it| it.ever_lost);
+        page.is_some_and(|it| lost(it) & it.mask == 0)
+    }
+
     /// Returns those `pages` that a fault has requested, as opposed to a prediction for a phase.
     pub fn requested(&mut self, pages: Pages) -> Pages {
         pages.with(pages.mask & self.block(pages).requested)
@@ -184,7 +192,9 @@ impl Cache {
 
     pub(super) fn note_loss(&mut self, pages: Pages) {
         let barriers = self.barriers;
-        self.block(pages).lost.insert(barriers, pages.mask);
+        let block = self.block(pages);
+        block.lost.insert(barriers, pages.mask);
+        block.ever_lost |= pages.mask;
         self.losses.push_front((pages, self.thrashing.useful()));
         self.losses.truncate(LOSSES);
     }

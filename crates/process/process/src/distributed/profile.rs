@@ -19,6 +19,8 @@ pub struct Usage {
     pub computing: Micros,
     /// Time waiting for pages.
     pub faulting: Micros,
+    /// The part of `faulting` for pages that the node has never lost.
+    pub cold_misses: Micros,
     /// Time in futex calls that wake one thread, as unlocking does. In a [`Profile`], this includes
     /// the waits that such a call ends.
     pub locking: Micros,

@@ -19,7 +19,7 @@ const LEARNING_MAX: f64 = 2_000_000.0;
 /// Learning may also cost no more than the threads have computed meanwhile, or than one part in
 /// this many of the job's age. A program that starts out slower rarely gains afterwards.
 const LEARNING_ONE_IN: Micros = 32;
-/// The loss that is excused for each page that a node receives for the first time.
+/// The cost of distributing a page again.
 const FIRST_TRANSFER_COST: f64 = 25.0;
 /// Maximum gain of earlier phases that makes up for the loss of a later one.
 const GAIN_MAX: f64 = 5_000_000.0;
@@ -38,6 +38,8 @@ pub(super) struct Totals {
     pub(super) computing: Micros,
     /// Time waiting for pages, and for messages that end a futex call.
     pub(super) communicating: Micros,
+    /// The part of that time for pages that a node receives for the first time.
+    pub(super) cold_misses: Micros,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +48,8 @@ pub(super) struct Balance {
     window: (Micros, Totals),
     /// The time that distribution has saved, in microseconds. A loss is negative.
     gain: f64,
+    /// The highest value of `gain` in this distribution.
+    peak: f64,
     /// The time that has been lost since the threads have begun to thrash.
     thrashing: f64,
     /// The largest number of cached pages in this distribution.
@@ -76,11 +80,16 @@ impl Balance {
         LOSS_MIN + PAGE_COST * pages as f64 + f64::from(self.is_learning) * learning
     }
 
+    /// Returns how much more may be lost. Earlier gains replace the tolerance instead of adding to
+    /// it, so that a program which has gained ends no slower than at home.
+    fn margin(&self, pages: u64) -> f64 {
+        self.gain + (self.tolerance(pages) - self.peak).max(0.0)
+    }
+
     /// Returns how often the nodes must report, so that a window cannot lose much more than is
     /// tolerated.
     pub(super) fn report_period(&self) -> Micros {
-        let margin = self.gain + self.tolerance(self.pages);
-        let factor = (margin as Micros / 8 / REPORT_PERIOD_MIN).max(1);
+        let factor = (self.margin(self.pages) as Micros / 8 / REPORT_PERIOD_MIN).max(1);
         (REPORT_PERIOD_MIN << factor.ilog2()).min(REPORT_PERIOD_MAX)
     }
 
@@ -102,24 +111,28 @@ impl Balance {
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
         // The rest of the window is idle time, which the home would have as well.
         let gain = (computing / parallelism - elapsed).max(-communicating);
-        let new_pages = pages.saturating_sub(self.pages);
-        self.pages += new_pages;
-        let gain = gain.max((gain + FIRST_TRANSFER_COST * new_pages as f64).min(0.0));
+        self.pages = self.pages.max(pages);
+        // The first distribution of the data says nothing about the rest of the run.
+        let cold_misses = (totals.cold_misses - before.cold_misses) as f64;
+        let gain = gain.max((gain + cold_misses).min(0.0));
         self.gain = (self.gain + gain).min(GAIN_MAX);
+        self.peak = self.peak.max(self.gain);
         let is_thrashing = THRASHING_SLOWDOWN * computing / parallelism < elapsed && gain < 0.0;
         self.thrashing = f64::from(is_thrashing) * (self.thrashing - gain);
         let tolerance = self.tolerance(pages);
         if self.gain > tolerance {
             self.stay_factor = 0;
         }
-        if self.gain > -tolerance && self.thrashing < THRASHING_MAX + PAGE_COST * pages as f64 {
+        if self.margin(pages) > 0.0 && self.thrashing < THRASHING_MAX + PAGE_COST * pages as f64 {
             return None;
         }
         (self.pages, self.computed) = (0, 0);
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
         // A single long stall, as during a network outage, is not typical of the program.
-        let loss = (-self.gain).max(self.thrashing).min(2.0 * tolerance);
-        (self.gain, self.thrashing) = (0.0, 0.0);
+        let loss = (self.peak - self.gain)
+            .max(self.thrashing)
+            .min(2.0 * tolerance);
+        (self.gain, self.peak, self.thrashing) = Default::default();
         Some(self.stay_factor * (loss + FIRST_TRANSFER_COST * pages as f64) as Micros)
     }
 }

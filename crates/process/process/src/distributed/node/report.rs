@@ -24,6 +24,7 @@ impl Node {
                 _ => &mut self.usage.calling,
             };
             *total += elapsed;
+            self.usage.cold_misses += elapsed * Micros::from(self.cache.has_cold_miss(*tid));
         }
         now
     }

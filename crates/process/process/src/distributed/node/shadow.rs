@@ -17,6 +17,7 @@ use plurix_coherence::{Access, Contents, Frames, Pages};
 use plurix_sys::userfault::{Fill, Userfault};
 use plurix_undo::SharedWords;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -206,13 +207,19 @@ impl Shadow {
     }
 }
 
-/// Applies a userfaultfd request to `range`. A request must not span several mappings, so it is
-/// repeated for each page if it fails.
-fn apply<E>(range: Range<u64>, request: impl Fn(Range<u64>) -> Result<(), E>) -> Result<(), E> {
-    request(range.clone()).or_else(|_| {
-        let mut pages = range.step_by(PAGE_BYTES as usize);
-        pages.try_for_each(|page| request(page..page + PAGE_BYTES))
-    })
+/// Applies a userfaultfd request to `range`. A request that spans several mappings is rejected, and
+/// is then repeated for each page.
+fn apply(
+    range: Range<u64>,
+    request: impl Fn(Range<u64>) -> Result<(), Errno>,
+) -> Result<(), Errno> {
+    match request(range.clone()) {
+        Err(Errno::NOENT) => {
+            let mut pages = range.step_by(PAGE_BYTES as usize);
+            pages.try_for_each(|page| request(page..page + PAGE_BYTES))
+        }
+        result => result,
+    }
 }
 
 impl Frames for Shadow {
