@@ -11,8 +11,6 @@ const LONG_SLICE: Micros = 2000;
 const REFAULT: Micros = 30;
 /// Number of recent losses among which contended pages are looked for.
 const LOSSES: usize = 16;
-/// After this many faults in one phase, the threads are assumed to use pages in bulk.
-const BULK_FAULTS: u64 = 64;
 /// A fault that fetches this many consecutive pages is not examined for a stride.
 const SWEEP_MIN: u32 = 8;
 
@@ -83,17 +81,16 @@ impl Cache {
             return Ok(());
         }
         let mapping = frames.mapping(fault.address);
-        let used = page
-            .with(self.group(page, access) & Pages::within(page.block, &mapping).mask | page.mask);
+        let used = self.group(fault, &mapping);
         let followers = self.learn(fault, used, now);
         let block = self.block(page);
         let is_permitted = block.permitted(access) & page.mask != 0;
         if is_permitted && access == Access::Read {
-            return block.map(
-                frames,
-                used.with(used.mask & block.permitted(access)),
-                access,
-            );
+            let readable = used.mask & block.permitted(access);
+            block.map(frames, used.with(readable), access)?;
+            self.prefetch(used, Claim::Read);
+            self.read_ahead(fault, used, &mapping);
+            return Ok(());
         }
         let is_pending = (block.requested | block.history.expected(phase)) & page.mask != 0;
         // After a snapshot, one fault per block suffices to find the modified pages.
@@ -107,40 +104,19 @@ impl Cache {
             self.classify(fault, now);
             self.fetch(fault, used, &mapping, now);
             for (page, access) in followers {
-                let block = self.block(page);
-                let present = block.permitted(access) | block.requested;
-                let missing = !present & !block.history.expected(phase) & !block.contended;
-                self.request(page.with(page.mask & missing), access.into(), 0);
+                self.prefetch(page, access.into());
             }
         }
+        self.read_ahead(fault, used, &mapping);
         Ok(())
     }
 
-    /// Returns the mask of the pages that are assumed to need `access` together with `page`.
-    ///
-    /// A fault costs as much as the transfer of several pages. In a phase with many faults, such as
-    /// a transpose, the second one in a block therefore stands for the pages ahead of it that were
-    /// lost together, or that the node has never written.
-    fn group(&mut self, page: Pages, access: Access) -> u64 {
-        let phase = self.phase;
-        self.phase_faults += 1;
-        let is_bulk = self.arrived.is_some() && self.phase_faults > BULK_FAULTS;
-        let block = self.block(page);
-        let previous =
-            std::mem::replace(&mut block.latest_fault[access as usize], (phase, page.mask));
-        if !is_bulk || previous.0 != phase {
-            return 0;
-        }
-        let unwritten =
-            Some(!block.written).filter(|it| access == Access::Write && it & page.mask != 0);
-        let group = block.history.lost_with(page.mask, access).or(unwritten);
-        let below = page.mask - 1;
-        let ahead = if previous.1 > page.mask {
-            below
-        } else {
-            !below
-        };
-        group.unwrap_or(0) & ahead & !block.contended
+    /// Requests those `pages` that are neither present, on their way, nor contended.
+    pub(super) fn prefetch(&mut self, pages: Pages, claim: Claim) {
+        let (phase, block) = (self.phase, self.block(pages));
+        let present = block.permitted(claim.into()) | block.requested;
+        let missing = !present & !block.history.expected(phase) & !block.contended;
+        self.request(pages.with(pages.mask & missing), claim, 0);
     }
 
     /// Records a fault on a page that the node has lost, which stands for the `used` pages. Returns
@@ -156,9 +132,8 @@ impl Cache {
             return Vec::new();
         };
         let followers = self.sequences.on_fault(position, (page, access), gap);
-        let is_late = access == Access::Write
-            && self.phase_faults <= BULK_FAULTS
-            && !self.sequences.has_just_read(page);
+        let is_late =
+            access == Access::Write && !self.is_bulk() && !self.sequences.has_just_read(page);
         let history = &mut self.block(page).history;
         for address in used.addresses() {
             history.on_fault(Pages::at(address).mask, access, phase, is_late);

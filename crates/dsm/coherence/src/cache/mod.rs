@@ -6,6 +6,7 @@
 //! 1993). This lets threads read variables that share a page with those of a busy writer.
 
 mod block;
+mod bulk;
 mod eviction;
 mod fault;
 mod migratory;
