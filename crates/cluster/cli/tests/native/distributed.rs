@@ -229,6 +229,30 @@ fn threads_of_a_job_script_are_distributed_and_roll_back() {
 }
 
 #[test]
+fn serial_code_follows_its_pages_and_rolls_back() {
+    let Some(sandbox) = Sandbox::with_program("serial.c", "-fopenmp") else {
+        return;
+    };
+    let native = sandbox.native("../serial 4");
+    let profiled = sandbox.native("$PLURIX run --stations 2 --profile ../serial 4");
+    assert_eq!(profiled.text(), native.text(), "{}", profiled.log);
+    // The sweeps dominate the computation, and half of each is on the second station.
+    let computed = |station| -> Option<f64> {
+        let row = profiled.log.lines().find(|it| it.contains(station))?;
+        row.split_whitespace().next()?.parse().ok()
+    };
+    let [home, other] = ["worker 0 on", "worker 1 on"].map(|it| computed(it).unwrap());
+    assert!(other > home / 4.0, "{}", profiled.log);
+
+    let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 ../serial 4"));
+    run.advance();
+    kill_process(run.shadows(2)[1], Signal::KILL).unwrap();
+    run.wait_for_log(RESTORED);
+    sandbox.release(2);
+    run.finish().assert_equals(&native);
+}
+
+#[test]
 #[ignore = "slow"]
 fn slow_program_that_fits_on_no_host_survives_the_loss_of_one() {
     let create = |host| Cgroup::create(&format!("host{host}"), 512 << 20);

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use super::block::Block;
 use super::{Cache, Fault};
 use crate::{Access, Pages};
 
@@ -17,6 +18,13 @@ impl Cache {
         self.arrived.is_some() && self.phase_faults > EXACT_FAULTS
     }
 
+    /// Returns whether another node has faulted on `block` in this phase. The two nodes' parts of
+    /// it may then be interleaved.
+    fn is_disputed(&self, block: u64) -> bool {
+        let taken = |it: &Block| it.lost.get(self.barriers) & !it.pushed.get(self.phase);
+        self.blocks.get(&block).is_some_and(|it| taken(it) != 0)
+    }
+
     /// Returns the pages of `mapping` that `fault` stands for. If it continues a sweep, those are
     /// the pages ahead of it in its block that were lost together, or have never been written.
     pub(super) fn group(&mut self, fault: Fault, mapping: &Range<u64>) -> Pages {
@@ -26,7 +34,8 @@ impl Cache {
             let block = self.blocks.get(&number);
             block.is_some_and(|it| it.latest_fault[access as usize].0 == phase)
         };
-        let (is_bulk, is_entered) = (self.is_bulk(), has_faulted(page.block.wrapping_sub(1)));
+        let is_bulk = self.is_bulk() && !self.is_disputed(page.block);
+        let is_entered = has_faulted(page.block.wrapping_sub(1));
         let block = self.block(page);
         let latest = &mut block.latest_fault[access as usize];
         let (previous_phase, previous) = std::mem::replace(latest, (phase, page.mask));
@@ -49,6 +58,7 @@ impl Cache {
     pub(super) fn read_ahead(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>) {
         let (next, phase) = (Pages::within(group.block + 1, mapping), self.phase);
         if group.mask.leading_ones() > 1
+            && !self.is_disputed(next.block)
             && let Some(block) = self.blocks.get(&next.block)
             && let Some(lost) = block.history.lost_with(1, fault.access)
         {

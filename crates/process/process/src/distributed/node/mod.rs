@@ -24,7 +24,6 @@ use super::profile::Usage;
 use super::{Offer, REPORT_PERIOD_MIN, earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
-use crate::procfs;
 use crate::sys::ptrace::{self, ERESTARTNOINTR, Registers, Stop};
 use crate::sys::{self, Pid};
 use crate::tracer::{Backoff, Events};
@@ -33,6 +32,7 @@ use capacity::Capacity;
 pub(super) use capacity::{RESERVE_BYTES, measurement_period, too_small};
 use futex::Step;
 use profiler::Profiler;
+use report::cpu_time;
 use serial::Serial;
 pub(super) use shadow::Shadow;
 use spinning::Sampler;
@@ -589,13 +589,4 @@ impl Node {
         }
         Ok(is_done)
     }
-}
-
-/// Returns the CPU time of a thread in nanoseconds.
-fn cpu_time(tid: Pid) -> u64 {
-    let text = procfs::read_text(tid, "schedstat").unwrap_or_default();
-    text.split(' ')
-        .next()
-        .and_then(|it| it.parse().ok())
-        .unwrap_or(0)
 }

@@ -2,9 +2,11 @@
 
 use plurix_coherence::Micros;
 
-use super::{Node, RESERVE_BYTES, State, cpu_time};
+use super::{Node, RESERVE_BYTES, State};
 use crate::distributed::message::{Report, ToHome};
 use crate::distributed::{REPORT_PERIOD_MIN, now};
+use crate::procfs;
+use crate::sys::Pid;
 
 /// Interval between two counts of the modified pages, which visit the whole cache.
 const COUNT_PERIOD: Micros = 500_000;
@@ -60,4 +62,13 @@ impl Node {
         }))));
         self.reported = (now(), self.capacity.available);
     }
+}
+
+/// Returns the CPU time of a thread in nanoseconds.
+pub(super) fn cpu_time(tid: Pid) -> u64 {
+    let text = procfs::read_text(tid, "schedstat").unwrap_or_default();
+    text.split(' ')
+        .next()
+        .and_then(|it| it.parse().ok())
+        .unwrap_or(0)
 }
