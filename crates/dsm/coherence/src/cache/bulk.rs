@@ -11,7 +11,7 @@ use super::{Cache, Fault};
 use crate::{Access, Pages};
 
 /// Number of faults in one phase that are observed individually.
-const EXACT_FAULTS: u64 = 64;
+const EXACT_FAULTS: u64 = 256;
 
 impl Cache {
     pub(super) fn is_bulk(&self) -> bool {
@@ -41,7 +41,8 @@ impl Cache {
         let (previous_phase, previous) = std::mem::replace(latest, (phase, page.mask));
         let lost = block.history.lost_with(page.mask, access);
         let ahead = match previous_phase == phase {
-            _ if !is_bulk => 0,
+            // A check must find out exactly which pages are used.
+            _ if !is_bulk || block.history.checked & page.mask != 0 => 0,
             true if previous > page.mask => page.mask - 1,
             true => !(page.mask - 1),
             false if is_entered && lost.is_some() => !0,
@@ -49,7 +50,8 @@ impl Cache {
         };
         let is_new = access == Access::Write && block.written & page.mask == 0;
         let similar = lost.unwrap_or(!block.written * u64::from(is_new));
-        let allowed = Pages::within(page.block, mapping).mask & !block.contended;
+        let allowed =
+            Pages::within(page.block, mapping).mask & !block.contended & !block.history.checked;
         page.with(page.mask | ahead & similar & allowed)
     }
 

@@ -82,30 +82,32 @@ impl Cache {
         }
         let mapping = frames.mapping(fault.address);
         let used = self.group(fault, &mapping);
-        let followers = self.learn(fault, used, now);
+        let mut followers = self.learn(fault, used, now);
         let block = self.block(page);
         let is_permitted = block.permitted(access) & page.mask != 0;
         if is_permitted && access == Access::Read {
             let readable = used.mask & block.permitted(access);
             block.map(frames, used.with(readable), access)?;
             self.prefetch(used, Claim::Read);
-            self.read_ahead(fault, used, &mapping);
-            return Ok(());
-        }
-        let is_pending = (block.requested | block.history.expected(phase)) & page.mask != 0;
-        // After a snapshot, one fault per block suffices to find the modified pages.
-        let unobserved = block.permitted(access) & !block.history.unused(access) & !block.writable;
-        self.waiting.insert(fault.thread, fault);
-        self.held.remove(&fault.thread);
-        if is_permitted {
-            let mask = used.mask | unobserved & Pages::within(page.block, &mapping).mask;
-            self.request(page.with(mask), Claim::Write, 0);
-        } else if !is_pending {
-            self.classify(fault, now);
-            self.fetch(fault, used, &mapping, now);
-            for (page, access) in followers {
-                self.prefetch(page, access.into());
+        } else {
+            let is_pending = (block.requested | block.history.expected(phase)) & page.mask != 0;
+            // After a snapshot, one fault per block suffices to find the modified pages.
+            let unobserved =
+                block.permitted(access) & !block.history.unused(access) & !block.writable;
+            self.waiting.insert(fault.thread, fault);
+            self.held.remove(&fault.thread);
+            if is_permitted {
+                let mask = used.mask | unobserved & Pages::within(page.block, &mapping).mask;
+                self.request(page.with(mask), Claim::Write, 0);
+            } else if !is_pending {
+                self.classify(fault, now);
+                self.fetch(fault, used, &mapping, now);
             }
+        }
+        // One request for writing also serves the read that precedes it.
+        followers.sort_by_key(|it| it.1 == Access::Read);
+        for (page, access) in followers {
+            self.prefetch(page, access.into());
         }
         self.read_ahead(fault, used, &mapping);
         Ok(())

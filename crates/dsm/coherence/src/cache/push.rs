@@ -86,6 +86,8 @@ pub(super) struct History {
     losses: Vec<Loss>,
     rules: VecDeque<Rule>,
     predictions: Vec<Prediction>,
+    /// The pages that a rule has most recently been checked with.
+    pub(super) checked: u64,
 }
 
 impl History {
@@ -113,6 +115,7 @@ impl History {
             }),
         }
         let mut new = Vec::new();
+        self.checked &= !mask;
         for rule in self.rules.iter_mut().filter(|it| it.position == position) {
             let mask = rule.mask & unused[rule.access as usize];
             if mask == 0 {
@@ -130,6 +133,7 @@ impl History {
             };
             let checked = if rule.probes[1] == 0 { ends } else { mask };
             (rule.mask, rule.probes[0]) = (rule.mask & !checked, rule.probes[0] | ends);
+            self.checked |= checked;
             new.push(Prediction {
                 phase: phase + rule.distance,
                 access: rule.access,
