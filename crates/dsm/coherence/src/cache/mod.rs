@@ -151,6 +151,8 @@ pub struct Cache {
     arrivals: Arrivals,
     /// Number of faults in the current phase.
     phase_faults: u64,
+    /// Number of lost pages that have returned without a fault.
+    pushed_pages: u64,
     /// A Lamport clock, and the [age](Request::age) of the latest time slice.
     clock: u64,
     slice_age: u64,
@@ -195,6 +197,11 @@ impl Cache {
         let page = Pages::at(address);
         let block = self.blocks.get(&page.block);
         block.is_some_and(|it| it.mapped(access) & page.mask != 0)
+    }
+
+    /// Returns the number of lost pages that have returned without a fault since the last call.
+    pub fn take_pushed_pages(&mut self) -> u64 {
+        std::mem::take(&mut self.pushed_pages)
     }
 
     /// Returns whether the cache delays another node, or delays news from one. The driver should
@@ -294,6 +301,9 @@ impl Cache {
         self.snapshot.in_transit -= i64::from(supply.ownership.is_some());
         self.gained_pages += i64::from((pages.mask & !self.block(pages).valid).count_ones());
         self.observe_supply(supply);
+        let block = self.block(pages);
+        let pushed = supply.contents.pages.mask & block.ever_lost & !block.requested;
+        self.pushed_pages += u64::from(pushed.count_ones());
         let block = self.block(pages);
         block.stage(supply.contents.pages.mask & !block.valid, &supply.contents);
         block.set_source(sender, pages.mask, supply.ownership.is_none());

@@ -38,6 +38,8 @@ pub struct Usage {
     pub stubborn_samples: u64,
     /// Number of page faults.
     pub faults: u64,
+    /// Number of pages that have been pushed to the node at barriers.
+    pub pushed_pages: u64,
     /// Number of page bytes received.
     pub received_bytes: u64,
 }

@@ -19,8 +19,8 @@ const LEARNING_MAX: f64 = 2_000_000.0;
 /// Learning may also cost no more than the threads have computed meanwhile, or than one part in
 /// this many of the job's age. A program that starts out slower rarely gains afterwards.
 const LEARNING_ONE_IN: Micros = 32;
-/// The cost of distributing a page again.
-const FIRST_TRANSFER_COST: f64 = 25.0;
+/// The cost of transferring a page in a slow network.
+const TRANSFER_COST: f64 = 25.0;
 /// Maximum gain of earlier phases that makes up for the loss of a later one.
 const GAIN_MAX: f64 = 5_000_000.0;
 /// The threads *thrash* while the home alone would be this many times as fast.
@@ -40,6 +40,7 @@ pub(super) struct Totals {
     pub(super) communicating: Micros,
     /// The part of that time for pages that a node receives for the first time.
     pub(super) cold_misses: Micros,
+    pub(super) pushed_pages: u64,
 }
 
 #[derive(Debug, Default)]
@@ -73,11 +74,12 @@ impl Balance {
         self.window.0
     }
 
-    /// Returns what it costs to gather the threads with `pages`, and to distribute them again.
+    /// Returns what it costs to gather the threads with `pages`, and to distribute them again, or
+    /// what it may cost to learn their transfers if that is more.
     fn tolerance(&self, pages: u64) -> f64 {
         let limit = self.computed.max(self.start() / LEARNING_ONE_IN);
         let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64));
-        LOSS_MIN + PAGE_COST * pages as f64 + f64::from(self.is_learning) * learning
+        LOSS_MIN + (PAGE_COST * pages as f64).max(f64::from(self.is_learning) * learning)
     }
 
     /// Returns how much more may be lost. Earlier gains replace the tolerance instead of adding to
@@ -109,8 +111,10 @@ impl Balance {
         let communicating = (totals.communicating - before.communicating) as f64;
         // At home, the threads that communicate here would compute too.
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
+        // A thread that waits at a barrier for pushed pages cannot be told from an idle one.
+        let pushing = TRANSFER_COST * (totals.pushed_pages - before.pushed_pages) as f64;
         // The rest of the window is idle time, which the home would have as well.
-        let gain = (computing / parallelism - elapsed).max(-communicating);
+        let gain = (computing / parallelism - elapsed).max(-communicating - pushing);
         self.pages = self.pages.max(pages);
         // The first distribution of the data says nothing about the rest of the run.
         let cold_misses = (totals.cold_misses - before.cold_misses) as f64;
@@ -133,7 +137,7 @@ impl Balance {
             .max(self.thrashing)
             .min(2.0 * tolerance);
         (self.gain, self.peak, self.thrashing) = Default::default();
-        Some(self.stay_factor * (loss + FIRST_TRANSFER_COST * pages as f64) as Micros)
+        Some(self.stay_factor * (loss + TRANSFER_COST * pages as f64) as Micros)
     }
 }
 
@@ -168,6 +172,23 @@ mod tests {
         let (slow, fast) = ((10, 0.0, 2.0), (20, 2.0, 0.0));
         assert_eq!(stays(1.0, 100_000, &[slow, fast]), []);
         assert_eq!(stays(1.0, 0, &[fast, slow, fast, slow]), []);
+    }
+
+    #[test]
+    fn only_cold_misses_and_idle_time_are_excused() {
+        let gathers = |cold_misses, communicating, pushed_pages| {
+            let totals = Totals {
+                computing: 0,
+                communicating,
+                cold_misses,
+                pushed_pages,
+            };
+            Balance::default()
+                .update(1_000_000, totals, 1.0, 0)
+                .is_some()
+        };
+        assert!(!gathers(0, 0, 0) && !gathers(900_000, 900_000, 0));
+        assert!(gathers(0, 900_000, 0) && gathers(0, 0, 10_000));
     }
 
     #[test]

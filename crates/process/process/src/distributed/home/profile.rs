@@ -100,6 +100,7 @@ impl Home {
         Totals {
             computing: usages().map(|it| it.computing).sum(),
             communicating: waiting + self.recorder.latency,
+            pushed_pages: usages().map(|it| it.pushed_pages).sum(),
             cold_misses: usages().map(|it| it.cold_misses).sum(),
         }
     }

@@ -52,6 +52,7 @@ impl Node {
             self.modified_pages = (self.cache.modified_pages(), now());
         }
         let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
+        self.usage.pushed_pages += self.cache.take_pushed_pages();
         self.usage.computing += self.sampler.without_spin_loops(total);
         self.send(Some(ToHome::Report(Box::new(Report {
             usage: self.usage,
