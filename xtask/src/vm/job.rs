@@ -13,6 +13,8 @@ pub(super) struct Job {
     dir: String,
     program: &'static str,
     options: &'static str,
+    /// The command that starts `plurix`, such as that of a container runtime.
+    wrapper: &'static str,
 }
 
 impl Job {
@@ -28,11 +30,22 @@ impl Job {
         options: &'static str,
         program: &'static str,
     ) -> Result<Self> {
+        Self::start_wrapped(guest, parent, ["", options], program)
+    }
+
+    /// Like [`start_with`](Self::start_with), with a `wrapper` in front of `plurix run`.
+    pub(super) fn start_wrapped(
+        guest: &Guest,
+        parent: &str,
+        [wrapper, options]: [&'static str; 2],
+        program: &'static str,
+    ) -> Result<Self> {
         let dir = guest.run(&format!("mktemp -d -p {parent}"))?;
         let job = Self {
             dir,
             program,
             options,
+            wrapper,
         };
         job.run(guest, "mkdir native work; sync . ..")?;
         job.resume(guest)?;
@@ -45,12 +58,13 @@ impl Job {
             dir,
             program,
             options,
+            wrapper,
         } = self;
         let run = guest.plurix_run();
         let script = format!(
             "rm -f exit; cd work; set +e
-            (STEPS_CONTROL={dir} {run} --dir ../state {options} {program}; echo $? >../exit) \
-                >>../output 2>>../log &"
+            (STEPS_CONTROL={dir} {wrapper} {run} --dir ../state {options} {program}
+                echo $? >../exit) >>../output 2>>../log &"
         );
         self.run(guest, &script).map(drop)
     }

@@ -1,6 +1,6 @@
 //! The test matrix. Plurix always runs without privileges.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::guest::{Cluster, Guest, Machine, wait_until};
 use super::job::Job;
@@ -20,7 +20,7 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 15] = [
+pub(super) const ALL: [(&str, Scenario); 16] = [
     ("smoke", smoke),
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
@@ -36,6 +36,7 @@ pub(super) const ALL: [(&str, Scenario); 15] = [
     ("nfs-takeover", nfs_takeover),
     ("nfs-full", nfs_full),
     ("ptrace-scope", ptrace_scope),
+    ("no-namespaces", no_namespaces),
     ("docker", docker),
     ("mixed-hosts", mixed_hosts),
     ("fasttree", fasttree),
@@ -163,7 +164,26 @@ fn ptrace_scope(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In a container with AppArmor, the options that the error message recommends are sufficient.
+/// Without user namespaces, a tree of processes resumes after a power cut, with other ids and clocks.
+fn no_namespaces(cluster: &Cluster) -> Result<()> {
+    let boot = |machine| {
+        let [guest] = cluster.boot([machine])?;
+        guest
+            .run_as_root("sysctl -w user.max_user_namespaces=0")
+            .map(|_| guest)
+    };
+    let guest = boot(HASWELL)?;
+    guest.run("plurix doctor | grep user.max_user_namespaces")?;
+    let job = Job::start(&guest, HOME, "pipeline")?;
+    job.advance(&guest)?;
+    guest.cut_power();
+    let guest = boot(SKYLAKE)?;
+    job.resume(&guest)?;
+    job.finish(&guest)
+}
+
+/// A job recovers in a container with Docker's default seccomp and AppArmor profiles. The options
+/// that `plurix doctor` recommends provide namespaces.
 fn docker(cluster: &Cluster) -> Result<()> {
     let [guest] = cluster.boot([HASWELL])?;
     guest.run_as_root(
@@ -172,21 +192,30 @@ fn docker(cluster: &Cluster) -> Result<()> {
     )?;
     wait_until("Docker", || guest.holds("docker info | grep apparmor"))?;
     guest.run("tar -c --no-recursion /tmp /etc/passwd | docker import - empty")?;
-    let docker = "docker run --rm --user 1000:1000 --workdir /tmp \
-                  -v /bin:/bin -v /lib:/lib -v /lib64:/lib64 -v /usr:/usr";
-    guest.run(&format!("! {docker} empty plurix doctor"))?;
-    let run = guest.plurix_run();
-    let advice = guest.run(&format!("! {docker} empty {run} journal"))?;
+    const MOUNTS: &str =
+        "--rm --user 1000:1000 -v /bin:/bin -v /lib:/lib -v /lib64:/lib64 -v /usr:/usr";
+    let docker =
+        format!("docker run {MOUNTS} -v /home:/home -w $PWD -e STEPS_CONTROL empty").leak();
+    let job = Job::start_wrapped(
+        &guest,
+        HOME,
+        [docker, "--checkpoint-interval 4s"],
+        "journal",
+    )?;
+    job.roll_back(&guest)?;
+    let doctor = |options: &str| {
+        guest.run(&format!(
+            "docker run {MOUNTS} -w /tmp {options} empty plurix doctor"
+        ))
+    };
+    let advice = doctor("")?;
     let words = advice.split(|it: char| !it.is_alphabetic() && it != '=');
     let options = words.filter(|word| word.ends_with("=unconfined"));
-    let options: Vec<_> = options.map(|it| format!("--security-opt {it}")).collect();
-    let docker = format!("{docker} {} empty", options.join(" "));
-    guest
-        .run(&format!("{docker} plurix doctor"))
-        .context(advice)?;
-    guest
-        .run(&format!("diff <(journal) <({docker} {run} journal)"))
-        .map(drop)
+    let options = String::from_iter(options.map(|it| format!(" --security-opt {it}")));
+    ensure!(!options.is_empty(), "no remedy in: {advice}");
+    let report = doctor(&options)?;
+    ensure!(!report.contains("=unconfined"), "no namespaces: {report}");
+    Ok(())
 }
 
 /// A team and the threads of an executable span two kernels and CPUs.

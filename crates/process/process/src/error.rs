@@ -77,6 +77,9 @@ pub(crate) fn unsupported<T>(reason: impl Into<String>) -> Result<T> {
     Err(Error::Unsupported(reason.into()))
 }
 
+/// Ends a refusal that applies only to a host without namespaces.
+pub(crate) const NAMESPACE_REMEDY: &str = ", which can be restored only with user namespaces";
+
 /// Returns advice to append to a refusal if `path` is a device.
 pub(crate) fn device_remedy(path: &Path) -> &'static str {
     let name = path.to_str().and_then(|it| it.strip_prefix("/dev/"));
@@ -102,9 +105,10 @@ pub(crate) trait Context<T> {
 
 impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     fn context(self, action: impl Display) -> Result<T> {
-        self.map_err(|error| match error.into() {
-            error if error.raw_os_error() == Some(libc::ESRCH) => Error::Gone,
-            source => Error::System {
+        self.map_err(|error| match error.into().downcast() {
+            Ok(own) => own,
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Error::Gone,
+            Err(source) => Error::System {
                 action: action.to_string(),
                 source,
             },

@@ -3,7 +3,7 @@
 //! A *companion* process runs the program as its child and controls it with `ptrace`. No library is
 //! loaded into the program, and no privileges are needed. The companion is the first process of a
 //! [private PID namespace](enter_namespaces), so a restored program keeps its process and thread
-//! ids.
+//! ids. Where that is forbidden, the companion translates them.
 //!
 //! ```text
 //!   program ── writes, renames, … (selected by seccomp) ──► Process ──► Host: undo log, output
@@ -45,7 +45,7 @@ pub use image::{Image, MappingFlags};
 pub use memory::{Digests, Loader, PAGE_BYTES, PageIndex, PageSource, Snapshot, Tracker};
 pub use plurix_undo::{Diverged, Files, History, RangeSet, Replay, Root, Unsynced};
 pub use probe::{Probe, probe_host};
-pub use procfs::path_of;
+pub use procfs::{path_of, processes};
 pub use sys::namespaces::{Namespaces, enter_namespaces};
 pub use sys::stop_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};

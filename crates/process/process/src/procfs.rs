@@ -19,7 +19,7 @@ use procfs_core::FromRead;
 use procfs_core::process::{Stat, Status};
 
 use crate::error::{Context as _, Result};
-use crate::sys::Pid;
+use crate::sys::{Pid, namespaces};
 
 /// A thread of the companion whose descriptors the program may open. The kernel denies that for a
 /// thread that has more capabilities than the program.
@@ -66,10 +66,26 @@ pub(crate) fn name(tid: Pid) -> String {
     stat(tid).map(|it| it.comm).unwrap_or_default()
 }
 
-/// Iterates over all processes in the companion's namespace.
-pub(crate) fn processes() -> impl Iterator<Item = Pid> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|it| it.file_name().to_str()?.parse().ok())
+/// Returns the ids of the companion's descendants, or of all other processes in its PID namespace.
+#[must_use]
+pub fn processes() -> Vec<i32> {
+    let own = std::process::id() as Pid;
+    let ids = |path: String| {
+        let entries = fs::read_dir(path).into_iter().flatten().flatten();
+        entries.filter_map(|it| it.file_name().to_str()?.parse::<Pid>().ok())
+    };
+    if namespaces::is_isolated() {
+        return ids("/proc".to_owned()).filter(|it| *it != own).collect();
+    }
+    let (mut all, mut visited) = (vec![own], 0);
+    while let Some(&pid) = all.get(visited) {
+        for tid in ids(format!("/proc/{pid}/task")) {
+            let children = read_text(pid, &format!("task/{tid}/children")).unwrap_or_default();
+            all.extend(children.split_whitespace().flat_map(str::parse::<Pid>));
+        }
+        visited += 1;
+    }
+    all.split_off(1)
 }
 
 /// Parses the number in the first line of the form `name: number`.

@@ -40,7 +40,7 @@ fn the_doctor_names_the_remedy_for_a_limit() {
     assert_eq!(output.status.code(), Some(1));
     let text = String::from_utf8_lossy(&output.stdout);
     for part in [
-        "FAILED   userfaultfd",
+        "warning  userfaultfd",
         "FAILED   file size",
         "ulimit -f unlimited",
     ] {

@@ -43,6 +43,9 @@ const RUN: &str = "$PLURIX run --dir ../heap --checkpoint-interval 50ms";
 /// Part of the message that reports a recovery from a checkpoint.
 const RESTORED: &str = "restored the program from checkpoint";
 
+/// The program that imitates restricted hosts, relative to `programs`.
+const RESTRICT: &str = "../../../../../process/process/tests/restrict.c";
+
 /// A directory that an unprivileged user can use, with a copy of `plurix`.
 struct Sandbox(Scratch);
 

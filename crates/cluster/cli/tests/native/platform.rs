@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use super::{HOSTS, RESTORED, RUN, Sandbox};
+use super::{HOSTS, RESTORED, RESTRICT, RUN, Sandbox};
 use crate::common::{PLURIX, assert_contains, assert_succeeds, concurrently, write_file};
 use crate::launcher::sshd::Cluster;
 
@@ -31,6 +31,30 @@ fn teams_run_without_optional_kernel_features() {
         assert_contains(outcome.text(), r#""verified": true"#);
         assert_contains(outcome.text(), r#""failures": []"#);
     }
+}
+
+#[test]
+fn scripts_recover_without_namespaces_and_without_newer_system_calls() {
+    let Some(tools) = Sandbox::with_program(RESTRICT, "") else {
+        return;
+    };
+    concurrently(["docker", "rhel8"], |profile| {
+        let restrict = format!("{} {profile}", tools.0.join("restrict"));
+        let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp").unwrap();
+        // The shell must find itself and its child under their former ids.
+        let script = "sh -c 'sleep 999 & ../large_stencil 8 20 | cat >result; kill $!; wait $!; echo $?; \
+                      read id rest </proc/$$/stat; sh -c \"test \\$PPID = $id\" && echo parent'";
+        let run = sandbox.start(&format!("{restrict} {RUN} {script}"));
+        let native = sandbox.native(script);
+        assert_eq!(native.text(), "143\nparent\n");
+        run.roll_back().assert_equals(&native);
+        let doctor = sandbox.native(&format!("{restrict} $PLURIX doctor"));
+        assert_eq!(doctor.code, Some(0), "{}", doctor.text());
+        assert_eq!(
+            doctor.text().contains("user.max_user_namespaces"),
+            profile == "docker"
+        );
+    });
 }
 
 #[test]

@@ -159,12 +159,6 @@ fn unsupported_commands_are_refused_with_a_remedy() {
         ("$PLURIX run cat /dev/fd/63", 1, "process substitution"),
         ("$PLURIX demo run --model weak true", 2, "--invalidation"),
         ("$PLURIX run --dir heap ./missing", 1, "missing"),
-        (
-            "unshare --map-root-user sh -c 'echo 0 >/proc/sys/user/max_pid_namespaces; $PLURIX run \
-             true'",
-            1,
-            "user.max_user_namespaces",
-        ),
     ] {
         sandbox.native(script).assert_fails(code, text);
     }

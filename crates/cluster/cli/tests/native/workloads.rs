@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::{HOSTS, NOBODY, Outcome, RESTORED, Run, Sandbox};
+use super::{HOSTS, NOBODY, Outcome, RESTORED, RESTRICT, Run, Sandbox};
 use crate::common::{assert_succeeds, poll_every};
 use crate::launcher::sshd::Cluster;
 
@@ -20,6 +20,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(30);
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Failure {
     Kill,
+    /// A kill on a host with this profile of `restrict.c`.
+    Restricted(&'static str),
     Stop,
     HostLoss,
 }
@@ -87,7 +89,14 @@ fn finish(mut run: Run<'_>) -> (Outcome, Vec<String>) {
 /// Injects `failure` while the job's progress is within `units`, and checks the result and the
 /// repeated work. Returns `false` if the job was too fast for that.
 fn survives(command: &str, native: &Outcome, failure: Failure, units: [usize; 2]) -> bool {
-    let (sandbox, line) = (sandbox(), format!("{RUN} {command}"));
+    let (sandbox, mut line, mut tools) = (sandbox(), format!("{RUN} {command}"), None);
+    if let Failure::Restricted(profile) = failure {
+        let Some(built) = Sandbox::with_program(RESTRICT, "") else {
+            return true;
+        };
+        let restrict = tools.insert(built).0.join("restrict");
+        line = line.replacen("exec", &format!("exec {restrict} {profile}"), 1);
+    }
     let (mut shell, mut cluster) = (sandbox.shell("job", &line), None);
     if failure == Failure::HostLoss {
         let Some(hosts) = Cluster::start(None) else {
@@ -106,7 +115,7 @@ fn survives(command: &str, native: &Outcome, failure: Failure, units: [usize; 2]
     }
     match &cluster {
         Some(cluster) => run.crash_host(cluster),
-        None if failure == Failure::Kill => _ = run.kill_program(),
+        None if failure != Failure::Stop => _ = run.kill_program(),
         None => {
             run.signal(Signal::TERM);
             let stopped = run.finish();
@@ -143,7 +152,7 @@ fn survives(command: &str, native: &Outcome, failure: Failure, units: [usize; 2]
 
 /// Runs `command` with each failure, within the given percentages of its work. The amount of work
 /// grows until every failure has come in time.
-fn test(requirement: &str, command: &str, failures: [(Failure, [usize; 2]); 3]) {
+fn test(requirement: &str, command: &str, failures: &[(Failure, [usize; 2])]) {
     if !plurix_skip::require_program("sh", &["-c", requirement]) {
         return;
     }
@@ -165,8 +174,12 @@ macro_rules! workloads {
         #[test]
         #[ignore = "group 7 of .ci/run"]
         fn $name() {
-            let failures = [(Failure::Kill, [20, 90]), (Failure::Stop, [10, 85]), (Failure::HostLoss, [10, 90])];
-            test($requirement, concat!("../workloads.sh ", stringify!($name)), failures);
+            let mut failures = vec![(Failure::Kill, [20, 90]), (Failure::Stop, [10, 85])];
+            failures.push((Failure::HostLoss, [10, 90]));
+            if stringify!($name) != "lammps" {
+                failures.extend(["docker", "rhel8"].map(|it| (Failure::Restricted(it), [10, 90])));
+            }
+            test($requirement, concat!("../workloads.sh ", stringify!($name)), &failures);
         }
     )*};
 }
@@ -185,5 +198,9 @@ workloads! {
 #[ignore = "group 7 of .ci/run"]
 fn readme_example_survives_the_loss_of_its_host_in_each_step() {
     let failures = [25, 50, 75].map(|step| (Failure::HostLoss, [step; 2]));
-    test("command -v python3 && command -v xz", "../job.sh", failures);
+    test(
+        "command -v python3 && command -v xz",
+        "../job.sh",
+        &failures,
+    );
 }

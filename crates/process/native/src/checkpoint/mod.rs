@@ -507,8 +507,6 @@ impl Checkpointer {
 
 /// Returns the current and the peak resident bytes, each summed over the job's processes.
 fn job_memory() -> [u64; 2] {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let ids = entries.filter_map(|it| it.file_name().to_str()?.parse::<u32>().ok());
     let sizes = |pid| {
         let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let bytes = |name| {
@@ -524,7 +522,7 @@ fn job_memory() -> [u64; 2] {
         };
         Some([bytes("\nVmRSS:")?, bytes("\nVmHWM:")?])
     };
-    ids.filter(|it| *it != std::process::id())
+    (plurix_process::processes().into_iter())
         .filter_map(sizes)
         .fold([0; 2], |sum, it| [sum[0] + it[0], sum[1] + it[1]])
 }

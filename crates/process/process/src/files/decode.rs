@@ -20,7 +20,7 @@ pub(super) const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 /// Returns `None` for a call that changes no file, or that fails because of its arguments.
 pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Result<Option<Operation<'static>>> {
     let [a, b, c, d, e, _] = call.arguments;
-    let file = |number| match tracee.descriptor(number as c_int) {
+    let file = |number| match tracee.inspect(number as c_int) {
         Err(error) if error.raw_os_error() == Some(EBADF) => Ok(None),
         file => file
             .map(Some)

@@ -6,9 +6,12 @@
 //! so `telldir`, `seekdir`, `dup` and `fork` need no handling. Offset zero starts a new listing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Seek as _, SeekFrom};
 use std::iter::Peekable;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::PathBuf;
 
 use rustix::fs::{Dir, FileType};
 use rustix::io::Errno;
@@ -20,6 +23,7 @@ use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
+use crate::tracer::translation::{is_active, map_proc_path, restored, visible};
 
 /// Maximum number of listings of one directory. An offset is `index * SLOTS + slot`.
 const SLOTS: u64 = 1024;
@@ -57,6 +61,8 @@ struct Listing {
     entries: Vec<Entry>,
     /// The entries that have not been read yet.
     rest: Option<Peekable<Dir>>,
+    /// The directory's path, if the ids among its names may need a translation.
+    path: Option<PathBuf>,
 }
 
 impl Listing {
@@ -70,6 +76,9 @@ impl Listing {
             slot,
             entries: Vec::new(),
             rest: Some(rest.peekable()),
+            path: is_active()
+                .then(|| fs::read_link(procfs::path_of(directory)).ok())
+                .flatten(),
         };
         listing.get(read_ahead)?;
         Ok(listing)
@@ -86,7 +95,12 @@ impl Listing {
                 self.rest = None;
                 break;
             };
-            let (inode, name) = (entry.ino(), entry.file_name().to_bytes().to_vec());
+            let (inode, mut name) = (entry.ino(), entry.file_name().to_bytes().to_vec());
+            if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
+                name = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible)
+                    .into_os_string()
+                    .into_vec();
+            }
             let kind = match entry.file_type() {
                 FileType::Unknown => libc::DT_UNKNOWN,
                 known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
@@ -130,6 +144,10 @@ impl Listings {
         }
         Outcome::Return(match self.read(tracee, call) {
             Ok(count) => count as i64,
+            // The program's descriptor is out of reach, which prevents checkpoints.
+            Err(error) if error.get_ref().is_some_and(|it| it.is::<crate::Error>()) => {
+                return Outcome::Proceed;
+            }
             Err(error) => -i64::from(error.raw_os_error().unwrap_or(libc::EIO)),
         })
     }
@@ -215,12 +233,17 @@ impl Listings {
     /// Attaches the `saved` listings to the directories of the restored processes.
     pub(crate) fn restore(&mut self, saved: &[SavedListing]) -> Result<()> {
         for listing in saved {
-            let metadata = fs::metadata(&listing.descriptor);
+            let metadata = fs::metadata(map_proc_path(
+                "".as_ref(),
+                listing.descriptor.as_ref(),
+                restored,
+            ));
             let id = FileId::of(&metadata.context("restore a directory stream")?);
             self.directories.entry(id).or_default().push(Listing {
                 slot: listing.slot,
                 entries: listing.entries.clone(),
                 rest: None,
+                path: None,
             });
         }
         Ok(())

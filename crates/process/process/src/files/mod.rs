@@ -92,10 +92,10 @@ impl FileCalls {
         if let Ok(socket) = tracee.descriptor(call.arguments[0] as i32)
             && let Ok(peer) =
                 crate::sys::socket::option(socket, (libc::SOL_SOCKET, libc::SO_PEERCRED), 4)
-            && peer == 1_i32.to_ne_bytes()
+            && peer == std::process::id().to_ne_bytes()
             && !std::mem::replace(&mut self.has_warned_peer, true)
         {
-            host.warn("SO_PEERCRED reports process 1 as the peer of a restored socket".to_owned());
+            host.warn("SO_PEERCRED reports Plurix as the peer of a restored socket".to_owned());
         }
         Outcome::Proceed
     }

@@ -25,6 +25,7 @@ use crate::memory::{
     whole_pages,
 };
 use crate::sys::ipc::Attachment;
+use crate::tracer::translation::restored;
 use crate::tracer::{Batch, RESERVED, Target, Tracee};
 use crate::{PAGE_BYTES, RangeSet, procfs};
 
@@ -98,6 +99,9 @@ impl<'a> Builder<'a> {
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
         let index = PageIndex {
             objects: self.created,
+            spaces: (self.index.spaces.iter())
+                .map(|(pid, it)| (restored(*pid), it.clone()))
+                .collect(),
             ..self.index.clone()
         };
         (index, self.unloaded)
@@ -209,7 +213,7 @@ impl<'a> Builder<'a> {
     fn take_staged(&self, image: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
         let pool = self.index.pools[&image.executable.family];
         let foreign = RangeSet::from_iter(relative_to(&self.index.pages, pool));
-        let foreign = foreign.difference(&self.index.spaces[&process.pid].1);
+        let foreign = foreign.difference(&self.index.spaces[&image.pid()].1);
         let mut calls = Vec::new();
         for it in &image.mappings {
             if let Some(range) = self.in_pool(image, it) {
@@ -270,7 +274,7 @@ impl<'a> Builder<'a> {
         image: &ProcessImage,
         process: &mut Target<'_>,
     ) -> Result<Option<Loader>> {
-        let base = self.index.spaces[&process.pid].0;
+        let base = self.index.spaces[&image.pid()].0;
         let mut pages = RangeSet::from_iter(relative_to(&self.index.pages, base));
         if let Some(unloaded) = self.unloaded.as_ref().filter(|it| it.base == base) {
             pages = pages.difference(&unloaded.pages);

@@ -1,7 +1,7 @@
 //! The clocks of a process, which must not run backwards when it is restored.
 //!
-//! The monotonic clocks start at each host's boot. A time namespace shifts them, so that they show
-//! the failure as a period in which the process did not run. The CPU-time clocks restart at zero,
+//! The monotonic clocks start at each host's boot. A time namespace or the companion shifts them,
+//! so that they show the failure as a period in which the process did not run. The CPU-time clocks restart at zero,
 //! so the companion adds the saved times to the results of the system calls that read them.
 
 use std::io;
@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Resource;
 use crate::error::Result;
-use crate::sys::Pid;
 use crate::sys::abi::Time;
 use crate::sys::ptrace::Syscall;
+use crate::sys::{Pid, namespaces};
+use crate::tracer::translation::clock_shift;
 use crate::tracer::{Batch, Target, Tracee};
 
 const SECOND: i64 = 1_000_000_000;
@@ -82,6 +83,11 @@ impl Clocks {
         let elapsed = (now(ClockId::Realtime) - self.realtime).max(0);
         let own = monotonic_clocks();
         let [monotonic, boot] = [0, 1].map(|it| self.monotonic[it] + elapsed - own[it]);
+        // Without a time namespace, a shift slows the clocks down. The same boot needs none.
+        let is_negligible = |it: &i64| (-SECOND..=elapsed.min(SECOND)).contains(it);
+        if !namespaces::is_isolated() && [monotonic, boot].iter().all(is_negligible) {
+            return [0; 2];
+        }
         // Start times are in whole ticks, and must be convertible between the two boot clocks.
         [monotonic, boot + (-boot).rem_euclid(TICK)]
     }
@@ -90,15 +96,15 @@ impl Clocks {
 impl Resource for Clocks {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
-        let clocks = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME];
-        let clocks = clocks.map(|it| batch.query::<timespec>(SYS_clock_gettime, &[it as u64], 1));
+        let ids = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME];
+        let clocks = ids.map(|it| batch.query::<timespec>(SYS_clock_gettime, &[it as u64], 1));
         let usage = [RUSAGE_SELF, RUSAGE_CHILDREN].map(|who| CpuTime::query(&mut batch, who));
         process.run(&mut batch)?;
         let clocks = clocks.map(|it| batch.get::<Time>(it));
         let [realtime, monotonic @ ..] = clocks.map(|it| it.seconds * SECOND + it.fraction);
         Ok(Self {
             realtime,
-            monotonic,
+            monotonic: [0, 1].map(|it| monotonic[it] + clock_shift(ids[it + 1])),
             cpu_time: [0, 1].map(|it| usage[it](&batch) + process.program.cpu_time[it]),
         })
     }

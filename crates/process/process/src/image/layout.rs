@@ -46,11 +46,11 @@ impl Resource for Layout {
 }
 
 impl Layout {
-    /// Adds the call that makes descriptor `number` the target of `/proc/self/exe`. It fails if
-    /// the file is no longer executable.
-    pub(super) fn set_executable(&self, batch: &mut Batch, number: u64) {
+    /// Adds the call that makes descriptor `number` the target of `/proc/self/exe`, and returns its
+    /// index. It fails without namespaces, or if the file is no longer executable.
+    pub(super) fn set_executable(&self, batch: &mut Batch, number: u64) -> usize {
         let arguments = self.arguments(batch, number as i32);
-        batch.try_call(libc::SYS_prctl, &arguments);
+        batch.try_call(libc::SYS_prctl, &arguments)
     }
 
     fn arguments(&self, batch: &mut Batch, executable: i32) -> [u64; 4] {

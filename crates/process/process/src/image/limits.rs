@@ -80,7 +80,8 @@ impl Image {
             .map_or(0, |it| (ADDRESS_END - it).saturating_sub(STACK_GAP))
             .max(needed);
         // Randomization leaves enough room by itself.
-        let is_fixed = fixed <= sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
+        let is_fixed = fixed <= sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard
+            && sys::can_fix_layout();
         let mut limits = vec![Limit { soft: !0, hard: !0 }; initial.len()];
         limits[STACK].soft = if is_fixed { fixed } else { randomized };
         Ok((limits, is_fixed))

@@ -191,8 +191,9 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
         &process.program.executable.vdso.range,
         &process.program.kernel_code,
     );
+    let may_be_copy = own != kernel || crate::tracer::translation::shifts_clocks();
     let is_vdso =
-        |it: &Vma| it.range.contains(&own.start) && (own != kernel || it.is_named("[vdso]"));
+        |it: &Vma| it.range.contains(&own.start) && (may_be_copy || it.is_named("[vdso]"));
     if !own.is_empty() && !maps.iter().any(is_vdso) {
         return unsupported("has moved or unmapped its vDSO");
     }

@@ -43,6 +43,7 @@ use crate::files::{self, Files, Location, Unsynced};
 use crate::memory::{Loader, PageIndex, PageSource, Tracker};
 use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Limit, Pid};
+use crate::tracer::translation::{self, Permutation, restored};
 use crate::tracer::{
     Batch, Executable, Exit, Host, Launch, Observed, Process, Skeleton, StopSignals, Target,
     set_limits,
@@ -81,6 +82,8 @@ pub struct Image {
     listings: Vec<files::SavedListing>,
     /// The most recently assigned process or thread id.
     last_pid: Pid,
+    /// The ids in the image are real ones. This converts them to those that the job knows.
+    ids: Permutation,
     files: files::Snapshot,
 }
 
@@ -223,6 +226,7 @@ impl Image {
             open_files: collector.files,
             listings: job.file_calls.listings.capture(&job.programs.ids())?,
             last_pid: last_pid.trim().parse().unwrap_or(job.id()),
+            ids: Permutation::current(),
             files: files::Snapshot::default(),
         };
         files::inspect(&mut job.files, &job.programs.ids(), &collector.unnamed)?;
@@ -269,44 +273,53 @@ impl Image {
         let masters = self.terminals.restore()?;
         let mut memory = Builder::new((self, pages), source, &unnamed, &mut job.target(job.id()))?;
         memory.leave_out(launch.room);
-        self.tree.restore(&mut job, &self.terminals)?;
+        self.tree.restore(&mut job, &self.terminals, &self.ids)?;
+        job.stop_signals = self.stop_signals.restored();
         let (mut channels, mut loader) = (Vec::new(), None);
         for image in &self.processes {
-            let process = &mut job.target(image.pid());
+            let process = &mut job.target(restored(image.pid()));
             process.program.observed = image.observed.clone();
             let channel = Channel::new(process, Arc::clone(&socket), image.descriptors.spare())?;
             loader = memory.restore(image, process, &channel)?;
             if image.executable.path != launch.path {
                 image.restore_executable(process, &channel)?;
             }
-            image.resources.threads.create(process)?;
+            image.resources.threads.create(process, &self.ids)?;
             channels.push(channel);
         }
         (job.restored, job.unloaded) = memory.finish();
         self.system_v.remove_marked()?;
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
-        opener.create_sockets(&mut job.target(self.processes[0].pid()))?;
+        opener.create_sockets(&mut job.target(restored(self.processes[0].pid())))?;
         for (image, channel) in self.processes.iter().zip(channels) {
-            image
-                .descriptors
-                .restore(&mut job.target(image.pid()), channel, &mut opener)?;
+            image.descriptors.restore(
+                &mut job.target(restored(image.pid())),
+                channel,
+                &mut opener,
+            )?;
         }
-        opener.fill_sockets(&mut job.target(self.processes[0].pid()))?;
+        opener.fill_sockets(&mut job.target(restored(self.processes[0].pid())))?;
         for (it, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
             it.protect(file).context(ACTION)?;
         }
         job.file_calls.listings.restore(&self.listings)?;
         for image in &self.processes {
-            image.resources.restore(&mut job.target(image.pid()))?;
+            image
+                .resources
+                .restore(&mut job.target(restored(image.pid())))?;
         }
         let enable_notifications = opener.finish();
         drop(unnamed);
-        enable_notifications(&self.open_files, &mut job.target(self.processes[0].pid()))?;
+        enable_notifications(
+            &self.open_files,
+            &mut job.target(restored(self.processes[0].pid())),
+        )?;
+        translation::activate(&self.ids);
         job.confine(launch, true, self.last_pid)?;
         // Locked memory and lower limits could have made the steps above fail.
         for image in &self.processes {
-            attributes::restore_future_locks(&mut job.target(image.pid()))?;
-            set_limits(image.pid(), &image.limits)?;
+            attributes::restore_future_locks(&mut job.target(restored(image.pid())))?;
+            set_limits(restored(image.pid()), &image.limits)?;
         }
         job.tasks.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
         if job.unloaded.is_none() {
@@ -327,7 +340,7 @@ impl Image {
         let directory = File::open("/").context("open /")?;
         let (limits, has_fixed_layout) = self.limits_while_restoring(&launch.limits)?;
         let skeleton = Skeleton {
-            pid: self.tree.root,
+            pid: self.ids.visible(self.tree.root),
             descriptors: vec![(0, peer.as_fd())],
             directory: directory.as_fd(),
             umask: 0,
@@ -336,10 +349,10 @@ impl Image {
             clock_shifts: Some(self.clock_shifts()),
         };
         let mut job = Process::spawn(namespaces, launch, files, &skeleton)?;
-        (job.exit, job.stop_signals) = (self.exit, self.stop_signals.clone());
+        job.exit = self.exit;
         let families = self.processes.iter().map(|it| it.executable.family);
         job.programs.last_space += families.max().unwrap_or(0);
-        let mut process = job.target(skeleton.pid);
+        let mut process = job.target(job.id());
         let mut batch = clear_address_space(process.pid, &mut process.program.executable.vdso)?;
         // The programs that the job executes from now on get a randomized layout again.
         batch.try_call(libc::SYS_personality, &[0]);
@@ -351,10 +364,15 @@ impl Image {
 
 /// Fails if a running process has a descriptor that cannot be restored.
 pub(crate) fn check_running(process: &Target<'_>) -> Result<()> {
-    OpenFiles::check(process)
+    // Without that call, only a stopped process can pass its descriptors.
+    match *crate::tracer::HAS_PIDFD_GETFD {
+        true => OpenFiles::check(process),
+        false => Ok(()),
+    }
 }
 
 impl ProcessImage {
+    /// Returns the real id at the time of the checkpoint.
     fn pid(&self) -> Pid {
         self.resources.threads.0[0].tid
     }
@@ -387,8 +405,10 @@ impl ProcessImage {
         let file = File::open(&self.executable.path).or_else(|_| empty());
         let (file, mut batch) = (file.context("open an executable")?, Batch::default());
         let number = channel.pass(process, &mut batch, file.as_fd())?;
-        self.resources.layout.set_executable(&mut batch, number);
+        let call = self.resources.layout.set_executable(&mut batch, number);
         batch.try_call(libc::SYS_close, &[number]);
-        process.run(&mut batch)
+        process.run(&mut batch)?;
+        process.program.executable.has_wrong_link = batch.result(call).is_err();
+        Ok(())
     }
 }

@@ -8,7 +8,8 @@ use crate::error::{Context as _, Result, unsupported};
 use crate::sys::Pid;
 use crate::sys::abi::{SignalAction, SignalInfo};
 use crate::sys::ptrace;
-use crate::sys::stop_signals::is_external;
+use crate::sys::stop_signals::{add_sender, is_external};
+use crate::tracer::translation::{has_sender, restored};
 use crate::tracer::{Batch, Target};
 
 /// Maximum length of a signal queue, so that its restore fits into a [`Batch`].
@@ -30,11 +31,23 @@ fn catchable() -> impl Iterator<Item = u64> {
 
 /// Returns the signal queue of thread `tid`, or the one that it shares with the other threads.
 pub(super) fn pending_signals(tid: Pid, is_shared: bool) -> Result<Vec<SignalInfo>> {
-    let queue = ptrace::pending_signals(tid, is_shared).context("read pending signals")?;
+    let mut queue = ptrace::pending_signals(tid, is_shared).context("read pending signals")?;
+    queue.retain(|it| !is_external(it));
     match queue.len() {
         ..=PENDING_MAX => Ok(queue),
         count => unsupported(format!("has {count} pending signals")),
     }
+}
+
+/// Returns a saved signal as it must be queued again.
+pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
+    let sender = if has_sender(info) {
+        restored(info.sender)
+    } else {
+        info.sender
+    };
+    add_sender(sender);
+    SignalInfo { sender, ..*info }
 }
 
 impl Resource for Signals {
@@ -56,8 +69,8 @@ impl Resource for Signals {
             let action = batch.put(action);
             batch.call(ACTION, SYS_rt_sigaction, &[signal, action, 0, 8]);
         }
-        for info in self.pending.iter().filter(|it| !is_external(it)) {
-            let arguments = [process.pid as u64, info.signal as u64, batch.put(info)];
+        for info in self.pending.iter().map(restored_signal) {
+            let arguments = [process.pid as u64, info.signal as u64, batch.put(&info)];
             batch.call(ACTION, SYS_rt_sigqueueinfo, &arguments);
         }
         process.run(&mut batch)

@@ -16,7 +16,7 @@ use rustix::io::ioctl_fionread;
 use serde::{Deserialize, Serialize};
 
 use super::open_files::{Terminal, readiness};
-use crate::error::{Context as _, Result, unsupported};
+use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
 use crate::procfs;
 use crate::sys::abi::TerminalModes;
 use crate::sys::descriptors::*;
@@ -72,6 +72,9 @@ impl Terminals {
         let mut all = BTreeMap::new();
         for side in sides {
             if let Terminal::Master(index, (pid, number)) = *side {
+                if !namespaces::is_isolated() {
+                    return unsupported(format!("has a pseudo-terminal open{NAMESPACE_REMEDY}"));
+                }
                 let master = Tracee::main(pid).descriptor(number).context(CAPTURE)?;
                 let slave = check(&master, index, sides.contains(&Terminal::Slave(index)))?;
                 all.insert(index, State::capture(&master, &slave).context(CAPTURE)?);
@@ -151,8 +154,10 @@ impl Terminals {
     }
 }
 
-/// Makes an `ioctl(2)` request for terminal `index` in the stopped process `pid`.
+/// Makes an `ioctl(2)` request for terminal `index` in a stopped process. `pid` and `value` are ids
+/// in the image.
 fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: Pid) -> Result<()> {
+    let [pid, value] = [pid, value].map(crate::tracer::translation::restored);
     let (mut open, mut batch) = (Batch::default(), Batch::default());
     let path = open.put(format!("/dev/pts/{index}\0").as_bytes());
     let call = open.call(RESTORE, libc::SYS_open, &[path, (O_RDWR | O_NOCTTY) as u64]);

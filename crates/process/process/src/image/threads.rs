@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use super::context::{Context, XSAVE_TILE_DATA};
 use super::settings::Value;
-use super::signals::pending_signals;
+use super::signals::{pending_signals, restored_signal};
 use super::{CpuTime, Resource};
-use crate::error::{Context as _, Result, unsupported};
-use crate::sys::Pid;
-use crate::sys::abi::{CapabilityHeader, CloneArguments, Rseq, SignalInfo, SignalStack};
+use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
+use crate::sys::abi::{CapabilityHeader, Rseq, SignalInfo, SignalStack};
 use crate::sys::ptrace::{self, ERESTARTNOHAND};
-use crate::sys::stop_signals::is_external;
+use crate::sys::{Pid, namespaces};
+use crate::tracer::translation::{Permutation, on_restored, restored};
 use crate::tracer::{Batch, Target, Tracee};
 
 const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
@@ -29,11 +29,18 @@ pub(super) struct Threads(pub(super) Vec<Thread>);
 
 impl Threads {
     /// Creates all threads but the main thread, and waits until they have stopped.
-    pub(super) fn create(&self, process: &mut Target<'_>) -> Result<()> {
-        let (mut others, mut batch) = (self.0[1..].iter(), Batch::default());
-        others.clone().for_each(|it| it.create(&mut batch));
-        process.run(&mut batch)?;
-        others.try_for_each(|it| process.events.wait_for(it.tid).map(drop))
+    pub(super) fn create(&self, process: &mut Target<'_>, ids: &Permutation) -> Result<()> {
+        let flags =
+            CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
+        for Thread { tid, .. } in &self.0[1..] {
+            on_restored(
+                *tid,
+                process
+                    .events
+                    .create(process.pid, flags, ids.visible(*tid))?,
+            );
+        }
+        Ok(())
     }
 }
 
@@ -118,6 +125,11 @@ impl Thread {
         batch.try_call(SYS_arch_prctl, &[ARCH_GET_XCOMP_PERM, permitted]);
         let priority = batch.call(ACTION, SYS_getpriority, &[]);
         process.events.run(tracee, &mut batch)?;
+        // The kernel releases a robust mutex only if it contains the real id of its owner.
+        let head: u64 = batch.get(robust_list);
+        if !namespaces::is_isolated() && tracee.read::<u64>(head).is_ok_and(|it| it != head) {
+            return unsupported(format!("holds a robust mutex{NAMESPACE_REMEDY}"));
+        }
         Ok(Self {
             priority: batch.result(priority).context(ACTION)?,
             tid,
@@ -141,20 +153,6 @@ impl Thread {
         [self.rseq.address, self.clear_tid]
     }
 
-    /// Adds the call that creates this thread. The thread starts stopped.
-    fn create(&self, batch: &mut Batch) {
-        let flags =
-            CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
-        let options = CloneArguments {
-            flags: flags as u64,
-            ids: batch.put(&self.tid),
-            id_count: 1,
-            ..CloneArguments::default()
-        };
-        let arguments = [batch.put(&options), size_of_val(&options) as u64];
-        batch.call("create a thread", SYS_clone3, &arguments);
-    }
-
     /// Restores the settings of the main thread that affect how pages are allocated.
     pub(super) fn prepare_loading(&self, process: &mut Target<'_>) -> Result<()> {
         let mut batch = Batch::default();
@@ -165,7 +163,7 @@ impl Thread {
 
     /// Gives the stopped thread its saved state.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
-        let (tid, pid, mut batch) = (self.tid, process.pid, Batch::default());
+        let (tid, pid, mut batch) = (restored(self.tid), process.pid, Batch::default());
         let mut signal_stack = self.signal_stack;
         signal_stack.flags &= !SS_ONSTACK;
         let (name, signal_stack) = (batch.put(&self.name), batch.put(&signal_stack));
@@ -187,8 +185,8 @@ impl Thread {
                 &[ARCH_REQ_XCOMP_PERM, XSAVE_TILE_DATA.into()],
             );
         }
-        for info in self.pending_signals.iter().filter(|it| !is_external(it)) {
-            let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(info)];
+        for info in self.pending_signals.iter().map(restored_signal) {
+            let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(&info)];
             batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
         }
         if process.is_unprivileged {

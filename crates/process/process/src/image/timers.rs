@@ -8,6 +8,7 @@ use crate::error::{Result, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::abi::{SignalEvent, Time, TimerSetting};
+use crate::tracer::translation::{map_cpu_clock, restored};
 use crate::tracer::{Batch, Target};
 
 /// The kernel assigns timer ids in sequence, so restoring one takes as many calls as its id.
@@ -80,12 +81,16 @@ impl Resource for Timers {
                 );
                 batch.call(ACTION, SYS_timer_delete, &[unused]);
             }
-            let event = batch.put(&timer.event);
+            let thread = restored(timer.event.thread);
+            let event = batch.put(&SignalEvent {
+                thread,
+                ..timer.event
+            });
             let setting = batch.put(&timer.setting);
             batch.call(
                 ACTION,
                 SYS_timer_create,
-                &[timer.clock as u64, event, created],
+                &[map_cpu_clock(timer.clock, restored) as u64, event, created],
             );
             batch.call(ACTION, SYS_timer_settime, &[timer.id, 0, setting]);
             next_id = timer.id + 1;

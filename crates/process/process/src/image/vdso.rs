@@ -10,9 +10,12 @@ use std::ops::Range;
 
 use object::{Object as _, ObjectSymbol as _};
 use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Result};
 use crate::procfs::{self, Vma};
+use crate::sys::stub;
+use crate::tracer::translation::{clock_shift, shifts_clocks};
 use crate::tracer::{Batch, Target, Tracee, VDSO};
 
 /// The functions of the vDSO, each with the system call that can replace it.
@@ -63,6 +66,10 @@ impl Vdso {
     /// copy if they are equal, and if its data pages fit in front of it.
     pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
         let (main, maps) = (Tracee::main(process.pid), procfs::maps(process.pid)?);
+        if shifts_clocks() {
+            process.program.kernel_code = self.range.clone();
+            return self.shift_clocks(main);
+        }
         let [old_code, new_code] = [self, new].map(|Self { range, .. }| {
             let mut bytes = vec![0; (range.end - range.start) as usize];
             main.read_bytes(range.start, &mut bytes)
@@ -81,6 +88,27 @@ impl Vdso {
         let mut batch = Batch::default();
         process.program.kernel_code = move_to(start, maps, &mut batch);
         process.run(&mut batch)
+    }
+
+    /// Replaces all functions with system calls, to whose results the job's clock shifts are added.
+    pub(crate) fn shift_clocks(&self, tracee: Tracee) -> Result<()> {
+        const SECOND: i64 = 1_000_000_000;
+        if self.range.is_empty() {
+            return Ok(());
+        }
+        let shifts = (0..stub::CLOCKS).map(clock_shift);
+        let table = Vec::from_iter(shifts.map(|it| [it.div_euclid(SECOND), it.rem_euclid(SECOND)]));
+        let code = [&stub::SHIFTED_CLOCK[..], table.as_bytes()].concat();
+        let start = self.range.end - FUNCTIONS.len() as u64 * TRAMPOLINE_BYTES - code.len() as u64;
+        tracee.write(start, &code[..]).context("patch the vDSO")?;
+        let offsets = [(libc::SYS_clock_gettime, 0)].into();
+        self.redirect(
+            tracee,
+            &Self {
+                range: start..self.range.end,
+                offsets,
+            },
+        )
     }
 
     /// Makes the functions in the restored copy of this vDSO call those of `new`.

@@ -11,23 +11,21 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::ops::Range;
-use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use libc::*;
-use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::space::{Space, read_slowly};
 use super::{SPACE_BYTES, relative_to, shift};
-use crate::error::{Context as _, Error, Result, unsupported};
+use crate::error::{Context as _, Result, unsupported};
 use crate::files::FileId;
 use crate::image::Setting;
 use crate::sys::{self, Pid};
-use crate::tracer::{Batch, Events, Process, Tracee};
+use crate::tracer::{Batch, Events, Process, RESERVED, Tracee};
 use crate::{RangeSet, procfs};
 
 const ACTION: &str = "take a snapshot of the program";
-const COMPANION: Pid = 1;
 
 /// Pages of a job as they were at one pause. Call [`discard`](Self::discard) before the next
 /// capture.
@@ -41,7 +39,6 @@ pub struct Snapshot {
 #[derive(Debug)]
 struct Fork {
     pid: Pid,
-    pidfd: OwnedFd,
     memory: File,
     /// The address of the process's memory in the checkpoint.
     base: u64,
@@ -51,7 +48,7 @@ struct Fork {
 impl Snapshot {
     /// Adds `pages` of the paused address `space` at `base`, unless it cannot be forked.
     pub(super) fn add(&mut self, job: &mut Process, base: u64, space: &Space, pages: &RangeSet) {
-        let is_top = procfs::stat(space.pid).is_ok_and(|it| it.ppid == COMPANION);
+        let is_top = procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
         let mut settings = (job.programs.by_id.values()).flat_map(|it| &it.observed.settings);
         let is_subreaper = |it: &_| matches!(it, Setting::Option((PR_SET_CHILD_SUBREAPER, ..)));
         // A subreaper would adopt the fork. Without overcommit, the program's allocations could
@@ -112,8 +109,10 @@ impl Snapshot {
     /// Frees all pages immediately. This may be called on any thread.
     pub fn kill(&self) {
         for fork in &self.forks {
-            // The fork may have been killed already.
-            let _ = pidfd_send_signal(&fork.pidfd, Signal::KILL);
+            // The id may have been reused if the fork has ended. Its memory is gone then.
+            if fork.memory.read_exact_at(&mut [0], RESERVED.start).is_ok() {
+                let _ = sys::kill(fork.pid, SIGKILL);
+            }
         }
     }
 
@@ -156,10 +155,8 @@ impl Fork {
         unmap(events, pid, space.unforkable())?;
         // If the kernel must kill a process, it should not be the program.
         fs::write(format!("/proc/{pid}/oom_score_adj"), "1000").context(ACTION)?;
-        let id = rustix::process::Pid::from_raw(pid).ok_or(Error::Gone)?;
         Ok(Self {
             pid,
-            pidfd: pidfd_open(id, PidfdFlags::empty()).context(ACTION)?,
             memory: File::open(format!("/proc/{pid}/mem")).context(ACTION)?,
             base,
             mapped: space.forkable.clone(),

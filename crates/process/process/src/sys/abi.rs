@@ -115,7 +115,9 @@ structures! {
         data: [u8; 8] = data,
     }
     struct MessageHeader: libc::msghdr {
-        name_and_data: [u64; 4],
+        name: u64 = msg_name,
+        name_length: u64 = msg_namelen,
+        data: [u64; 2],
         control: u64 = msg_control,
         control_length: u64 = msg_controllen,
         flags: u64 = msg_flags,

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::marker::PhantomData;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use libc::c_int;
 use zerocopy::{FromBytes, IntoBytes};
@@ -67,6 +67,24 @@ pub(crate) fn set_owner(file: impl AsFd, (owner, signal): (FileOwner, c_int)) ->
     check(unsafe { libc::fcntl(file, abi::F_SETOWN_EX, &raw const owner) })?;
     // SAFETY: the command takes an integer.
     check(unsafe { libc::fcntl(file, abi::F_SETSIG, signal) }).map(drop)
+}
+
+/// Returns whether two descriptors share an open file description, by changing its signal briefly.
+pub(crate) fn share_signal(files: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
+    // SAFETY: both commands take at most an integer.
+    let call = |index: usize, command, value: c_int| {
+        check(unsafe { libc::fcntl(files[index].as_raw_fd(), command, value) })
+    };
+    let (own, others) = (call(0, abi::F_GETSIG, 0)?, call(1, abi::F_GETSIG, 0)?);
+    call(0, abi::F_SETSIG, c_int::from(own == 0))?;
+    let is_shared = call(1, abi::F_GETSIG, 0)? != others;
+    call(0, abi::F_SETSIG, own as c_int).map(|_| is_shared)
+}
+
+/// Duplicates a descriptor of this process.
+pub(crate) fn duplicate(number: c_int) -> io::Result<std::fs::File> {
+    // SAFETY: the command takes an integer, and returns a new descriptor.
+    unsafe { adopt(libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0)) }.map(Into::into)
 }
 
 /// Calls `open` with the id of a child that ends with the wait `status`, and then reaps the child.

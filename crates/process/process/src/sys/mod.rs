@@ -22,7 +22,7 @@ use libc::{c_int, c_long};
 use plurix_sys::userfault::Userfault;
 use serde::{Deserialize, Serialize};
 
-/// A process or thread id in the companion's PID namespace.
+/// A process or thread id, as the companion sees it.
 pub(crate) type Pid = i32;
 
 /// Number of resource limits that Linux defines.
@@ -138,17 +138,8 @@ pub fn resident_buffer(bytes: usize) -> Vec<u8> {
     buffer
 }
 
-/// Returns whether two descriptors of a process share one open file description.
-pub(crate) fn is_same_description(pid: Pid, one: i32, other: i32) -> io::Result<bool> {
-    is_shared([pid; 2], abi::KCMP_FILE, [one as u64, other as u64])
-}
-
 /// Returns whether two threads share a kernel object, as `kcmp(2)` identifies it.
-pub(crate) fn is_shared(
-    threads: [Pid; 2],
-    kind: c_int,
-    [one, other]: [u64; 2],
-) -> io::Result<bool> {
+pub(crate) fn kcmp(threads: [Pid; 2], kind: c_int, [one, other]: [u64; 2]) -> io::Result<bool> {
     // SAFETY: the call does not write to memory.
     let order = unsafe { libc::syscall(libc::SYS_kcmp, threads[0], threads[1], kind, one, other) };
     check(order).map(|order| order == 0)
@@ -179,6 +170,15 @@ pub(crate) fn prefer_low_latency() -> i32 {
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
     let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
     (nice + NICE_DISTANCE).min(19)
+}
+
+/// Returns whether a process may turn address space randomization off, which Docker forbids.
+pub(crate) fn can_fix_layout() -> bool {
+    // SAFETY: the calls take no pointers, and the second restores the thread's personality.
+    unsafe {
+        let former = libc::personality(libc::ADDR_NO_RANDOMIZE as u64);
+        former >= 0 && libc::personality(former as u64) >= 0
+    }
 }
 
 /// Sends a signal to a process.

@@ -5,6 +5,9 @@
 //!   waits, and exits       new PID and mount               new time namespace
 //!   with its status        namespaces, own /proc           when it is restored
 //! ```
+//!
+//! If the host forbids any of them, the companion is an ordinary process that adopts the job's
+//! orphans, and [translates](crate::tracer::translation) ids and clocks after a restore.
 
 use std::ffi::{CStr, CString};
 use std::fs::{self, File};
@@ -12,16 +15,24 @@ use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::ptr::null;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::{c_char, c_int};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{self, PidfdFlags, Signal, WaitOptions};
+use rustix::process::{self, Signal, WaitOptions};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use zerocopy::IntoBytes as _;
 
 use super::abi::CloneArguments;
 use super::{Pid, check, stop_signals};
 use crate::error::{Context as _, Error, Result};
+
+static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether this process is a companion that has namespaces of its own.
+pub(crate) fn is_isolated() -> bool {
+    IS_ISOLATED.load(Ordering::Relaxed)
+}
 
 /// Proof that this process is a companion. See [`enter_namespaces`].
 #[derive(Debug)]
@@ -51,7 +62,7 @@ impl Namespaces {
         let mut signals = [[0_i32; 32]; 4];
         let _ = (&self.child_events).read(signals.as_mut_bytes());
         for [signal, _, _, sender, ..] in signals {
-            if ![0, libc::SIGCHLD].contains(&signal) && sender == 0 {
+            if ![0, libc::SIGCHLD].contains(&signal) && stop_signals::is_outside(sender) {
                 stop_signals::pass_on(signal);
             }
         }
@@ -59,7 +70,8 @@ impl Namespaces {
 }
 
 /// Makes a copy of this process the first process of new PID and mount namespaces. Without
-/// privileges, a user namespace that maps only the current user and group is created as well.
+/// privileges, a user namespace that maps only the current user and group is created as well. If
+/// the system forbids that, the copy stays in the present namespaces.
 ///
 /// Returns only in the copy. The original process waits for it, and exits with the same status.
 /// If either is killed, or `parent`, the process that started the original, has exited, all
@@ -67,53 +79,45 @@ impl Namespaces {
 /// outside is redirected to the process group of the original.
 ///
 /// # Errors
-/// [`Error::Incompatible`] if the system forbids the namespaces, and [`Error::Gone`] if `parent`
-/// has already exited.
+/// [`Error::Gone`] if `parent` has already exited.
 ///
 /// # Panics
 /// If the process has several threads.
 pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     let threads = fs::read_dir("/proc/self/task").context("read /proc")?;
     assert_eq!(threads.count(), 1, "the process must be single-threaded");
-    let forbidden = |action: &'static str| {
-        move |error: io::Error| {
-            Error::Incompatible(format!(
-                "cannot {action}: {error}; running an unmodified executable requires user \
-                 namespaces. Check the sysctl settings user.max_user_namespaces (above 0) and \
-                 kernel.apparmor_restrict_unprivileged_userns (0), or start the container with \
-                 --security-opt seccomp=unconfined --security-opt systempaths=unconfined \
-                 --security-opt apparmor=unconfined"
-            ))
-        }
-    };
     // The result is cached. A container may provide its own `/proc/cpuinfo`, which is hidden below.
     let _ = crate::CpuFeatures::of_host();
     let outer_pid = std::process::id();
-    let kinds = libc::CLONE_NEWPID | libc::CLONE_NEWNS;
-    let is_unprivileged = unshare(kinds).is_err();
-    if is_unprivileged {
-        enter_user_namespace(kinds).map_err(forbidden("create a user namespace"))?;
-    }
+    // A failed attempt could leave this process in a user namespace without any rights.
+    let is_isolated = succeeds_in_child(|| {
+        isolate().is_ok()
+            && succeeds_in_child(|| mount_proc().and(unshare(libc::CLONE_NEWTIME)).is_ok())
+    });
+    IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
+    let is_unprivileged = is_isolated && isolate().context("create namespaces")?;
     let die_with_parent = || process::set_parent_process_death_signal(Some(Signal::KILL));
     die_with_parent().context("watch the parent process")?;
     if process::Pid::as_raw(process::getppid()) != parent {
         return Err(Error::Gone);
     }
-    let outer = process::pidfd_open(process::getpid(), PidfdFlags::empty());
-    let outer = outer.context("watch the parent process")?;
+    let (outer, alive) = io::pipe().context("watch the parent process")?;
     // SAFETY: the process has one thread.
     let child = check(unsafe { libc::fork() }).context("create a process")?;
     if child != 0 {
         exit_like_child();
     }
+    drop(alive);
     die_with_parent().context("watch the parent process")?;
     let has_exited = &mut [PollFd::new(&outer, PollFlags::IN)];
     if poll(has_exited, Some(&Timespec::default())) != Ok(0) {
         std::process::exit(1);
     }
-    mount(c"/", libc::MS_REC | libc::MS_SLAVE).map_err(forbidden("isolate the mounts"))?;
-    let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
-    mount(c"/proc", flags).map_err(forbidden("mount /proc"))?;
+    if is_isolated {
+        mount_proc().context("mount /proc")?;
+    } else {
+        process::set_child_subreaper(Some(process::getpid())).context("adopt orphans")?;
+    }
     let thread = start_unprivileged_thread().context("start a thread")?;
     crate::procfs::UNPRIVILEGED_THREAD.get_or_init(|| thread);
     Ok(Namespaces {
@@ -121,6 +125,43 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
         is_unprivileged,
         child_events: watch_children().context("create a signalfd")?.into(),
     })
+}
+
+/// Returns the result of `attempt` in a copy of this process, which must have one thread.
+fn succeeds_in_child(attempt: impl FnOnce() -> bool) -> bool {
+    // SAFETY: the process has one thread.
+    let child = unsafe { libc::fork() };
+    if child == 0 {
+        // SAFETY: the child must not run the parent's exit handlers.
+        unsafe { libc::_exit((!attempt()).into()) }
+    }
+    let wait = |pid| {
+        rustix::io::retry_on_intr(|| process::waitpid(Some(pid), WaitOptions::empty())).ok()?
+    };
+    let status = process::Pid::from_raw(child.max(0)).and_then(wait);
+    status.is_some_and(|it| it.1.exit_status() == Some(0))
+}
+
+/// Creates the namespaces for the next child. Returns whether that has needed a user namespace.
+fn isolate() -> io::Result<bool> {
+    let kinds = libc::CLONE_NEWPID | libc::CLONE_NEWNS;
+    unshare(kinds)
+        .map(|()| false)
+        .or_else(|_| enter_user_namespace(kinds).map(|()| true))
+}
+
+fn mount_proc() -> io::Result<()> {
+    mount(c"/", libc::MS_REC | libc::MS_SLAVE)?;
+    mount(c"/proc", libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC)
+}
+
+/// Makes the kernel assign the ids after `id` next, if the companion has a PID namespace.
+pub(crate) fn set_last_pid(id: Pid) -> io::Result<()> {
+    match is_isolated().then(|| fs::write("/proc/sys/kernel/ns_last_pid", id.to_string())) {
+        // The id comes from a host with a higher `kernel.pid_max`.
+        Some(Err(error)) if error.raw_os_error() != Some(libc::EINVAL) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 pub(crate) fn unshare(kinds: c_int) -> io::Result<()> {
@@ -262,6 +303,7 @@ pub(crate) fn shift_clocks(shifts: [i64; 2]) -> io::Result<()> {
 /// The description of a process to create.
 #[derive(Debug)]
 pub(crate) struct Spawn<'a> {
+    /// The preferred id.
     pub(crate) pid: Pid,
     pub(crate) path: CString,
     pub(crate) arguments: Vec<CString>,
@@ -279,14 +321,17 @@ pub(crate) struct Spawn<'a> {
 }
 
 impl Spawn<'_> {
-    /// Creates the process. It executes the program once the returned pipe is closed, and exits
-    /// with the error number if that fails.
-    pub(crate) fn start(&self) -> io::Result<io::PipeWriter> {
+    /// Creates the process, and returns its id. It executes the program once the returned pipe is
+    /// closed, and exits with the error number if that fails.
+    pub(crate) fn start(&self) -> io::Result<(Pid, io::PipeWriter)> {
         let pointers = |texts: &[CString]| -> Vec<_> {
             texts.iter().map(|it| it.as_ptr()).chain([null()]).collect()
         };
         let (arguments, environment) = (pointers(&self.arguments), pointers(&self.environment));
         let (gate, opener) = io::pipe()?;
+        let inherited = crate::procfs::descriptors(std::process::id() as Pid);
+        let inherited =
+            Vec::from_iter(inherited.filter_map(|it| it.file_name().to_str()?.parse().ok()));
         let options = CloneArguments {
             exit_signal: libc::SIGCHLD as u64,
             ids: &raw const self.pid as u64,
@@ -295,12 +340,20 @@ impl Spawn<'_> {
         };
         let size = size_of_val(&options);
         // SAFETY: the child gets a copy of the address space, and only makes system calls.
-        if check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, size) })? != 0 {
-            return Ok(opener);
+        let exact =
+            || check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, size) }).ok();
+        let pid = match is_isolated().then(exact).flatten() {
+            Some(pid) => pid,
+            // SAFETY: as above.
+            None => set_last_pid(self.pid - 1)
+                .and_then(|()| check(unsafe { libc::syscall(libc::SYS_fork) }))?,
+        };
+        if pid != 0 {
+            return Ok((pid as Pid, opener));
         }
         drop(opener);
         let _ = rustix::io::read(&gate, &mut [0]);
-        let Err(error) = self.execute(&arguments, &environment);
+        let Err(error) = self.execute(&arguments, &environment, &inherited);
         // SAFETY: the child must not run the parent's exit handlers.
         unsafe { libc::_exit(error.raw_os_error().unwrap_or(libc::EINVAL)) }
     }
@@ -310,21 +363,17 @@ impl Spawn<'_> {
         &self,
         arguments: &[*const c_char],
         environment: &[*const c_char],
+        inherited: &[c_int],
     ) -> io::Result<std::convert::Infallible> {
         if self.starts_session {
             process::setsid()?;
         }
         process::fchdir(self.directory)?;
         process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
-        // SAFETY: the call only sets the close-on-exec flags.
-        unsafe {
-            libc::syscall(
-                libc::SYS_close_range,
-                0,
-                u32::MAX,
-                libc::CLOSE_RANGE_CLOEXEC,
-            )
-        };
+        for number in inherited {
+            // SAFETY: the call only sets the close-on-exec flag. It fails for a closed descriptor.
+            unsafe { libc::fcntl(*number, libc::F_SETFD, libc::FD_CLOEXEC) };
+        }
         for (number, source) in &self.descriptors {
             // SAFETY: the child does not use the descriptor that this replaces.
             check(unsafe { libc::dup2(source.as_raw_fd(), *number) })?;

@@ -1,5 +1,7 @@
 //! The `ptrace` requests, and the events that `waitpid` reports for a traced thread.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 
 use libc::{c_long, c_uint};
@@ -125,6 +127,41 @@ pub(crate) enum Stop {
     Suspended,
 }
 
+impl Stop {
+    /// Returns the stop that has the given [`signal_info`].
+    pub(crate) fn of(info: &SignalInfo) -> Self {
+        match info.code {
+            code if code > 0
+                && code & 0x7f == info.signal
+                && (code > 0xff || code == SYSCALL_STOP) =>
+            {
+                Self::decode(code << 8 | 0x7f)
+            }
+            _ => Self::Signal(info.signal),
+        }
+    }
+
+    fn decode(status: libc::c_int) -> Self {
+        match (status >> 16, libc::WSTOPSIG(status)) {
+            _ if libc::WIFEXITED(status) => Self::Exited(libc::WEXITSTATUS(status)),
+            _ if libc::WIFSIGNALED(status) => Self::Killed(libc::WTERMSIG(status)),
+            (0, SYSCALL_STOP) => Self::Syscall,
+            (0, signal) => Self::Signal(signal),
+            (libc::PTRACE_EVENT_SECCOMP, _) => Self::Seccomp,
+            (libc::PTRACE_EVENT_EXEC, _) => Self::Executed,
+            (libc::PTRACE_EVENT_STOP, libc::SIGTRAP) => Self::Interrupted,
+            (libc::PTRACE_EVENT_STOP, _) => Self::Suspended,
+            _ => Self::Spawned,
+        }
+    }
+}
+
+thread_local! {
+    /// If the kernel lacks `PTRACE_GET_SYSCALL_INFO`, whether the latest stop of each thread was
+    /// inside a system call that has not returned.
+    static IS_IN_CALL: RefCell<Option<BTreeMap<Pid, bool>>> = const { RefCell::new(None) };
+}
+
 /// Returns the next event of any child or tracee of this thread, or `None` if there is none yet.
 pub(crate) fn wait(should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
     wait_for(-1, should_block)
@@ -147,26 +184,46 @@ pub(crate) fn wait_with(
     wait_for(info.sender, false)
 }
 
+/// Returns whether thread `tid` has a stop that [`wait_for`] would report.
+///
+/// # Errors
+/// `ESRCH` if it has exited or executed a program instead. That event remains.
+pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
+    let flags = wait_flags(false) | libc::WEXITED | libc::WNOWAIT;
+    let mut info = SignalInfo::new_zeroed();
+    // SAFETY: `info` has the size of `siginfo_t`.
+    let result = unsafe { libc::waitid(libc::P_PID, tid as _, (&raw mut info).cast(), flags) };
+    let [_user, status, ..] = info.rest;
+    let is_trapped =
+        info.code == libc::CLD_TRAPPED && status as i32 >> 8 != libc::PTRACE_EVENT_EXEC;
+    match result == 0 && (info.sender == 0 || is_trapped) {
+        true => Ok(info.sender != 0),
+        false => Err(io::Error::from_raw_os_error(libc::ESRCH)),
+    }
+}
+
 fn wait_flags(should_block: bool) -> libc::c_int {
     libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG }
 }
 
-fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
+/// Like [`wait`], for the thread `wanted`.
+pub(crate) fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
     let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(should_block)) };
     let tid = check(tid)? as Pid;
-    let stop = match (status >> 16, libc::WSTOPSIG(status)) {
-        _ if libc::WIFEXITED(status) => Stop::Exited(libc::WEXITSTATUS(status)),
-        _ if libc::WIFSIGNALED(status) => Stop::Killed(libc::WTERMSIG(status)),
-        (0, SYSCALL_STOP) => Stop::Syscall,
-        (0, signal) => Stop::Signal(signal),
-        (libc::PTRACE_EVENT_SECCOMP, _) => Stop::Seccomp,
-        (libc::PTRACE_EVENT_EXEC, _) => Stop::Executed,
-        (libc::PTRACE_EVENT_STOP, libc::SIGTRAP) => Stop::Interrupted,
-        (libc::PTRACE_EVENT_STOP, _) => Stop::Suspended,
-        _ => Stop::Spawned,
-    };
+    let stop = Stop::decode(status);
+    IS_IN_CALL.with_borrow_mut(|threads| {
+        if let Some(threads) = threads.as_mut().filter(|_| tid != 0) {
+            let was_in_call = threads.remove(&tid) == Some(true);
+            // The kernel presets the result to `ENOSYS` when a call starts.
+            let has_no_result =
+                || registers(tid).is_ok_and(|it| it.rax == -i64::from(libc::ENOSYS));
+            if stop == Stop::Seccomp || stop == Stop::Syscall && !was_in_call && has_no_result() {
+                threads.insert(tid, true);
+            }
+        }
+    });
     Ok((tid != 0).then_some((tid, stop)))
 }
 
@@ -242,13 +299,58 @@ pub(crate) fn skip_syscall(tid: Pid, result: i64) -> io::Result<()> {
     set(std::mem::offset_of!(Registers, rax), result)
 }
 
+/// Changes an argument of the system call at which a thread has stopped.
+pub(crate) fn set_argument(tid: Pid, index: usize, value: u64) -> io::Result<()> {
+    let words = [
+        libc::RDI,
+        libc::RSI,
+        libc::RDX,
+        libc::R10,
+        libc::R8,
+        libc::R9,
+    ];
+    control(libc::PTRACE_POKEUSER, tid, 8 * words[index] as u64, value)
+}
+
+/// Returns the data of the rule that has [selected](Stop::Seccomp) the system call of `tid`.
+pub(crate) fn rule_data(tid: Pid) -> io::Result<u32> {
+    get::<u64>(libc::PTRACE_GETEVENTMSG, tid).map(|it| it as u32)
+}
+
 /// Returns the thread or process that `tid` has just [created](Stop::Spawned).
 pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
     get::<u64>(libc::PTRACE_GETEVENTMSG, tid).map(|it| it as Pid)
 }
 
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
-    get(libc::PTRACE_GET_SYSCALL_INFO, tid)
+    let Some(is_in_call) = IS_IN_CALL.with_borrow(|it| Some(it.as_ref()?.contains_key(&tid)))
+    else {
+        return get(libc::PTRACE_GET_SYSCALL_INFO, tid);
+    };
+    let (registers, mut instruction) = (registers(tid)?, [0; 2]);
+    // A 64-bit process makes a 32-bit call with `int 0x80`.
+    let _ = super::read_memory(tid, &[registers.rip - 2..registers.rip], &mut instruction);
+    let is_64_bit = registers.is_64_bit() && instruction != [0xcd, 0x80];
+    let operation =
+        u64::from(AUDIT_ARCH_X86_64 * u32::from(is_64_bit)) << 32 | (2 - u64::from(is_in_call));
+    Ok(Syscall {
+        operation: operation.to_ne_bytes(),
+        instruction: registers.rip,
+        stack: registers.rsp,
+        number: if is_in_call {
+            registers.orig_rax
+        } else {
+            registers.rax
+        },
+        arguments: registers.arguments(),
+    })
+}
+
+/// Makes [`syscall`] use the registers if the kernel cannot describe the stopped thread `tid`.
+pub(crate) fn probe_syscall_info(tid: Pid) {
+    if syscall(tid).is_err_and(|it| it.raw_os_error() == Some(libc::EIO)) {
+        IS_IN_CALL.set(Some(BTreeMap::new()));
+    }
 }
 
 pub(crate) fn registers(tid: Pid) -> io::Result<Registers> {

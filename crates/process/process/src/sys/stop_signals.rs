@@ -1,21 +1,41 @@
-//! Recognizes SIGTERM, SIGINT and SIGHUP from outside the companion's PID namespace.
+//! Recognizes SIGTERM, SIGINT and SIGHUP from outside the job.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsRawFd as _;
+use std::sync::Mutex;
 use std::{fs, io};
 
 use libc::{SI_QUEUE, SI_TKILL, SI_USER, SIGHUP, SIGINT, SIGTERM};
 
 use super::abi::SignalInfo;
 use super::ptrace::{self, Stop};
+use super::{Pid, namespaces};
 
 /// The stop signals as a kernel signal set.
 pub(crate) const MASK: u64 = 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) | 1 << (SIGTERM - 1);
 
-/// Returns whether `info` describes a stop signal whose sender has no id in this namespace.
+/// The job's processes that have sent a signal which stops or ends a process. They may have exited.
+static SENDERS: Mutex<BTreeSet<Pid>> = Mutex::new(BTreeSet::new());
+
+/// Notes that process `pid` of the job sends such a signal.
+pub(crate) fn add_sender(pid: Pid) {
+    SENDERS.lock().iter_mut().for_each(|it| _ = it.insert(pid));
+}
+
+/// Returns whether the `sender` of such a signal is outside the job.
+pub(crate) fn is_outside(sender: Pid) -> bool {
+    let is_inside = || {
+        sender as u32 == std::process::id() || SENDERS.lock().is_ok_and(|it| it.contains(&sender))
+    };
+    // A sender outside the PID namespace has no id.
+    sender == 0 || !namespaces::is_isolated() && !is_inside()
+}
+
+/// Returns whether `info` describes a stop signal from outside the job.
 pub(crate) fn is_external(info: &SignalInfo) -> bool {
     matches!(info.signal, SIGHUP | SIGINT | SIGTERM)
         && matches!(info.code, SI_USER | SI_QUEUE | SI_TKILL)
-        && info.sender == 0
+        && is_outside(info.sender)
 }
 
 /// Passes an external stop signal to the companion's parent. Returns `false` for any other signal.

@@ -15,7 +15,8 @@ pub(crate) const END: u64 = 144;
 pub(crate) const CALL: u64 = 160;
 /// Offset of the instruction after that second call.
 pub(crate) const CALL_END: u64 = CALL + 12;
-/// As the first or fifth argument of a call, this stands for the result of the latest `open`.
+/// As the first or fifth argument of a call, this stands for the result of the latest `open` or
+/// `socket`.
 pub(crate) const OPENED: u64 = i32::MIN as u64;
 
 std::arch::global_asm!(
@@ -39,6 +40,8 @@ std::arch::global_asm!(
     "    syscall",
     "    mov [rbx + 56], rax",
     "    cmp qword ptr [rbx], {open}",
+    "    cmove r12, rax",
+    "    cmp qword ptr [rbx], {socket}",
     "    cmove r12, rax",
     "    add rbx, 64",
     "    dec rbp",
@@ -64,6 +67,7 @@ std::arch::global_asm!(
     ".popsection",
     opened = const OPENED as i64,
     open = const libc::SYS_open,
+    socket = const libc::SYS_socket,
     gettid = const libc::SYS_gettid,
     tkill = const libc::SYS_tkill,
     pause = const libc::SYS_pause,
@@ -75,7 +79,50 @@ std::arch::global_asm!(
     bytes = const BYTES,
 );
 
+/// As the third argument of `clock_gettime`, this marks the call of [`SHIFTED_CLOCK`].
+pub(crate) const SHIFTED: u32 = 0x706c_7278;
+/// Size of that function in bytes, and the number of clocks in the table that follows it.
+const SHIFTED_CLOCK_BYTES: usize = 96;
+pub(crate) const CLOCKS: i32 = 10;
+
+std::arch::global_asm!(
+    ".pushsection .rodata",
+    ".globl plurix_shifted_clock",
+    ".hidden plurix_shifted_clock",
+    "plurix_shifted_clock:",
+    "    mov eax, {clock_gettime}",
+    "    mov edx, {shifted}",
+    "    syscall",
+    "    xor edx, edx",
+    "    test eax, eax",
+    "    jnz 3f",
+    "    cmp edi, {clocks}",
+    "    jae 3f",
+    "    shl edi, 4",
+    "    lea rdx, [rip + 4f]",
+    "    mov rcx, [rdx + rdi]",
+    "    add [rsi], rcx",
+    "    mov rcx, [rdx + rdi + 8]",
+    "    add rcx, [rsi + 8]",
+    "    cmp rcx, 1000000000",
+    "    jb 2f",
+    "    sub rcx, 1000000000",
+    "    inc qword ptr [rsi]",
+    "2:  mov [rsi + 8], rcx",
+    "3:  ret",
+    "    .org plurix_shifted_clock + {bytes}, 0xcc",
+    "4:",
+    ".popsection",
+    clock_gettime = const libc::SYS_clock_gettime,
+    shifted = const SHIFTED,
+    clocks = const CLOCKS,
+    bytes = const SHIFTED_CLOCK_BYTES,
+);
+
 unsafe extern "C" {
+    /// A `clock_gettime` that adds a `timespec` from a table to each of the first [`CLOCKS`].
+    #[link_name = "plurix_shifted_clock"]
+    pub(crate) safe static SHIFTED_CLOCK: [u8; SHIFTED_CLOCK_BYTES];
     /// The stub's position-independent machine code.
     #[link_name = "plurix_process_stub"]
     pub(crate) safe static CODE: [u8; BYTES];

@@ -22,8 +22,10 @@ use super::{SPIN, Tracee};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::files::MappedDescriptions;
 use crate::memory::PAGE_BYTES;
+use crate::procfs;
+use crate::sys::abi::CloneArguments;
 use crate::sys::ptrace::{self, Stop};
-use crate::sys::{self, Pid, handler, stub};
+use crate::sys::{self, Pid, handler, namespaces, stub};
 
 /// Below the lowest address of a position-independent executable. No randomized layout has mappings
 /// there, and the sanitizers leave the range to the application.
@@ -37,6 +39,13 @@ pub(crate) const GRANTS: u64 = VDSO - plurix_undo::GrantTable::BYTES;
 /// The part of the data area that is mapped only while a large batch runs, because it would count
 /// against the program's limits on virtual and locked memory.
 pub(crate) const OVERFLOW: Range<u64> = DATA + (128 << 10)..OUTPUT;
+
+/// Buffers for the [translated](super::translation) arguments of running threads, and the size of
+/// each. The end of the mapped data holds a `siginfo_t` for each thread.
+pub(super) const ARGUMENTS: Range<u64> = DATA + (32 << 10)..DATA + (96 << 10);
+pub(super) const ARGUMENT_BYTES: u64 = 256;
+/// A word with which the companion finds out whether two processes share their memory.
+pub(super) const MARKER: u64 = ARGUMENTS.start - 8;
 
 /// A list of system calls, with the memory that their arguments point to.
 #[derive(Debug, Default)]
@@ -127,10 +136,41 @@ pub(crate) struct Events {
     /// The threads whose system calls are emulated. The emulator must call
     /// [`leave_handler`](Self::leave_handler) unless it knows that the handler has not made a call.
     pub(crate) emulated: BTreeSet<Pid>,
+    /// The result of the latest [`complete_syscall`](Self::complete_syscall).
+    pub(super) completed: Option<i64>,
+    /// Set if only the stops of this thread are received.
+    only: Option<Pid>,
 }
 
 impl Events {
+    /// Creates a source that leaves the events of other threads, and the end of `tid`, to another.
+    pub(super) fn of_thread(tid: Pid) -> Self {
+        Self {
+            only: Some(tid),
+            ..Self::default()
+        }
+    }
+
+    /// Waits for a stop of thread `tid`. A blocking wait could deadlock if it is a main thread that
+    /// has been killed.
+    fn poll_thread(tid: Pid) -> io::Result<Option<(Pid, Stop)>> {
+        let start = Instant::now();
+        while !ptrace::has_stopped(tid)? {
+            if start.elapsed() < 4 * SPIN {
+                std::thread::yield_now();
+            } else if procfs::stat(tid).is_ok_and(|it| it.state != 'Z') {
+                std::thread::sleep(SPIN);
+            } else {
+                return Err(io::Error::from_raw_os_error(libc::ESRCH));
+            }
+        }
+        ptrace::wait_for(tid, false)
+    }
+
     fn receive(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
+        if let Some(tid) = self.only {
+            return Self::poll_thread(tid).context("wait for the program");
+        }
         let event = match self.mapped.is_empty() {
             true => ptrace::wait(should_block),
             false => ptrace::wait_with(should_block, |pid| self.mapped.release_all(pid)),
@@ -221,7 +261,34 @@ impl Events {
             std::thread::yield_now();
         }
         self.wait_for(tid)?;
-        Ok(ptrace::syscall(tid).context("read a system call")?.number)
+        let result = ptrace::syscall(tid).context("read a system call")?.number;
+        Ok(*self.completed.insert(result))
+    }
+
+    /// Makes the stopped process `creator` call `clone(2)` with `flags`, and returns the id of the
+    /// stopped child. That is `wanted` if this host permits it.
+    pub(crate) fn create(&mut self, creator: Pid, flags: i32, wanted: Pid) -> Result<Pid> {
+        const ACTION: &str = "create a process or thread within 'ulimit -u' and kernel.pid_max";
+        let (creator, mut batch) = (Tracee::main(creator), Batch::default());
+        let options = CloneArguments {
+            flags: (flags & !libc::CSIGNAL) as u64,
+            exit_signal: (flags & libc::CSIGNAL) as u64,
+            ids: batch.put(&wanted),
+            id_count: 1,
+            ..CloneArguments::default()
+        };
+        let arguments = [batch.put(&options), size_of_val(&options) as u64];
+        batch.call(ACTION, libc::SYS_clone3, &arguments);
+        if !namespaces::is_isolated() || self.run(creator, &mut batch).is_err() {
+            batch = Batch::default();
+            batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
+            namespaces::set_last_pid(wanted - 1).context(ACTION)?;
+            self.run(creator, &mut batch)?;
+            // The companion's own threads must not take the ids that are still needed.
+            namespaces::set_last_pid(1).context(ACTION)?;
+        }
+        let child = batch.result(0).context(ACTION)? as Pid;
+        self.wait_for(child).map(|_| child)
     }
 
     /// Maps the stub into a process that has just executed a program.

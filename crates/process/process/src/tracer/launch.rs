@@ -56,6 +56,7 @@ pub struct Launch {
 /// The parts of a new process that depend on whether it is started or restored.
 #[derive(Debug)]
 pub(crate) struct Skeleton<'a> {
+    /// The preferred id.
     pub(crate) pid: Pid,
     pub(crate) descriptors: Vec<(i32, BorrowedFd<'a>)>,
     pub(crate) directory: BorrowedFd<'a>,
@@ -89,17 +90,17 @@ impl Process {
             clock_shifts: None,
         };
         let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
-        let program = process.first();
+        let (pid, program) = (process.pid, process.first());
         program.find_loader()?;
         program.executable.path = launch.path.clone().into();
         let name = Path::new(&launch.name);
         let mut batch = Batch::default();
         let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
         batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
-        process.target(skeleton.pid).run(&mut batch)?;
-        process.confine(launch, false, skeleton.pid)?;
-        process.tasks.get(skeleton.pid).examine_command();
-        process.tasks.resume(skeleton.pid, 0)?;
+        process.target(pid).run(&mut batch)?;
+        process.confine(launch, false, pid)?;
+        process.tasks.get(pid).examine_command();
+        process.tasks.resume(pid, 0)?;
         Ok(process)
     }
 
@@ -110,9 +111,8 @@ impl Process {
         files: Files,
         skeleton: &Skeleton<'_>,
     ) -> Result<Self> {
-        let pid = skeleton.pid;
         crate::image::system_v::isolate(&launch.environment);
-        let gate = create(&namespaces, launch, skeleton)?;
+        let (pid, gate) = create(&namespaces, launch, skeleton)?;
         set_limits(pid, skeleton.limits)?;
         drop(gate);
         let id = |stream: &OwnedFd| {
@@ -154,6 +154,7 @@ impl Process {
                 _ => process.tasks.resume(pid, 0)?,
             }
         }
+        ptrace::probe_syscall_info(pid);
         process.tasks.get(pid);
         let mut program = Program {
             pid,
@@ -189,14 +190,12 @@ impl Process {
             process.program.observed.credentials = observed::credentials(process.pid)?;
             install_filter(process.events, process.pid, &filter)
         })?;
-        let path = "/proc/sys/kernel/ns_last_pid";
-        std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;
+        namespaces::set_last_pid(last_pid).context("write /proc/sys/kernel/ns_last_pid")?;
         // The companion changes files on the program's behalf, so it must have the same rights.
         if self.namespaces.is_unprivileged {
             namespaces::drop_capabilities().context("drop capabilities")?;
         }
-        self.for_each(|process| check_descriptors(process.pid))
-            .map(drop)
+        Ok(())
     }
 }
 
@@ -227,24 +226,9 @@ pub(crate) fn install_filter(
     events.run(Tracee::main(pid), &mut batch)
 }
 
-/// Checks that the system calls with which a checkpoint examines descriptors are permitted.
-pub(crate) fn check_descriptors(pid: Pid) -> Result<()> {
-    let probe = Tracee::main(pid).descriptor(-1).map(drop);
-    for result in [probe, sys::is_same_description(pid, -1, -1).map(drop)] {
-        if let Err(error) = result
-            && error.raw_os_error() != Some(libc::EBADF)
-        {
-            return Err(Error::Incompatible(format!(
-                "cannot access the program's descriptors: {error}; allow the system calls kcmp \
-                     and pidfd_getfd, for example with --cap-add SYS_PTRACE for a container"
-            )));
-        }
-    }
-    Ok(())
-}
-
 impl Events {
-    /// Creates a stopped process that only makes system calls for the companion.
+    /// Creates a stopped process that only makes system calls for the companion. It has the id
+    /// `pid` if this host permits that.
     pub(crate) fn start_idle(
         &mut self,
         pid: Pid,
@@ -264,9 +248,10 @@ impl Events {
             umask: 0,
             grants_capability: false,
             starts_session: false,
-            has_fixed_layout: true,
+            has_fixed_layout: sys::can_fix_layout(),
         };
-        drop(start_traced(&spawn, clock_shifts)?);
+        let (pid, gate) = start_traced(&spawn, clock_shifts)?;
+        drop(gate);
         while self.next(true)?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
             ptrace::resume(pid, 0, false).context(ACTION)?;
         }
@@ -281,7 +266,7 @@ fn create(
     namespaces: &Namespaces,
     launch: &Launch,
     skeleton: &Skeleton<'_>,
-) -> Result<io::PipeWriter> {
+) -> Result<(Pid, io::PipeWriter)> {
     let numbers = skeleton.descriptors.iter().map(|(number, _)| number + 1);
     let first_free = numbers.max().unwrap_or(0);
     let duplicate = |&(number, file): &(i32, BorrowedFd<'_>)| {
@@ -317,29 +302,27 @@ fn create(
 
 /// Creates a traced process whose monotonic clocks are shifted by the given nanoseconds. It waits
 /// until the returned pipe is closed.
-fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<io::PipeWriter> {
+fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::PipeWriter)> {
     // A separate thread creates the time namespace, because some kernels then forbid it to create
     // threads. A new process gets one too, so that an unsuitable host is found before a failure.
     let start = || {
-        namespaces::shift_clocks(clock_shifts)?;
+        match namespaces::is_isolated() {
+            true => namespaces::shift_clocks(clock_shifts)?,
+            false => super::translation::shift_clocks(clock_shifts),
+        }
         spawn.start()
     };
     let started = std::thread::scope(|scope| scope.spawn(start).join());
     let started = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let gate = started.map_err(|error| {
-        Error::Incompatible(format!(
-            "cannot create the program's process: {error}; this requires Linux 5.14 or later with \
-             time namespaces, and a container that allows clone3"
-        ))
-    })?;
-    ptrace::seize(spawn.pid).map_err(|error| {
+    let (pid, gate) = started.context("create the program's process")?;
+    ptrace::seize(pid).map_err(|error| {
         Error::Incompatible(format!(
             "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 2 or \
              less (lowering it from 3 requires a reboot), allow ptrace in the container, and do \
              not run Plurix under strace -f or a debugger"
         ))
     })?;
-    Ok(gate)
+    Ok((pid, gate))
 }
 
 /// Applies `limits` to a process as far as this host permits.

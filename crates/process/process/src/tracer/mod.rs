@@ -13,11 +13,13 @@ mod programs;
 mod scripts;
 mod seccomp;
 mod stop_signals;
+mod substitutes;
 mod syscalls;
 mod task;
 mod tasks;
 mod tracee;
 mod transfer;
+pub(crate) mod translation;
 mod vdso_exit;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,12 +43,13 @@ use crate::sys::{self, Pid};
 pub use allocations::{Allocations, Origin};
 pub(crate) use inject::{Batch, Events, GRANTS, HANDLER, OUTPUT, OVERFLOW, RESERVED, VDSO};
 pub use launch::Launch;
-pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
+pub(crate) use launch::{FIRST_PID, Skeleton, install_filter, set_limits};
 pub(crate) use observed::Observed;
 use proc_stat::StartTimes;
 pub(crate) use program::{Executable, Program, Target};
 use programs::Programs;
 pub(crate) use stop_signals::StopSignals;
+pub(crate) use substitutes::{HAS_KCMP, HAS_PIDFD_GETFD, is_in_epoll, is_shared};
 pub(crate) use task::TimedWait;
 pub(crate) use tasks::Tasks;
 pub(crate) use tracee::Tracee;
@@ -247,13 +250,13 @@ impl Process {
         &mut self.files
     }
 
-    /// Returns the program's process id in the companion's namespace.
+    /// Returns the program's process id, as the companion sees it.
     #[must_use]
     pub fn id(&self) -> i32 {
         self.pid
     }
 
-    /// Returns the ids of all running processes in the companion's namespace.
+    /// Returns the ids of all running processes, as the companion sees them.
     #[must_use]
     pub fn ids(&self) -> Vec<i32> {
         self.programs.ids()
@@ -375,6 +378,9 @@ impl Process {
         {
             transfer.end(task.id, None)?;
         }
+        if let Stop::Interrupted | Stop::Suspended = stop {
+            translation::correct_new_thread(task.id)?;
+        }
         task.follow_vdso_signal(stop, &self.programs.get(task.id.pid).kernel_code)?;
         Ok(task.id)
     }
@@ -388,6 +394,10 @@ impl Process {
             .take_if(|it| it.is_over(&call));
         if call.has_returned() {
             let task = self.tasks.get(tid);
+            let translated = task.translated.take();
+            translated
+                .iter()
+                .try_for_each(|it| it.restore_arguments())?;
             if let Some(transfer) = task.transfer.take_if(|it| it.is_result(&call)) {
                 transfer.end(tracee, Some(call.number))?;
             }
@@ -404,6 +414,9 @@ impl Process {
             self.start_times
                 .follow_stat_file(&mut self.tasks, &mut self.programs, tracee)?;
             self.on_syscall_return(tracee, call.number)?;
+            translated
+                .iter()
+                .try_for_each(|it| it.finish(call.number))?;
         } else if self
             .tasks
             .loading
@@ -424,10 +437,11 @@ impl Process {
             return self.tasks.resume_interrupted(tid, 0);
         }
         if let libc::SIGSTOP..=libc::SIGTTOU = number {
-            // A sender outside the PID namespace has no id.
-            let is_external = info.code == libc::SI_USER && info.sender == 0;
+            let is_external =
+                info.code == libc::SI_USER && sys::stop_signals::is_outside(info.sender);
             self.programs.get(tracee.pid).is_stopped_externally = is_external;
         }
+        translation::correct_sender(tid, info)?;
         // The kernel cannot write a signal frame to a page that is not loaded.
         if self.tasks.loading.is_some() {
             self.tasks.held.push((tid, number));

@@ -13,7 +13,7 @@ use libc::*;
 use serde::{Deserialize, Serialize};
 
 use super::{Tasks, Tracee};
-use crate::error::{Context as _, Result, unsupported};
+use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
 use crate::image::{Setting, system_v};
 use crate::memory::whole_pages;
 use crate::sys::ptrace::Syscall;
@@ -116,6 +116,8 @@ pub(crate) struct ObservedMemory {
     pub(crate) barriers: BTreeSet<u64>,
     /// The flags of the `mlockall(2)` that is in effect.
     pub(crate) lock_flags: c_int,
+    /// Whether a futex with priority inheritance has been used. It is set only without namespaces.
+    pub(super) inherits_priority: bool,
 }
 
 /// A kernel object that cannot be restored.
@@ -220,6 +222,11 @@ impl Observed {
 
     /// Fails while process `pid` has a kernel object that cannot be restored.
     pub(super) fn check_objects(&self, pid: Pid) -> Result<()> {
+        if self.memory.inherits_priority && !sys::namespaces::is_isolated() {
+            return unsupported(format!(
+                "uses a priority-inheritance mutex{NAMESPACE_REMEDY}"
+            ));
+        }
         let existing = self.objects.iter().find_map(|it| it.describe(pid));
         existing.map_or(Ok(()), unsupported)
     }
@@ -235,7 +242,7 @@ impl Observed {
                 (abi::KCMP_FILES, "descriptor table"),
                 (abi::KCMP_FS, "working directory"),
             ] {
-                if !sys::is_shared([pid, tid], kind, [0; 2]).context("compare two threads")? {
+                if !super::is_shared([pid, tid], kind, [0; 2]).context("compare two threads")? {
                     return unsupported(format!("has a thread with its own {name}"));
                 }
             }

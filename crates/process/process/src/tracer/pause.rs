@@ -11,7 +11,7 @@ use super::{Host, Process, ignore_gone, vdso_exit};
 use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::sys::ptrace::{self, Stop};
-use crate::sys::{self, Pid, abi};
+use crate::sys::{Pid, abi};
 use crate::{image, procfs};
 
 /// Time for the child of a `vfork` to execute a program. Its parent cannot stop until then.
@@ -108,7 +108,7 @@ impl Process {
         let checked = self.for_each(|process| {
             let (pid, program) = (process.pid, &mut *process.program);
             let shares_with = |other: &Pid| {
-                let shares = |kind| sys::is_shared([pid, *other], kind, [0; 2]).unwrap_or(false);
+                let shares = |kind| super::is_shared([pid, *other], kind, [0; 2]).unwrap_or(false);
                 *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
             };
             if program.may_share_files && all.iter().any(shares_with) {

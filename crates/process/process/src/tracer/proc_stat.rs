@@ -3,6 +3,7 @@
 //! `psutil`, Java and lock files identify a process by its id and its start time, so they would
 //! take a restored process for dead. While a process of a restored job has such a file open, its
 //! threads therefore stop at each system call, and the companion corrects the text that they read.
+//! It also [translates](super::translation) the ids in that file and in `status`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +14,7 @@ use libc::*;
 
 use super::programs::Programs;
 use super::task::Task;
-use super::{Tasks, Tracee};
+use super::{Tasks, Tracee, translation};
 use crate::error::{Context as _, Result};
 use crate::image::{CpuTime, TICK};
 use crate::procfs;
@@ -21,6 +22,7 @@ use crate::sys::Pid;
 use crate::sys::ptrace::{self, Registers, Syscall};
 
 /// Positions among the fields after the name.
+const IDS: [usize; 4] = [1, 2, 3, 5];
 const CPU_TIMES: usize = 11;
 const START_TIME: usize = 19;
 const ACTION: &str = "correct the times in /proc";
@@ -57,10 +59,32 @@ impl StartTimes {
     }
 }
 
+fn is_corrected(path: &Path) -> bool {
+    path.ends_with("stat") || path.ends_with("status") && translation::is_active()
+}
+
+/// Converts the real id in `text` to the visible one.
+fn translate(text: &str) -> String {
+    text.parse().map_or_else(
+        |_| text.to_owned(),
+        |it| translation::visible(it).to_string(),
+    )
+}
+
+/// Translates the ids in the contents of a `status` file.
+fn status_text(text: &str) -> String {
+    const IDS: [&str; 7] = ["Tgid", "Pid", "PPid", "NStgid", "NSpid", "NSpgid", "NSsid"];
+    let convert = |line: &str| match line.split_once(":\t") {
+        Some((name, id)) if IDS.contains(&name) => format!("{name}:\t{}\n", translate(id)),
+        _ => format!("{line}\n"),
+    };
+    text.lines().map(convert).collect()
+}
+
 /// Returns the path of descriptor `number` if that is the `stat` file of a process or a thread.
 fn stat_path(tid: Pid, number: i32) -> Option<PathBuf> {
     let path = fs::read_link(format!("/proc/{tid}/fd/{number}")).ok()?;
-    (path.strip_prefix("/proc").ok()?.parent()?.file_name()).filter(|_| path.ends_with("stat"))?;
+    (path.strip_prefix("/proc").ok()?.parent()?.file_name()).filter(|_| is_corrected(&path))?;
     Some(path)
 }
 
@@ -81,7 +105,7 @@ impl StartTimes {
         let path = call.arguments[usize::from(call.number == SYS_openat)];
         task.is_opening_stat = matches!(call.number, SYS_open | SYS_openat)
             && !self.original.is_empty()
-            && task.id.read_path(path).is_ok_and(|it| it.ends_with("stat"));
+            && task.id.read_path(path).is_ok_and(|it| is_corrected(&it));
     }
 
     /// Follows a system call that has returned, if it may have used a `stat` file.
@@ -164,10 +188,16 @@ impl StartTimes {
     fn stat_text(&self, tasks: &Tasks, programs: &Programs, path: &Path) -> Option<Vec<u8>> {
         let id = path.parent()?.file_name()?.to_str()?.parse().ok()?;
         let line = fs::read(path).ok()?;
+        if path.ends_with("status") {
+            return Some(status_text(&String::from_utf8_lossy(&line)).into());
+        }
         let (head, tail) = line.split_at_checked(line.iter().rposition(|it| *it == b')')? + 2)?;
         // The state `t` is a stop for the tracer, which a reader of its own file would always see.
         let tail = str::from_utf8(tail).ok()?.replace('t', "R");
         let mut fields = Vec::from_iter(tail.split(' ').map(str::to_owned));
+        for index in IDS {
+            fields[index] = translate(fields.get(index)?);
+        }
         let start = fields.get_mut(START_TIME)?;
         *start = self.get(id, start.parse().ok()?).to_string();
         if let Some(task) = tasks.by_id.get(&id) {
@@ -180,6 +210,10 @@ impl StartTimes {
                 *field = (field.parse::<i64>().ok()? + ticks).to_string();
             }
         }
-        Some([head, fields.join(" ").as_bytes()].concat())
+        let (id, name) = (
+            translation::visible(id).to_string(),
+            &head[head.iter().position(|it| *it == b' ')?..],
+        );
+        Some([id.as_bytes(), name, fields.join(" ").as_bytes()].concat())
     }
 }

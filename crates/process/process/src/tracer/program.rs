@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::ops::Range;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Instant;
 
@@ -14,7 +13,7 @@ use crate::error::{Context as _, Result};
 use crate::files::{FileCalls, FileId, Files, Outcome};
 use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
-use crate::sys::ptrace::{self, Syscall};
+use crate::sys::ptrace;
 use crate::sys::{Pid, stub};
 use crate::{CpuFeatures, procfs, xsave};
 
@@ -74,6 +73,9 @@ pub(crate) struct Executable {
     pub(crate) xsave: Vec<xsave::Layout>,
     /// Whether the main thread has exited and is only kept for the other threads.
     pub(crate) has_main_exited: bool,
+    /// Whether `/proc/self/exe` is that of the job's first process, because it cannot be restored.
+    #[serde(skip)]
+    pub(crate) has_wrong_link: bool,
 }
 
 impl Program {
@@ -122,6 +124,9 @@ impl Program {
             .ok()
             .filter(|it| *it != *format!("/memfd:{name} (deleted)"));
         let vdso = Vdso::find(main, &maps)?;
+        if super::translation::shifts_clocks() {
+            vdso.shift_clocks(main)?;
+        }
         self.kernel_code = vdso.range.clone();
         let stack = maps.iter().find(|it| it.is_named("[stack]"));
         let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
@@ -137,20 +142,6 @@ impl Program {
             ..Executable::default()
         };
         Ok(())
-    }
-
-    /// Reports the executable's original path, although the process runs a copy.
-    pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
-        let arguments = &call.arguments[usize::from(call.number == libc::SYS_readlinkat)..];
-        let path = tracee.read_path(arguments[0]).unwrap_or_default();
-        let own = format!("/proc/{}/exe", self.pid);
-        let target = self.executable.path.as_bytes();
-        let target = &target[..target.len().min(arguments[2] as u32 as usize)];
-        let is_own = path == Path::new("/proc/self/exe") || path == Path::new(&own);
-        match is_own && tracee.write(arguments[1], target).is_ok() {
-            true => Outcome::Return(target.len() as i64),
-            false => Outcome::Proceed,
-        }
     }
 
     /// Keeps the main thread asleep if it exits before the other threads. The kernel would

@@ -6,9 +6,10 @@ use std::time::Instant;
 use super::stop_signals::signal_argument;
 use super::{Events, Program, Tracee};
 use crate::error::{Error, Result};
+use crate::files::Outcome;
 use crate::procfs;
 use crate::sys::ptrace::Syscall;
-use crate::sys::{self, Pid, abi};
+use crate::sys::{Pid, abi};
 
 /// The running processes of a job.
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ impl Programs {
             Program::inherit,
         );
         super::fast_path::set_pid(Tracee::main(pid), 0);
-        let shares = |kind| sys::is_shared([parent, pid], kind, [0; 2]).unwrap_or(false);
+        let shares = |kind| super::is_shared([parent, pid], kind, [0; 2]).unwrap_or(false);
         child.borrows_memory_since = shares(abi::KCMP_VM).then(Instant::now);
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         self.last_space += 1;
@@ -88,6 +89,35 @@ impl Programs {
             parent.exited_children.insert(pid, time);
         }
         Some(program)
+    }
+
+    /// Reports the original path of an executable, although its process runs a copy or was restored.
+    pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
+        let arguments = &call.arguments[usize::from(call.number == libc::SYS_readlinkat)..];
+        let path = tracee.read_path(arguments[0]).unwrap_or_default();
+        let result = || {
+            let pid = match path
+                .to_str()?
+                .strip_prefix("/proc/")?
+                .strip_suffix("/exe")?
+            {
+                "self" => tracee.pid,
+                id => id.parse().ok()?,
+            };
+            let target = self
+                .by_id
+                .get(&pid)
+                .filter(|it| it.obstacle.is_none())?
+                .executable
+                .path
+                .as_encoded_bytes();
+            let target = &target[..target.len().min(arguments[2] as u32 as usize)];
+            tracee
+                .write(arguments[1], target)
+                .ok()
+                .map(|()| target.len() as i64)
+        };
+        result().map_or(Outcome::Proceed, Outcome::Return)
     }
 
     /// Notes the recipients if `call` sends SIGKILL, whose sender cannot be determined later.

@@ -43,6 +43,10 @@ pub(crate) enum Script {
 }
 
 impl Script {
+    pub(super) fn is_opening(&self) -> bool {
+        matches!(self, Self::Opening { .. })
+    }
+
     /// Returns `None` unless program `name` keeps a script open while executing it. Python, for
     /// example, reads the whole file first.
     pub(super) fn expect(name: &str, arguments: &[&str]) -> Option<Self> {

@@ -11,11 +11,12 @@ use libc::*;
 use rustix::process;
 
 use super::stop_signals::{SEND_CALLS, signal_argument};
+use super::translation::{self, DEADLINE_CALLS, ID_CALLS, ID_COMMANDS, PATH_CALLS, SHIFTED_CLOCKS};
 use super::{Allocations, HANDLER, Launch, RESERVED, Target, fast_path, observed};
 use crate::files::{self, splice, stat};
 use crate::sys::abi::BpfInstruction;
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
-use crate::sys::{handler, stub};
+use crate::sys::{handler, namespaces, stub};
 
 /// Calls that always stop.
 const TRACED: &[c_long] = &[
@@ -93,6 +94,8 @@ const UNSUPPORTED_REQUESTS: &[u32] = &[
     0xc028_660f, // EXT4_IOC_MOVE_EXT
     0xc020_f509, // F2FS_IOC_MOVE_RANGE
 ];
+/// The data of a rule whose calls need nothing but a [`translation`].
+pub(super) const ONLY_TRANSLATED: u32 = 1;
 const NOT_READ_ONLY: u32 = (O_ACCMODE | O_DIRECTORY) as u32;
 
 /// Offsets in `struct seccomp_data`. Each selects the lower half of a 64-bit field.
@@ -135,11 +138,23 @@ impl Program {
     fn allow_handler(&mut self, files: &files::Files) {
         // The stub maps the shared memory.
         self.allow(
-            [SYS_open, SYS_mmap],
+            [SYS_open, SYS_mmap, SYS_socket],
             RESERVED.start..RESERVED.start + stub::END,
         );
-        let statx = (files.checks_paths() || !files.numbers.is_empty()).then_some(SYS_statx);
-        let calls = statx.into_iter().chain([SYS_fcntl]).chain(fast_path::CALLS);
+        let is_translated = translation::is_active();
+        if is_translated {
+            self.allow(
+                [SYS_gettid, SYS_tkill],
+                RESERVED.start..RESERVED.start + stub::END + 1,
+            );
+        }
+        let statx = (files.checks_paths() || !files.numbers.is_empty() || is_translated)
+            .then_some(SYS_statx);
+        let calls = statx
+            .into_iter()
+            .chain(is_translated.then_some(SYS_getpid))
+            .chain([SYS_fcntl])
+            .chain(fast_path::CALLS);
         let calls = calls.filter(|it| *it != SYS_readlink || !files.checks_paths());
         self.allow(calls, HANDLER..HANDLER + handler::BYTES as u64);
     }
@@ -182,6 +197,70 @@ impl Program {
         for &(call, values) in observed::CALLS_EXCEPT {
             let differs = |it: &c_int| (argument(0), BPF_JEQ, *it as u32, false);
             self.trace(call, &Vec::from_iter(values.iter().map(differs)));
+        }
+    }
+
+    /// Selects the calls that need a [`translation`]. These rules must be the last.
+    fn trace_translated(&mut self) {
+        let mut trace = |call, conditions: &[Condition]| {
+            self.rule(
+                &[&[is_call(call)], conditions].concat(),
+                SECCOMP_RET_TRACE | ONLY_TRANSLATED,
+            );
+        };
+        if translation::is_active() {
+            ID_CALLS.concat().into_iter().for_each(|it| trace(it, &[]));
+            for (call, commands) in ID_COMMANDS {
+                commands
+                    .iter()
+                    .for_each(|it| trace(call, &[equals(1, *it)]));
+            }
+            for call in PATH_CALLS.concat() {
+                let flags = [SYS_statx, SYS_newfstatat]
+                    .iter()
+                    .position(|it| *it == call);
+                let has_path = flags.map(|it| {
+                    (
+                        argument(2 + it as u32),
+                        BPF_JSET,
+                        AT_EMPTY_PATH as u32,
+                        false,
+                    )
+                });
+                trace(call, has_path.as_slice());
+            }
+        }
+        if translation::shifts_clocks() {
+            for clock in SHIFTED_CLOCKS {
+                trace(
+                    SYS_clock_gettime,
+                    &[
+                        equals(0, clock),
+                        (argument(2), BPF_JEQ, stub::SHIFTED, false),
+                    ],
+                );
+            }
+            DEADLINE_CALLS
+                .iter()
+                .for_each(|it| trace(*it, &[has(1, TIMER_ABSTIME)]));
+            for private in [0, FUTEX_PRIVATE_FLAG] {
+                for half in [0, 4] {
+                    let has_deadline = (argument(3) + half, BPF_JEQ, 0, false);
+                    trace(
+                        SYS_futex,
+                        &[equals(1, FUTEX_WAIT_BITSET | private), has_deadline],
+                    );
+                }
+            }
+        }
+        // The arguments of these calls are in memory. Libraries use older calls instead.
+        for (call, is_hidden) in [
+            (SYS_clone3, translation::is_active()),
+            (SYS_futex_waitv, translation::shifts_clocks()),
+        ] {
+            if is_hidden {
+                self.rule(&[is_call(call)], SECCOMP_RET_ERRNO | ENOSYS as u32);
+            }
         }
     }
 
@@ -259,7 +338,21 @@ pub(super) fn filter(
         let conditions = [is_call(SYS_ioctl), equals(1, *request as c_int)];
         program.rule(&conditions, SECCOMP_RET_ERRNO | EOPNOTSUPP as u32);
     }
-    for signal in [SIGKILL, SIGTERM, SIGINT, SIGHUP] {
+    let mut signals = vec![SIGKILL, SIGTERM, SIGINT, SIGHUP];
+    if !namespaces::is_isolated() {
+        signals.extend(SIGSTOP..=SIGTTOU);
+        for operation in [
+            FUTEX_LOCK_PI,
+            FUTEX_UNLOCK_PI,
+            FUTEX_TRYLOCK_PI,
+            FUTEX_LOCK_PI2,
+        ] {
+            for private in [0, FUTEX_PRIVATE_FLAG] {
+                program.trace(SYS_futex, &[equals(1, operation | private)]);
+            }
+        }
+    }
+    for signal in signals {
         for call in SEND_CALLS {
             program.trace(call, &[equals(signal_argument(call) as u32, signal)]);
         }
@@ -313,6 +406,7 @@ pub(super) fn filter(
     for call in UNAVAILABLE {
         program.rule(&[is_call(*call)], SECCOMP_RET_ERRNO | ENOSYS as u32);
     }
+    program.trace_translated();
     program.rule(&[], SECCOMP_RET_ALLOW);
     program.0
 }

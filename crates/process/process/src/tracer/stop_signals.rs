@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::syscalls::repeat_syscall;
-use super::{OVERFLOW, Tasks, Tracee};
+use super::translation::restored;
+use super::{HAS_PIDFD_GETFD, OVERFLOW, Tasks, Tracee};
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::Pid;
@@ -55,6 +56,18 @@ impl StopSignals {
         }
     }
 
+    /// Returns the state for the restored processes.
+    pub(crate) fn restored(&self) -> Self {
+        let signalfds = self
+            .signalfds
+            .iter()
+            .map(|((pid, number), mask)| ((restored(*pid), *number), *mask));
+        Self {
+            signalfds: signalfds.collect(),
+            ..Self::new(restored(self.pid))
+        }
+    }
+
     pub(super) fn on_exit(&mut self, tid: Pid) {
         self.signalfds.retain(|(pid, _), _| *pid != tid);
     }
@@ -66,6 +79,10 @@ impl StopSignals {
         call: &Syscall,
         number: i32,
     ) -> Result<()> {
+        // The mask could not be widened again while the process runs.
+        if !*HAS_PIDFD_GETFD {
+            return Ok(());
+        }
         let mask: u64 = tracee.read(call.arguments[1]).context(ACTION)?;
         let status = procfs::status(tracee.tid)?;
         self.signalfds.insert((tracee.pid, number), mask);
@@ -78,7 +95,11 @@ impl StopSignals {
     /// Prepares for a stop signal from within the job, which a signalfd must accept.
     pub(super) fn before_send(&mut self, tasks: &Tasks, call: &Syscall) {
         let target = call.arguments[0] as i32;
-        if call.arguments[signal_argument(call.number)] as i32 == libc::SIGKILL {
+        if !matches!(
+            call.arguments[signal_argument(call.number)] as i32,
+            libc::SIGTERM | libc::SIGINT | libc::SIGHUP
+        ) || !*HAS_PIDFD_GETFD
+        {
             return;
         }
         for (&(creator, number), mask) in &self.signalfds {

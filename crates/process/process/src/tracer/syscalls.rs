@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use super::inject::{DATA, HANDLER};
 use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait, before_sigtimedwait};
-use super::{Allocations, Host, Library, Process, Tracee, fast_path, observed};
-use crate::error::{Context as _, Result};
+use super::{
+    Allocations, Host, Library, Process, Tracee, fast_path, observed, seccomp, translation,
+};
+use crate::error::{Context as _, Error, Result};
 use crate::files::splice::{self, Splice};
 use crate::files::{self, FileId, MappedDescriptions, Operation, Outcome, Request, stat};
 use crate::sys::ptrace::{self, Syscall};
+use crate::sys::stop_signals::add_sender;
 use crate::{image, procfs, xsave};
 
 /// Pause before a call is retried while the output is congested or a disk is full.
@@ -39,10 +42,27 @@ impl Process {
         {
             return Ok(());
         }
+        let call = match self.translate(tracee, call)? {
+            Ok(call) => call,
+            Err(result) => return ptrace::skip_syscall(tracee.tid, result).context(ACTION),
+        };
+        if (translation::is_active() || translation::shifts_clocks())
+            && ptrace::rule_data(tracee.tid).context(ACTION)? == seccomp::ONLY_TRANSLATED
+        {
+            return Ok(());
+        }
         files::check_paths(&self.files, host, tracee, &call)?;
         self.start_times
             .before_open(self.tasks.get(tracee.tid), &call);
-        match self.decide(host, tracee, call)? {
+        self.events.completed = None;
+        let outcome = self.decide(host, tracee, call)?;
+        if let Some(result) = self.events.completed
+            && let Some(translated) = self.tasks.get(tracee.tid).translated.take()
+        {
+            translated.restore_arguments()?;
+            translated.finish(result)?;
+        }
+        match outcome {
             Outcome::Proceed => Ok(()),
             Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
             // Retry instead of blocking, so that checkpoints and other threads can continue.
@@ -69,7 +89,7 @@ impl Process {
                 self.find_library(host, tracee, call)?
             }
             libc::SYS_readlink | libc::SYS_readlinkat if has_stub => {
-                program.read_link(tracee, &call)
+                self.programs.read_link(tracee, &call)
             }
             libc::SYS_chown..=libc::SYS_lchown | libc::SYS_fchownat
                 if self.namespaces.is_unprivileged =>
@@ -80,8 +100,23 @@ impl Process {
                 xsave::return_from_handler(&mut self.events, tracee, &program.executable.xsave)?;
                 Outcome::Proceed
             }
+            // The kernel takes the word of such a futex for the real id of its owner.
+            libc::SYS_futex if translation::visible(tracee.tid) != tracee.tid => {
+                return Err(Error::Incompatible(
+                    "the restored program uses a priority-inheritance mutex, which requires user \
+                     namespaces; resume the job on a host that permits them"
+                        .to_owned(),
+                ));
+            }
+            libc::SYS_futex => {
+                program.observed.memory.inherits_priority = true;
+                Outcome::Proceed
+            }
             libc::SYS_exit if has_stub => program.exit_thread(&mut self.events, tracee)?,
             number if SEND_CALLS.contains(&number) => {
+                add_sender(tracee.pid);
+                // `sigqueue` reports the id that the sender knows.
+                add_sender(translation::visible(tracee.pid));
                 self.programs.before_send(tracee, &call);
                 self.stop_signals.before_send(&self.tasks, &call);
                 Outcome::Proceed
@@ -159,8 +194,13 @@ impl Process {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Outcome> {
-        let Some(operation) = files::decode(tracee, &call)? else {
-            return Ok(Outcome::Proceed);
+        let operation = match files::decode(tracee, &call) {
+            Ok(Some(operation)) => operation,
+            Err(Error::Unsupported(reason)) => {
+                self.file_calls.warn_unlogged(host, &reason);
+                return Ok(Outcome::Proceed);
+            }
+            result => return result.map(|_| Outcome::Proceed),
         };
         let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
         if let Operation::Write(write) = &operation
@@ -222,7 +262,11 @@ impl Process {
 
     fn splice(&mut self, host: &mut dyn Host, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
         let Some(mut splice) = Splice::decode(tracee, call) else {
-            return Ok(Outcome::Proceed);
+            // If the descriptors may be out of reach, the program must use `read` and `write`.
+            return Ok(match *super::HAS_PIDFD_GETFD {
+                true => Outcome::Proceed,
+                false => Outcome::Return(-i64::from(libc::ENOSYS)),
+            });
         };
         let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
         let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap_or(libc::EIO));

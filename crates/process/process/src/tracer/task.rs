@@ -10,6 +10,7 @@ use super::Tracee;
 use super::scripts::Script;
 use super::syscalls::SYSCALL_BYTES;
 use super::transfer::Transfer;
+use super::translation::Translated;
 use super::vdso_exit::Backoff;
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
@@ -28,6 +29,7 @@ pub(crate) struct Task {
     pub(crate) is_suspended: bool,
     /// A system call whose result must be adjusted when it returns.
     pub(super) pending: Option<Syscall>,
+    pub(super) translated: Option<Translated>,
     /// A signal that has interrupted the vDSO, until its handler has ended.
     pub(super) vdso_signal: Option<i32>,
     pub(super) vdso_backoff: Backoff,
@@ -53,6 +55,7 @@ impl Task {
     /// one.
     pub(super) fn is_watched(&self) -> bool {
         self.pending.is_some()
+            || self.translated.is_some()
             || self.transfer.is_some()
             || self.timed_wait.is_some()
             || self.vdso_signal.is_some()

@@ -4,12 +4,13 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::PathBuf;
 
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
+use super::substitutes::{HAS_PIDFD_GETFD, pass_descriptor};
 use crate::sys::{self, Pid};
 
 /// A traced thread.
@@ -78,8 +79,24 @@ impl Tracee {
             .open(format!("/proc/{}/mem", self.tid))
     }
 
-    /// Duplicates a descriptor of the program. The copy shares its offset and flags.
+    /// Like [`descriptor`](Self::descriptor), but may only identify a file that is not regular.
+    pub(crate) fn inspect(self, number: i32) -> io::Result<File> {
+        let link = format!("/proc/{}/fd/{number}", self.tid);
+        match !*HAS_PIDFD_GETFD && std::fs::metadata(&link).is_ok_and(|it| !it.is_file()) {
+            true => File::options()
+                .read(true)
+                .custom_flags(libc::O_PATH)
+                .open(link),
+            false => self.descriptor(number),
+        }
+    }
+
+    /// Duplicates a descriptor of the program. The copy shares its offset and flags. Without
+    /// [`HAS_PIDFD_GETFD`], the thread must be stopped.
     pub(crate) fn descriptor(self, number: i32) -> io::Result<File> {
+        if !*HAS_PIDFD_GETFD {
+            return pass_descriptor(self, number);
+        }
         let pid = rustix::process::Pid::from_raw(self.pid).ok_or(rustix::io::Errno::SRCH)?;
         // No process has the largest number open, and `rustix` rejects negative ones.
         let number = if number < 0 { i32::MAX } else { number };

@@ -25,10 +25,7 @@ const SAVED: &str = "checkpoint";
 const SEED: &str = "PLURIX_TEST_SEED";
 
 pub(crate) fn run(generation: u32) -> Result<(), Failed> {
-    let namespaces = enter_namespaces(std::os::unix::process::parent_id() as i32);
-    if let Err(Error::Incompatible(reason)) = namespaces {
-        exit(crate::EXIT_SKIPPED, &reason);
-    }
+    let namespaces = enter_namespaces(std::os::unix::process::parent_id() as i32)?;
     thread::spawn(|| {
         thread::sleep(DEADLINE);
         exit(1, "the test has timed out")
@@ -50,11 +47,11 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
     let checkpoint = image.as_ref().map(|it| (it, &mut pages as _));
     let files = roll_back_files(root, host, checkpoint, &[])?;
     let (mut process, loader) = match image {
-        None => (Process::start(namespaces?, &launch, files)?, None),
+        None => (Process::start(namespaces, &launch, files)?, None),
         Some(image) => {
             replies.write_all(b".")?;
             image.restore(
-                namespaces?,
+                namespaces,
                 &launch,
                 files,
                 &pages.needed.clone(),

@@ -2,6 +2,7 @@
 //!
 //! Every C program in this directory is a test that checks itself; see `resource.h`. It runs under
 //! three companions in turn. The first two leave a checkpoint and exit, which kills the program.
+//! The tests are repeated on the restricted hosts that `../restrict.c` imitates.
 
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod companion;
@@ -18,9 +19,18 @@ use libtest_mimic::{Arguments, Failed, Trial};
 /// Makes this executable a companion. The value is the number of earlier companions.
 const GENERATION: &str = "PLURIX_TEST_GENERATION";
 const RESTORES: u32 = 2;
-/// The exit code of a companion that cannot create its namespaces.
+/// The exit code of `restrict.c` if it cannot create its namespaces.
 const EXIT_SKIPPED: i32 = 77;
 const NOBODY: u32 = 65534;
+/// The profiles of `restrict.c`, each with the tests that use something which it denies or refuses.
+const PROFILES: [(&str, &str); 3] = [
+    ("", ""),
+    ("rhel8", "pidfd shared_files random_tree seccomp limits"),
+    (
+        "container",
+        "pidfd unshare layout terminal ipc segments seccomp limits epoll job_control threads socket_rights",
+    ),
+];
 
 fn main() -> Result<(), Failed> {
     #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
@@ -30,22 +40,46 @@ fn main() -> Result<(), Failed> {
     let mut trials = Vec::new();
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resources"))? {
         let entry = entry?;
-        if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(".c") {
-            let trial = Trial::test(name, move || test(&entry.path()));
-            trials.push(
-                trial.with_ignored_flag(!cfg!(all(target_os = "linux", target_arch = "x86_64"))),
-            );
+        let name = entry.file_name().to_string_lossy().into_owned();
+        for (profile, excluded) in PROFILES {
+            if let Some(name) = name
+                .strip_suffix(".c")
+                .filter(|it| !excluded.split(' ').any(|name| name == *it))
+            {
+                let (name, path) = (
+                    format!("{profile} {name}").trim().replace(' ', "::"),
+                    entry.path(),
+                );
+                let is_supported = cfg!(all(target_os = "linux", target_arch = "x86_64"));
+                trials.push(
+                    Trial::test(name, move || test(&path, profile))
+                        .with_ignored_flag(!is_supported),
+                );
+            }
         }
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit()
 }
 
-fn test(source: &Path) -> Result<(), Failed> {
+fn test(source: &Path, profile: &str) -> Result<(), Failed> {
     let (native, job) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let program = job.path().join("program");
     let flags = ["-pthread", "-lm", "-lrt", "-o"];
     run(Command::new("cc").arg(source).args(flags).arg(&program))?;
     let mut companion = Command::new("/proc/self/exe");
+    if !profile.is_empty() {
+        let [restrict, copy] = ["restrict", "companion"].map(|it| job.path().join(it));
+        run(Command::new("cc")
+            .arg(source.with_file_name("../restrict.c"))
+            .arg("-o")
+            .arg(&restrict))?;
+        // The build directory may not be accessible to other users.
+        if fs::hard_link(env::current_exe()?, &copy).is_err() {
+            run(Command::new("cp").arg(env::current_exe()?).arg(&copy))?;
+        }
+        companion = Command::new(restrict);
+        companion.arg(profile).arg(copy);
+    }
     // Root tests the unprivileged case, too.
     let give_away = |path: &Path| std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY));
     if give_away(&program).and(give_away(job.path())).is_ok() {

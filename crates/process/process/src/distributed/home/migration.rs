@@ -125,6 +125,9 @@ impl Home {
         // Check before stopping the threads, which the program can notice.
         let check = |process: &mut Process| {
             process.check_obstacles()?;
+            if crate::tracer::translation::is_active() {
+                return Err(Error::Unsupported("has translated ids".to_owned()));
+            }
             process.check_running(pid)?;
             memory::check_descriptors(pid)?;
             let executable = &process

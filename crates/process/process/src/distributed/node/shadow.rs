@@ -67,6 +67,10 @@ pub(super) type Page = [u8; PAGE_BYTES as usize];
 impl Shadow {
     /// Creates a process without threads, whose monotonic clocks are shifted by `clock_shifts`.
     pub(in crate::distributed) fn new(events: &mut Events, clock_shifts: [i64; 2]) -> Result<Self> {
+        if !sys::namespaces::is_isolated() {
+            let text = "running threads on several stations requires user namespaces";
+            return Err(Error::Incompatible(text.to_owned()));
+        }
         let memory = File::from(memfd_create("plurix-pages", MemfdFlags::CLOEXEC).context(ACTION)?);
         // Linux usually schedules each session as a group. In a session of their own, the threads
         // yield to the companion, but not to other programs. The call fails if it is repeated.

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::{Creation, Descriptors, Kind, OpenFile};
 use crate::error::{Context as _, Error, Result};
 use crate::image::channel::renumber;
-use crate::sys::{self, Pid, abi};
-use crate::tracer::{Batch, Target};
+use crate::sys::{Pid, abi};
+use crate::tracer::translation::restored;
+use crate::tracer::{Batch, HAS_KCMP, Target, is_in_epoll, is_shared};
 
 const ACTION: &str = "restore an epoll instance";
 
@@ -29,7 +30,7 @@ impl Kind for Epoll {
             Vec::from_iter(OpenFile::of_job(process).map(|it| (it.pid, it.number as u64)))
         });
         let is_same = |(pid, number), kind, other| {
-            sys::is_shared([pid, file.pid], kind, [number, other]).unwrap_or(false)
+            is_shared([pid, file.pid], kind, [number, other]).unwrap_or(false)
         };
         let is_instance = |it: &(Pid, u64)| is_same(*it, abi::KCMP_FILE, file.number as u64);
         let holders =
@@ -40,7 +41,15 @@ impl Kind for Epoll {
             // This is a `struct kcmp_epoll_slot`.
             let slot = [file.number as u32, added_as as u32, *count];
             *count += 1;
-            let is_watched = |it| is_same(it, abi::KCMP_EPOLL_TFD, slot.as_ptr() as u64);
+            let is_watched = |it: (Pid, u64)| match *HAS_KCMP {
+                true => is_same(it, abi::KCMP_EPOLL_TFD, slot.as_ptr() as u64),
+                // Only a file that still has its number is found, and only once per number.
+                false if it.1 != added_as || slot[2] > 0 => false,
+                false if it.0 == file.pid => is_in_epoll(it.0, file.number as u64, it.1),
+                false => holders
+                    .get(&it.0)
+                    .is_some_and(|epoll| is_in_epoll(it.0, *epoll, it.1)),
+            };
             let ((pid, current), epoll) = match (file.pid, added_as) {
                 usual if is_watched(usual) => (usual, file.number as u64),
                 _ => all
@@ -74,7 +83,7 @@ impl Epoll {
     /// Adds the calls that restore the interests of process `pid`, whose `table` is complete.
     pub(super) fn watch(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         let spare = table.spare();
-        for interest in self.0.iter().filter(|it| it.pid == pid) {
+        for interest in self.0.iter().filter(|it| restored(it.pid) == pid) {
             interest.restore(batch, interest.epoll, spare, table);
         }
     }

@@ -72,7 +72,11 @@ impl Inotify {
         for Watch { id, mask, file } in &self.0 {
             let file = match file {
                 Watched::Named(it) => it.open(root, libc::O_PATH).ok(),
-                Watched::Open(pid, number) => Tracee::main(*pid).descriptor(*number).ok(),
+                Watched::Open(pid, number) => {
+                    Tracee::main(crate::tracer::translation::restored(*pid))
+                        .descriptor(*number)
+                        .ok()
+                }
                 Watched::Deleted => None,
             };
             // Closing a substitute reports the deletion of a file that is gone.

@@ -43,7 +43,8 @@ use crate::error::{Context as _, Result};
 use crate::files::{FileId, Location, Root};
 use crate::procfs;
 use crate::sys::{self, Pid, abi};
-use crate::tracer::{Batch, Target, Tracee};
+use crate::tracer::translation::restored;
+use crate::tracer::{Batch, Target, Tracee, is_shared};
 pub(super) use file::{OpenFile, is_of_process, readiness};
 pub(crate) use socket::SocketNotes;
 pub(super) use {deleted::Deleted, proc::Proc, terminal::Terminal};
@@ -230,7 +231,7 @@ impl Collector {
         let candidates = self.descriptions.entry((id, offset)).or_default();
         for &(index, (pid, number)) in &*candidates {
             let numbers = [number as u64, file.number as u64];
-            if sys::is_shared([pid, file.pid], abi::KCMP_FILE, numbers).unwrap_or(false) {
+            if is_shared([pid, file.pid], abi::KCMP_FILE, numbers).unwrap_or(false) {
                 return Ok(index);
             }
         }
@@ -368,8 +369,9 @@ impl<'a> Opener<'a> {
             for (index, holder) in holders {
                 let file = || take(holder).context(RESTORE);
                 let description = &files.descriptions[index];
-                if let Some(owner) = description.owner {
-                    sys::descriptors::set_owner(file()?, owner).context(RESTORE)?;
+                if let Some((mut owner, signal)) = description.owner {
+                    owner.id = restored(owner.id);
+                    sys::descriptors::set_owner(file()?, (owner, signal)).context(RESTORE)?;
                 }
                 match &files.objects[description.object] {
                     Object::Inotify(it) => it.watch(&file()?, process)?,

@@ -14,6 +14,7 @@ use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::descriptors::{PIDFD_GET_INFO, with_dying_child};
 use crate::tracer::Target;
+use crate::tracer::translation::restored;
 
 const PIDFS_MAGIC: u64 = 0x5049_4446;
 const PIDFD_INFO_EXIT: i32 = 8;
@@ -69,7 +70,7 @@ impl Kind for Pidfd {
             Ok(pidfd_open(id, PidfdFlags::from_bits_retain(flags as u32))?)
         };
         match *self {
-            Self::Existing(id, flags) => open(id, flags),
+            Self::Existing(id, flags) => open(restored(id), flags),
             Self::Reaped { status, .. } => with_dying_child(status, |id| open(id, 0)),
         }
         .context(RESTORE)

@@ -1,5 +1,4 @@
-//! The files of a process in `/proc`, and the job's namespaces. Their paths remain valid, because
-//! a restore preserves process ids.
+//! The files of a process in `/proc`, and the job's namespaces. A restore opens their paths again.
 
 use std::fs;
 use std::io;
@@ -12,9 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Creation, Kind, OpenFile, RESTORE, STATUS_FLAGS, is_of_process};
 use crate::error::{Context as _, Result};
+use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::descriptors::with_dying_child;
+use crate::sys::namespaces::is_isolated;
 use crate::tracer::Target;
+use crate::tracer::translation::{map_proc_path, restored};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Proc {
@@ -25,9 +27,11 @@ pub(crate) enum Proc {
     },
 }
 
-/// Returns whether `id` is outside the PID namespace or a further thread of the companion.
+/// Returns whether `id` is outside the job, or a further thread of the companion.
 pub(super) fn is_foreign(id: Pid) -> bool {
-    id == 0 || (id > 1 && Path::new(&format!("/proc/1/task/{id}")).exists())
+    let own = std::process::id() as Pid;
+    let is_outside = |pid| pid == own || !is_isolated() && !procfs::processes().contains(&pid);
+    id == 0 || id != own && procfs::process_and_parent(id).is_some_and(|it| is_outside(it.0))
 }
 
 /// If `file` is a namespace of the process, returns its link.
@@ -60,7 +64,7 @@ impl Proc {
         if metadata.is_symlink() || path.parent()?.ends_with("fdinfo") || ids.any(is_foreign) {
             None
         } else if path.exists() {
-            Some(Self::Existing(path)).filter(|it| it.open(flags).is_ok())
+            open(&path, flags).ok().map(|_| Self::Existing(path))
         } else {
             Some(Self::Reaped {
                 is_directory: metadata.is_dir(),
@@ -69,16 +73,17 @@ impl Proc {
     }
 
     pub(crate) fn open(&self, flags: i32) -> io::Result<OwnedFd> {
-        let open = |path: &Path, flags| {
-            let flags = OFlags::from_bits_retain((flags | O_CLOEXEC) as u32);
-            Ok(rustix::fs::open(path, flags, 0.into())?)
-        };
         match self {
-            Self::Existing(path) => open(path, flags),
+            Self::Existing(path) => open(&map_proc_path("".as_ref(), path, restored), flags),
             Self::Reaped { is_directory } => with_dying_child(0, |id| {
                 let name = if *is_directory { "" } else { "stat" };
                 open(format!("/proc/{id}/{name}").as_ref(), flags & O_PATH)
             }),
         }
     }
+}
+
+fn open(path: &Path, flags: i32) -> io::Result<OwnedFd> {
+    let flags = OFlags::from_bits_retain((flags | O_CLOEXEC) as u32);
+    Ok(rustix::fs::open(path, flags, 0.into())?)
 }

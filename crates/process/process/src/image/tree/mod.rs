@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::Terminals;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::procfs;
-use crate::sys::abi::{CloneArguments, SignalInfo, Time};
+use crate::sys::abi::{SignalInfo, Time};
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid, stub};
+use crate::tracer::translation::{Permutation, on_restored, restored};
 use crate::tracer::{Batch, Events, Process, RESERVED, Tracee};
 use plan::{Action, INIT, Member};
 
@@ -25,6 +26,8 @@ const ACTION: &str = "restore the program's process tree";
 pub(super) struct Tree {
     /// The job's first process, which may have exited.
     pub(super) root: Pid,
+    /// The id of the companion. In the other fields, it is [`INIT`].
+    companion: Pid,
     actions: Vec<(Pid, Action)>,
     nodes: BTreeMap<Pid, Node>,
 }
@@ -57,12 +60,22 @@ impl Tree {
     pub(super) fn capture(job: &mut Process) -> Result<Self> {
         let (mut members, mut nodes) = (BTreeMap::new(), BTreeMap::new());
         let own_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
+        let own = procfs::stat(std::process::id() as Pid)?;
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
-            let (parent, group, session) = (stat.ppid, stat.pgrp, stat.session);
+            let parent = if stat.ppid == own.pid {
+                INIT
+            } else {
+                stat.ppid
+            };
+            let (group, session) = (stat.pgrp, stat.session);
             let state = match job.programs.by_id.get(&pid) {
                 // The companion and its own children are in its session, or in one outside.
-                None if session <= INIT || (parent == INIT && stat.state == 'Z') => continue,
+                None if [0, own.session].contains(&session)
+                    || (parent == INIT && stat.state == 'Z') =>
+                {
+                    continue;
+                }
                 None if stat.state == 'Z' => State::Zombie {
                     status: stat.exit_code.unwrap_or(0),
                     name: stat.comm,
@@ -73,7 +86,7 @@ impl Tree {
                 }
                 // No process of the job would continue one that was stopped from outside.
                 Some(it) if job.tasks.get(pid).is_suspended && !it.is_stopped_externally => {
-                    let unreported = wait(&mut job.events, parent, pid, WSTOPPED | WNOWAIT)?;
+                    let unreported = wait(&mut job.events, stat.ppid, pid, WSTOPPED | WNOWAIT)?;
                     State::Stopped { unreported }
                 }
                 Some(_) => State::Running,
@@ -101,6 +114,7 @@ impl Tree {
         match plan::plan(root, &members) {
             Some(actions) => Ok(Self {
                 root,
+                companion: own.pid,
                 actions,
                 nodes,
             }),
@@ -109,63 +123,75 @@ impl Tree {
     }
 
     /// Creates all processes as stopped copies of the job's only process.
-    pub(super) fn restore(&self, job: &mut Process, terminals: &Terminals) -> Result<()> {
+    pub(super) fn restore(
+        &self,
+        job: &mut Process,
+        terminals: &Terminals,
+        ids: &Permutation,
+    ) -> Result<()> {
+        let own = std::process::id() as Pid;
+        let real = |saved| if saved == INIT { own } else { restored(saved) };
+        on_restored(self.root, job.id());
+        if !sys::namespaces::is_isolated() {
+            on_restored(self.companion, own);
+        }
         terminals.acquire(&mut job.events, self.root)?;
-        for &(pid, action) in &self.actions {
-            self.perform(&mut job.events, pid, action)?;
+        for &(saved, action) in &self.actions {
+            self.perform(&mut job.events, restored(saved), action, ids)?;
             if let Action::StartSession = action {
-                terminals.acquire(&mut job.events, pid)?;
+                terminals.acquire(&mut job.events, saved)?;
             }
         }
         terminals.restore_job_control(&mut job.events)?;
-        for (&pid, node) in &self.nodes {
+        let nodes =
+            BTreeMap::from_iter(self.nodes.iter().map(|(saved, it)| (restored(*saved), it)));
+        for (&pid, node) in &nodes {
             job.start_times.restore(pid, node.start_time)?;
             if let State::Zombie { status, name } = &node.state {
                 terminate(&mut job.events, pid, *status, name)?;
             } else {
-                job.programs.on_forked(self.root, pid);
-                job.programs.get(pid).parent = node.parent;
+                job.programs.on_forked(restored(self.root), pid);
+                job.programs.get(pid).parent = real(node.parent);
             }
         }
-        job.programs
-            .by_id
-            .retain(|pid, _| self.nodes.contains_key(pid));
+        job.programs.by_id.retain(|pid, _| nodes.contains_key(pid));
         job.tasks.by_id.clear();
         // This follows all exits, which can make the kernel continue an orphaned process group.
-        for (&pid, node) in &self.nodes {
+        for (&pid, node) in &nodes {
             if let State::Stopped { unreported } = node.state {
                 stop(&mut job.events, pid, unreported)?;
                 job.tasks.get(pid).is_suspended = true;
                 if unreported.is_none() {
-                    wait(&mut job.events, node.parent, pid, WSTOPPED)?;
+                    wait(&mut job.events, real(node.parent), pid, WSTOPPED)?;
                 }
             }
         }
         (job.programs.ids().into_iter()).try_for_each(|it| discard_signals(&mut job.events, it))
     }
 
-    fn perform(&self, events: &mut Events, pid: Pid, action: Action) -> Result<()> {
+    fn perform(
+        &self,
+        events: &mut Events,
+        pid: Pid,
+        action: Action,
+        ids: &Permutation,
+    ) -> Result<()> {
         let mut batch = Batch::default();
         match action {
             Action::Fork(child) => {
-                let options = CloneArguments {
-                    exit_signal: self.nodes.get(&child).map_or(SIGCHLD, |it| it.exit_signal) as u64,
-                    ids: batch.put(&child),
-                    id_count: 1,
-                    ..CloneArguments::default()
-                };
-                let arguments = [batch.put(&options), size_of_val(&options) as u64];
-                let action = "create a process within 'ulimit -u' and kernel.pid_max";
-                batch.call(action, SYS_clone3, &arguments);
-                events.run(Tracee::main(pid), &mut batch)?;
-                return events.wait_for(child).map(drop);
+                let signal = self.nodes.get(&child).map_or(SIGCHLD, |it| it.exit_signal);
+                on_restored(child, events.create(pid, signal, ids.visible(child))?);
+                return Ok(());
             }
+            Action::Exit(INIT) => return terminate(events, pid, 0, ""),
             Action::Exit(parent) => {
                 terminate(events, pid, 0, "")?;
-                return wait(events, parent, pid, WEXITED).map(drop);
+                return wait(events, restored(parent), pid, WEXITED).map(drop);
             }
             Action::StartSession => batch.call(ACTION, SYS_setsid, &[]),
-            Action::JoinGroup(group) => batch.call(ACTION, SYS_setpgid, &[0, group as u64]),
+            Action::JoinGroup(group) => {
+                batch.call(ACTION, SYS_setpgid, &[0, restored(group) as u64])
+            }
             Action::SetSubreaper(it) => batch.call(
                 ACTION,
                 SYS_prctl,
@@ -190,7 +216,7 @@ fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<Op
         (flags | WNOHANG | __WALL) as u64,
     ];
     let info = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
-    if parent != INIT {
+    if parent as u32 != std::process::id() {
         events.run(Tracee::main(parent), &mut batch)?;
     }
     let SignalInfo {

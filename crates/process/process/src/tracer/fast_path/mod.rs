@@ -26,7 +26,7 @@ use crate::sys::ptrace::{self, Registers, Stop};
 use crate::sys::{Pid, handler};
 use output_buffer::OutputBuffer;
 pub(crate) use patch::free_page;
-pub(super) use patch::{disable, set_pid};
+pub(super) use patch::{disable, is_disabled, set_pid};
 
 /// The calls that the handler can perform. Changes other than writes must concern a new file.
 pub(super) const CALLS: [c_long; 9] = [

@@ -114,6 +114,11 @@ pub(in crate::tracer) fn set_pid(tracee: Tracee, pid: i32) {
     }
 }
 
+/// Returns whether the process has no stub, or may have a seccomp filter of its own.
+pub(in crate::tracer) fn is_disabled(tracee: Tracee) -> bool {
+    tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED) == DISABLED
+}
+
 /// Returns a free page near `site` into which neither the heap nor the stack is likely to grow.
 pub(crate) fn free_page(maps: &[Vma], site: u64) -> Option<u64> {
     let ends = [1 << 16]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::options::{self, Override, PEEK_OFFSET};
 use super::{Address, Class, Collector, Inode, is_ready, unread};
-use crate::error::{Result, unsupported};
+use crate::error::{NAMESPACE_REMEDY, Result, unsupported};
 use crate::sys::socket::{Peeked, last_message_start, peek};
 use crate::tracer::Target;
 
@@ -62,6 +62,11 @@ pub(super) fn capture(
     }
 
     let describe = |(data, it): (Vec<u8>, Peeked)| {
+        if it.sender_pid.is_some_and(|it| it != 0) && !crate::sys::namespaces::is_isolated() {
+            return unsupported(format!(
+                "has a queued message with credentials{NAMESPACE_REMEDY}"
+            ));
+        }
         let files = it
             .files
             .into_iter()

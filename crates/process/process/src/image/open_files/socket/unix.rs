@@ -285,8 +285,10 @@ fn send(
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&files));
     // The owner of a PID namespace may send in the name of any process that exists in it.
-    if let Some(pid) =
-        Pid::from_raw(message.sender_pid).filter(|it| process::test_kill_process(*it).is_ok())
+    if let Some(pid) = Pid::from_raw(crate::tracer::translation::restored(message.sender_pid))
+        .filter(|it| {
+            crate::sys::namespaces::is_isolated() && process::test_kill_process(*it).is_ok()
+        })
     {
         let (uid, gid) = (process::getuid(), process::getgid());
         control.push(SendAncillaryMessage::ScmCredentials(UCred {

@@ -3,6 +3,7 @@
 //! A socket reports the path with which it was bound, but clients find it through the inode of its
 //! file, which may have been renamed or deleted. A restore therefore binds the socket inside a
 //! temporary root directory, where every path is available, and then moves the file into place.
+//! Without namespaces, it borrows the real path for a moment instead.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::hash::{BuildHasher as _, RandomState};
@@ -146,15 +147,50 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
         }
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
+    let (is_isolated, existing) = (
+        sys::namespaces::is_isolated(),
+        path.ancestors().skip(1).find(|it| it.exists()),
+    );
+    let own = existing
+        .filter(|_| !is_isolated && path.is_absolute())
+        .map(|it| [it.to_owned()]);
+    let parents = own.as_ref().map_or(parents, |it| it);
     let directory = parents
         .iter()
         .find_map(|it| TemporaryDirectory::new(it).ok());
     let directory = directory.map_or_else(|| TemporaryDirectory::new(&parents[0]), Ok)?;
-    sys::socket::in_root(&directory.0, || {
+    let bind = |bound: &Path| {
         fs::create_dir_all(path.with_file_name(""))?;
         net::bind(socket, &SocketAddrUnix::new(path)?)?;
-        fs::rename(path, BOUND)
-    })?;
+        fs::rename(path, bound)
+    };
+    let bound = std::path::absolute(directory.0.join(BOUND))?;
+    if is_isolated {
+        sys::socket::in_root(&directory.0, || bind(BOUND.as_ref()))?;
+    } else if path.is_absolute() {
+        let occupant = directory.0.join("occupant");
+        let was_taken = fs::rename(path, &occupant).is_ok();
+        let result = bind(&bound);
+        let created = path
+            .ancestors()
+            .skip(1)
+            .take_while(|it| Some(*it) != existing);
+        created.for_each(|it| _ = fs::remove_dir(it));
+        was_taken
+            .then(|| fs::rename(&occupant, path))
+            .transpose()
+            .and(result)?;
+    } else {
+        // The path may lead upwards. No other thread of the companion uses a relative path.
+        let (former, deep) = (
+            open_path(".".as_ref())?,
+            directory.0.join("d/".repeat(path.iter().count())),
+        );
+        let result = fs::create_dir_all(&deep).and_then(|()| std::env::set_current_dir(&deep));
+        let result = result.and_then(|()| bind(&bound));
+        rustix::process::fchdir(former)?;
+        result?;
+    }
     let file = open_path(&directory.0.join(BOUND))?;
     Ok(Route {
         address: SocketAddrUnix::new(procfs::path_of(&file))?,

@@ -1,0 +1,142 @@
+//! Gives a restored job its former ids and clocks on a host that has no namespaces for that.
+//!
+//! The kernel assigns new ids to the restored threads. The companion uses those *real* ids
+//! throughout, and converts them to the *visible* ones at the system calls and signals of the job
+//! (Ansel et al., "DMTCP: transparent checkpointing for cluster computations and the desktop",
+//! IPDPS 2009). Nothing is translated before the first restore.
+//!
+//! **Invariant**: the conversion is one fixed [`Permutation`] of all ids, so a new thread or a
+//! process outside the job never appears under the id of a restored one.
+
+mod calls;
+mod clocks;
+mod ids;
+mod paths;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use crate::sys::Pid;
+pub(super) use calls::Translated;
+pub(crate) use clocks::clock_shift;
+pub(super) use clocks::{DEADLINE_CALLS, SHIFTED_CLOCKS};
+pub(super) use ids::{ID_CALLS, ID_COMMANDS, correct_new_thread, correct_sender};
+pub(crate) use ids::{has_sender, map_cpu_clock};
+pub(super) use paths::PATH_CALLS;
+pub(crate) use paths::map_proc_path;
+
+/// The real id of each restored thread, by its id in the image.
+static RESTORED: Mutex<BTreeMap<Pid, Pid>> = Mutex::new(BTreeMap::new());
+static IDS: OnceLock<Permutation> = OnceLock::new();
+/// By how many nanoseconds the job's monotonic clock and boot clock are ahead of the kernel's.
+static CLOCK_SHIFTS: OnceLock<[i64; 2]> = OnceLock::new();
+
+/// A bijection between real and visible ids. It lists only the ids that differ.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Permutation {
+    visible: BTreeMap<Pid, Pid>,
+    real: BTreeMap<Pid, Pid>,
+}
+
+impl Permutation {
+    /// Returns the permutation that is in effect.
+    pub(crate) fn current() -> Self {
+        IDS.get().cloned().unwrap_or_default()
+    }
+
+    /// Extends distinct pairs of a real and a visible id to all ids.
+    fn new(pairs: impl IntoIterator<Item = (Pid, Pid)>) -> Self {
+        let mut visible = BTreeMap::from_iter(pairs.into_iter().filter(|it| it.0 != it.1));
+        let invert = |map: &BTreeMap<_, _>| map.iter().map(|it| (*it.1, *it.0)).collect();
+        let real: BTreeMap<_, _> = invert(&visible);
+        // A real id whose number is taken gets one of the numbers that have become free.
+        let displaced = real.keys().filter(|it| !visible.contains_key(it));
+        let free = visible.keys().filter(|it| !real.contains_key(it));
+        let rest = Vec::from_iter(displaced.copied().zip(free.copied()));
+        visible.extend(rest);
+        let real = invert(&visible);
+        Self { visible, real }
+    }
+
+    pub(crate) fn visible(&self, id: Pid) -> Pid {
+        convert(&self.visible, id)
+    }
+}
+
+/// A value below -1 names a process group.
+fn convert(map: &BTreeMap<Pid, Pid>, id: Pid) -> Pid {
+    match id {
+        -1 | Pid::MIN => id,
+        _ => map.get(&id.abs()).map_or(id, |it| it * id.signum()),
+    }
+}
+
+/// Returns the id under which the job knows the thread, process or group with a real `id`.
+pub(crate) fn visible(id: Pid) -> Pid {
+    IDS.get().map_or(id, |it| it.visible(id))
+}
+
+fn real(id: Pid) -> Pid {
+    IDS.get().map_or(id, |it| convert(&it.real, id))
+}
+
+/// Returns whether any id is translated.
+pub(crate) fn is_active() -> bool {
+    IDS.get().is_some_and(|it| !it.real.is_empty())
+}
+
+/// Returns whether the job's monotonic clocks differ from the kernel's.
+pub(crate) fn shifts_clocks() -> bool {
+    CLOCK_SHIFTS.get().is_some_and(|it| *it != [0; 2])
+}
+
+fn restored_ids() -> std::sync::MutexGuard<'static, BTreeMap<Pid, Pid>> {
+    RESTORED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Notes that the thread with the id `saved` in the image has been created again.
+pub(crate) fn on_restored(saved: Pid, real: Pid) {
+    restored_ids().insert(saved, real);
+}
+
+/// Returns the real id of the thread, process or group with the id `saved` in the image.
+pub(crate) fn restored(saved: Pid) -> Pid {
+    convert(&restored_ids(), saved)
+}
+
+/// Starts to translate ids once all threads exist. `former` was in effect when they were saved.
+pub(crate) fn activate(former: &Permutation) {
+    let all = restored_ids().clone().into_iter();
+    IDS.get_or_init(|| Permutation::new(all.map(|(saved, real)| (real, former.visible(saved)))));
+}
+
+/// Shifts the job's monotonic clock and boot clock by the given nanoseconds.
+pub(crate) fn shift_clocks(shifts: [i64; 2]) {
+    CLOCK_SHIFTS.get_or_init(|| shifts);
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn overlapping_ids_are_extended_to_a_bijection(
+            visible in Just(Vec::from_iter(2..20)).prop_shuffle(),
+            count in 0..18_usize,
+        ) {
+            let pairs = Vec::from_iter((5..).zip(visible).take(count));
+            let ids = Permutation::new(pairs.clone());
+            for (real, visible) in pairs {
+                prop_assert_eq!([ids.visible(real), ids.visible(-real)], [visible, -visible]);
+            }
+            for id in -30..30 {
+                prop_assert_eq!(convert(&ids.real, ids.visible(id)), id);
+            }
+        }
+    }
+}
