@@ -89,7 +89,12 @@ impl Home {
                 // A core dump needs all memory, and calls such as `sigsuspend` unblock a signal.
                 let is_frequent = paused_at < self.next_delivery_at;
                 let mask = ptrace::signal_mask(tid).context(ACTION)?;
-                if fits && (disposition != Disposition::Handled || is_frequent)
+                if fits && is_frequent && disposition == Disposition::Handled {
+                    let text = "the program's threads return to one station while it handles frequent signals";
+                    self.warn(host, text.to_owned());
+                    return Ok(false);
+                }
+                if fits && disposition != Disposition::Handled
                     || mask >> (info.signal - 1) & 1 == 1
                 {
                     return Ok(false);

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::options::{self, Override, PEEK_OFFSET};
 use super::{Address, Class, Collector, Inode, is_ready, unread};
 use crate::error::{NAMESPACE_REMEDY, Result, unsupported};
+use crate::sys::namespaces::is_isolated;
 use crate::sys::socket::{Peeked, last_message_start, peek};
 use crate::tracer::Target;
 
@@ -32,6 +33,8 @@ pub(super) fn capture(
     collector: &mut Collector,
     job: &mut Target<'_>,
 ) -> Result<Vec<Message>> {
+    // Only the owner of a PID namespace can send a message in the name of another process.
+    let loses_credentials = !is_isolated() && options::get(socket, (SOL_SOCKET, SO_PASSCRED)).is_ok_and(|it: c_int| it != 0);
     let _options = Override::new(
         socket,
         &[
@@ -62,7 +65,7 @@ pub(super) fn capture(
     }
 
     let describe = |(data, it): (Vec<u8>, Peeked)| {
-        if it.sender_pid.is_some_and(|it| it != 0) && !crate::sys::namespaces::is_isolated() {
+        if it.sender_pid.is_some_and(|it| it != 0) && loses_credentials {
             return unsupported(format!(
                 "has a queued message with credentials{NAMESPACE_REMEDY}"
             ));
