@@ -164,7 +164,8 @@ fn ptrace_scope(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Without user namespaces, a tree of processes resumes after a power cut, with other ids and clocks.
+/// Without user namespaces, a tree of processes resumes after a power cut, with other ids and
+/// clocks.
 fn no_namespaces(cluster: &Cluster) -> Result<()> {
     let boot = |machine| {
         let [guest] = cluster.boot([machine])?;

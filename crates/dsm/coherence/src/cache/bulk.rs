@@ -55,8 +55,8 @@ impl Cache {
         page.with(page.mask | ahead & similar & allowed)
     }
 
-    /// Requests the lost pages of the next block, if the `group` of `fault` extends to it. Their use
-    /// is observed.
+    /// Requests the lost pages of the next block, if the `group` of `fault` extends to it. Their
+    /// use is observed.
     pub(super) fn read_ahead(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>) {
         let (next, phase) = (Pages::within(group.block + 1, mapping), self.phase);
         if group.mask.leading_ones() > 1

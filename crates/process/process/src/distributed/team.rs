@@ -37,6 +37,7 @@ pub(super) const SIZE: usize = 4;
 /// Nonzero while the primary thread runs serial code. If the value is `ELSEWHERE`, the thread asks
 /// for a new round before it synchronizes.
 pub(super) const SERIAL: usize = 5;
+const AT_HOME: u64 = 1;
 const ELSEWHERE: u64 = 2;
 /// The description of the current region, which the primary thread writes before a fork.
 pub(super) const REGION: Range<usize> = 8..24;
@@ -101,11 +102,11 @@ impl Team {
     /// Lets the primary thread run on another node than its own, if `is_wanted` and it runs serial
     /// code. Returns whether it does.
     pub(super) fn move_primary(&mut self, is_wanted: bool) -> bool {
-        let serial = self.0.get_mut(SERIAL).filter(|it| **it != 0);
-        serial
-            .map(|it| *it = ELSEWHERE - u64::from(!is_wanted))
-            .is_some()
-            && is_wanted
+        let Some(serial) = self.0.get_mut(SERIAL).filter(|it| **it != 0) else {
+            return false;
+        };
+        *serial = if is_wanted { ELSEWHERE } else { AT_HOME };
+        is_wanted
     }
 
     /// Merges the `copies` of stopped nodes into process `pid`, which has `cpus` cores. The primary

@@ -1,8 +1,9 @@
 //! The clocks of a process, which must not run backwards when it is restored.
 //!
 //! The monotonic clocks start at each host's boot. A time namespace or the companion shifts them,
-//! so that they show the failure as a period in which the process did not run. The CPU-time clocks restart at zero,
-//! so the companion adds the saved times to the results of the system calls that read them.
+//! so that they show the failure as a period in which the process did not run. The CPU-time clocks
+//! restart at zero, so the companion adds the saved times to the results of the system calls that
+//! read them.
 
 use std::io;
 use std::ops::Add;

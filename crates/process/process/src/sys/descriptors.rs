@@ -71,8 +71,8 @@ pub(crate) fn set_owner(file: impl AsFd, (owner, signal): (FileOwner, c_int)) ->
 
 /// Returns whether two descriptors share an open file description, by changing its signal briefly.
 pub(crate) fn share_signal(files: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
-    // SAFETY: both commands take at most an integer.
     let call = |index: usize, command, value: c_int| {
+        // SAFETY: both commands take at most an integer.
         check(unsafe { libc::fcntl(files[index].as_raw_fd(), command, value) })
     };
     let (own, others) = (call(0, abi::F_GETSIG, 0)?, call(1, abi::F_GETSIG, 0)?);
@@ -83,8 +83,10 @@ pub(crate) fn share_signal(files: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
 
 /// Duplicates a descriptor of this process.
 pub(crate) fn duplicate(number: c_int) -> io::Result<std::fs::File> {
-    // SAFETY: the command takes an integer, and returns a new descriptor.
-    unsafe { adopt(libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0)) }.map(Into::into)
+    // SAFETY: the command takes an integer.
+    let copy = unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) };
+    // SAFETY: the command returns a new descriptor.
+    unsafe { adopt(copy) }.map(Into::into)
 }
 
 /// Calls `open` with the id of a child that ends with the wait `status`, and then reaps the child.

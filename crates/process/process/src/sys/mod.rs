@@ -174,11 +174,10 @@ pub(crate) fn prefer_low_latency() -> i32 {
 
 /// Returns whether a process may turn address space randomization off, which Docker forbids.
 pub(crate) fn can_fix_layout() -> bool {
-    // SAFETY: the calls take no pointers, and the second restores the thread's personality.
-    unsafe {
-        let former = libc::personality(libc::ADDR_NO_RANDOMIZE as u64);
-        former >= 0 && libc::personality(former as u64) >= 0
-    }
+    // SAFETY: the call takes no pointers.
+    let set = |value| unsafe { libc::personality(value as u64) };
+    let former = set(libc::ADDR_NO_RANDOMIZE);
+    former >= 0 && set(former) >= 0
 }
 
 /// Sends a signal to a process.

@@ -344,9 +344,11 @@ impl Spawn<'_> {
             || check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, size) }).ok();
         let pid = match is_isolated().then(exact).flatten() {
             Some(pid) => pid,
-            // SAFETY: as above.
-            None => set_last_pid(self.pid - 1)
-                .and_then(|()| check(unsafe { libc::syscall(libc::SYS_fork) }))?,
+            None => {
+                set_last_pid(self.pid - 1)?;
+                // SAFETY: as above.
+                check(unsafe { libc::syscall(libc::SYS_fork) })?
+            }
         };
         if pid != 0 {
             return Ok((pid as Pid, opener));

@@ -329,7 +329,8 @@ pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
     };
     let (registers, mut instruction) = (registers(tid)?, [0; 2]);
     // A 64-bit process makes a 32-bit call with `int 0x80`.
-    let _ = super::read_memory(tid, &[registers.rip - 2..registers.rip], &mut instruction);
+    let range = registers.rip.saturating_sub(2)..registers.rip;
+    let _ = super::read_memory(tid, &[range], &mut instruction);
     let is_64_bit = registers.is_64_bit() && instruction != [0xcd, 0x80];
     let operation =
         u64::from(AUDIT_ARCH_X86_64 * u32::from(is_64_bit)) << 32 | (2 - u64::from(is_in_call));

@@ -91,7 +91,8 @@ impl Programs {
         Some(program)
     }
 
-    /// Reports the original path of an executable, although its process runs a copy or was restored.
+    /// Reports the original path of an executable, although its process runs a copy or was
+    /// restored.
     pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
         let arguments = &call.arguments[usize::from(call.number == libc::SYS_readlinkat)..];
         let path = tracee.read_path(arguments[0]).unwrap_or_default();

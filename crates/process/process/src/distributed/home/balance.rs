@@ -111,12 +111,12 @@ impl Balance {
         let communicating = (totals.communicating - before.communicating) as f64;
         // At home, the threads that communicate here would compute too.
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
-        // A thread that waits at a barrier for pushed pages cannot be told from an idle one.
+        // A thread that waits at a barrier for pushed pages looks like an idle one.
         let pushing = TRANSFER_COST * (totals.pushed_pages - before.pushed_pages) as f64;
         // The rest of the window is idle time, which the home would have as well.
         let gain = (computing / parallelism - elapsed).max(-communicating - pushing);
         self.pages = self.pages.max(pages);
-        // The first distribution of the data says nothing about the rest of the run.
+        // The first distribution of the data is not typical of the rest of the run.
         let cold_misses = (totals.cold_misses - before.cold_misses) as f64;
         let gain = gain.max((gain + cold_misses).min(0.0));
         self.gain = (self.gain + gain).min(GAIN_MAX);

@@ -214,7 +214,9 @@ impl Home {
         let members = team.threads();
         let node_of = |id: usize| (id * nodes.min(members.len()) / members.len()) as NodeId;
         let placement = Vec::from_iter((0..members.len()).map(node_of));
-        self.primary.node *= NodeId::from(team.move_primary(self.primary.node != 0));
+        if !team.move_primary(self.primary.node != 0) {
+            self.primary.node = 0;
+        }
         self.round += 1;
         let round = self.round;
         self.broadcast(|| ToNode::Round(round, team.clone(), placement.clone()))?;
@@ -233,9 +235,10 @@ impl Home {
                 }
             }
             let (node, id) = (self.place(tid), members.iter().position(|it| *it == tid));
-            let node = id.map_or(node, |it| {
-                [node_of(it), self.primary.node][usize::from(it == 0)]
-            });
+            let node = match id {
+                Some(0) => self.primary.node,
+                id => id.map_or(node, node_of),
+            };
             self.threads.entry(tid).or_insert(Thread::new(node)).node = node;
             self.send(node, ToNode::Start(tid, Box::new(context)))?;
             self.park(process, tid)?;

@@ -94,8 +94,7 @@ impl Home {
                     self.warn(host, text.to_owned());
                     return Ok(false);
                 }
-                if fits && disposition != Disposition::Handled
-                    || mask >> (info.signal - 1) & 1 == 1
+                if fits && disposition != Disposition::Handled || mask >> (info.signal - 1) & 1 == 1
                 {
                     return Ok(false);
                 }

@@ -34,7 +34,8 @@ pub(super) fn capture(
     job: &mut Target<'_>,
 ) -> Result<Vec<Message>> {
     // Only the owner of a PID namespace can send a message in the name of another process.
-    let loses_credentials = !is_isolated() && options::get(socket, (SOL_SOCKET, SO_PASSCRED)).is_ok_and(|it: c_int| it != 0);
+    let loses_credentials = !is_isolated()
+        && options::get(socket, (SOL_SOCKET, SO_PASSCRED)).is_ok_and(|it: c_int| it != 0);
     let _options = Override::new(
         socket,
         &[
