@@ -92,7 +92,7 @@ impl Snapshot {
     /// Frees the pages at `addresses`, so that the program can modify them without a copy.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if the snapshot has been killed.
+    /// [`crate::Error::Unsupported`] if the snapshot has been killed.
     pub fn release(&self, job: &mut Process, addresses: Range<u64>) -> Result<()> {
         for fork in &self.forks {
             let [start, end] = [addresses.start, addresses.end]
