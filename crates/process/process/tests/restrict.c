@@ -1,7 +1,7 @@
 /* Runs a command as a restricted host would: `restrict PROFILE COMMAND...`.
  *
  *   rhel8      lacks the system calls that RHEL 8.9 lacks. Namespaces remain available.
- *   docker     denies what Docker's default seccomp profile denies, including namespaces.
+ *   docker     denies what Docker 20.10's default seccomp profile denies, including namespaces.
  *   container  is `docker` with process ids and clocks of its own. Both differ with the number in
  *              PLURIX_TEST_GENERATION, and the ids of successive generations overlap.
  */
@@ -40,6 +40,7 @@ static struct sock_filter RHEL8[] = {
 static struct sock_filter DOCKER[] = {
     DENY(unshare, EPERM), DENY(setns, EPERM), DENY(mount, EPERM), DENY(clone3, ENOSYS),
     DENY(kcmp, EPERM), DENY(pidfd_getfd, EPERM), DENY(userfaultfd, EPERM),
+    DENY(process_vm_readv, EPERM), DENY(process_vm_writev, EPERM), DENY(name_to_handle_at, EPERM),
     DENY_WITH(personality, ADDR_NO_RANDOMIZE, EPERM), ALLOW,
 };
 

@@ -168,7 +168,7 @@ fn gather(
     for &[address, length] in buffers {
         let skipped = skip.min(length);
         let (next, tail) = rest.split_at_mut(rest.len().min((length - skipped) as usize));
-        tracee.read_bytes(address.wrapping_add(skipped), next)?;
+        tracee.read_unprotected(address.wrapping_add(skipped), next)?;
         (skip, rest) = (skip - skipped, tail);
     }
     Ok(())

@@ -16,7 +16,8 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt};
+use std::sync::LazyLock;
 
 use libc::{c_int, c_long};
 use plurix_sys::userfault::Userfault;
@@ -84,9 +85,18 @@ pub fn open_terminal() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((master.into(), unsafe { adopt(slave) }?))
 }
 
+/// Whether `process_vm_readv(2)` is permitted. Docker's seccomp profile denies it before version 23.
+pub(crate) static HAS_PROCESS_VM: LazyLock<bool> = LazyLock::new(|| {
+    // SAFETY: without any ranges, the call accesses no memory.
+    unsafe { libc::process_vm_readv(0, std::ptr::null(), 0, std::ptr::null(), 0, 0) == 0 }
+});
+
 /// Copies `ranges` of another process's memory to `buffer`. Returns the number of bytes that were
 /// copied before the first inaccessible page. At most 1024 ranges are allowed.
 pub(crate) fn read_memory(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) -> io::Result<usize> {
+    if !*HAS_PROCESS_VM {
+        return read_memory_file(pid, ranges, buffer);
+    }
     let local = iovec(buffer.as_mut_ptr() as u64, buffer.len() as u64);
     let remote = ranges.iter().map(|it| iovec(it.start, it.end - it.start));
     let remote: Vec<_> = remote.collect();
@@ -94,6 +104,21 @@ pub(crate) fn read_memory(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) ->
     // SAFETY: the kernel writes only to `buffer`.
     let copied = unsafe { libc::process_vm_readv(pid, &local, 1, remote.as_ptr(), count, 0) };
     check(copied as c_long).map(|it| it as usize)
+}
+
+/// Like [`read_memory`], through `/proc`. This also reads pages that the process has protected.
+fn read_memory_file(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) -> io::Result<usize> {
+    let (file, mut copied) = (File::open(format!("/proc/{pid}/mem"))?, 0);
+    for range in ranges {
+        let length = ((range.end - range.start) as usize).min(buffer.len() - copied);
+        let part = file.read_at(&mut buffer[copied..][..length], range.start);
+        let part = part.unwrap_or(0);
+        copied += part;
+        if part < length {
+            break;
+        }
+    }
+    Ok(copied)
 }
 
 /// Copies `bytes` to the memory of another process. Returns the number of bytes that were copied.

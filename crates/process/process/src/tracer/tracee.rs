@@ -11,6 +11,7 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::substitutes::{HAS_PIDFD_GETFD, pass_descriptor};
+use crate::procfs;
 use crate::sys::{self, Pid};
 
 /// A traced thread.
@@ -27,13 +28,29 @@ impl Tracee {
         Self { tid: pid, pid }
     }
 
-    /// Reads memory that is readable for the program.
+    /// Reads memory that is readable for the program. On some hosts, any mapped memory can be read.
     pub(crate) fn read_bytes(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
         let range = address..address.saturating_add(buffer.len() as u64);
         match sys::read_memory(self.tid, &[range], buffer)? == buffer.len() {
             true => Ok(()),
             false => Err(io::Error::from_raw_os_error(libc::EFAULT)),
         }
+    }
+
+    /// Like [`read_bytes`](Self::read_bytes), but fails for protected pages on every host.
+    pub(crate) fn read_unprotected(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if !*sys::HAS_PROCESS_VM && !buffer.is_empty() {
+            let end = address.saturating_add(buffer.len() as u64);
+            let mut mappings = procfs::maps(self.tid).map_err(io::Error::other)?;
+            mappings.retain(|it| it.range.start < end && address < it.range.end);
+            if mappings
+                .iter()
+                .any(|it| it.protection & libc::PROT_READ == 0)
+            {
+                return Err(io::Error::from_raw_os_error(libc::EFAULT));
+            }
+        }
+        self.read_bytes(address, buffer)
     }
 
     pub(crate) fn read<T: FromBytes + IntoBytes>(self, address: u64) -> io::Result<T> {
