@@ -4,6 +4,10 @@
 //!
 //! Datagrams are sent before their message and read when the message arrives. By then they have
 //! always arrived on one host, and nearly always between hosts.
+//!
+//! A datagram costs more than the connection, and helps only if its version of the page becomes part
+//! of a checkpoint. A page that is sent repeatedly is therefore sent as a datagram only once per
+//! *window*. Each checkpoint starts a new window, so that its own versions are snooped.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -16,6 +20,7 @@ use plurix_net::{Address, Connection};
 use plurix_protocol::team::SnoopFraming;
 use plurix_wire::message::peer::{SnoopMessage, ToPeer};
 use plurix_wire::{ClusterId, Digest, PageNumber, Rank, Snooping, UdpAddress};
+use rustc_hash::FxHashSet;
 use tracing::warn;
 
 use crate::team::TeamError;
@@ -35,6 +40,10 @@ pub(crate) struct DatagramTransport {
     /// By rank: the peer's datagram address, once it is known, and the framing state of the
     /// connection.
     peers: Vec<(Option<UdpAddress>, SnoopFraming)>,
+    /// The pages that have been sent as datagrams in the current window.
+    snooped: FxHashSet<PageNumber>,
+    window_start: Instant,
+    window_length: Duration,
     /// Total size of the pages sent as datagrams.
     pub(super) bytes_sent: u64,
 }
@@ -44,6 +53,7 @@ impl DatagramTransport {
     /// snooping is off or datagrams are unavailable.
     pub(crate) fn open(
         snooping: Snooping,
+        window_length: Duration,
         cluster: ClusterId,
         epoch: &Epoch,
         links: &mut Links,
@@ -87,18 +97,37 @@ impl DatagramTransport {
                 order: VecDeque::new(),
             },
             peers: links.iter().map(|_| Default::default()).collect(),
+            snooped: FxHashSet::default(),
+            window_start: Instant::now(),
+            window_length,
             bytes_sent: 0,
         }))
     }
 
+    /// Starts a window, in which each page can be sent as a datagram again.
+    pub(super) fn start_window(&mut self) {
+        self.snooped.clear();
+        self.window_start = Instant::now();
+    }
+
     /// Removes the pages from an outgoing message and sends them as datagrams, if the peer accepts
-    /// datagrams.
+    /// datagrams and most of the pages have not been snooped in this window.
     pub(crate) fn send_pages(
         &mut self,
         rank: Rank,
         link: &mut Connection,
         message: &mut ToPeer,
     ) -> Result<(), TeamError> {
+        let Some(range) = message.pages().map(|it| it.range) else {
+            return Ok(());
+        };
+        if self.window_start.elapsed() >= self.window_length {
+            self.start_window();
+        }
+        let repeated = range.pages().filter(|it| self.snooped.contains(it));
+        if 2 * repeated.count() > range.count as usize {
+            return Ok(());
+        }
         let (Some(address), framing) = &mut self.peers[usize::from(rank.0)] else {
             return Ok(());
         };
@@ -109,6 +138,7 @@ impl DatagramTransport {
         for (page, bytes) in pages.iter() {
             if let Some(bytes) = bytes {
                 self.sender.send(*address, to, page, bytes);
+                self.snooped.insert(page);
                 self.bytes_sent += bytes.len() as u64;
             }
         }

@@ -467,6 +467,9 @@ impl Core {
                     let limits = self.checkpoints.buffer_limits(pages, self.links.len());
                     self.peer.limit_checkpoint_buffer(limits);
                     self.checkpoints.begin(barrier, pages, sync_state);
+                    self.datagrams
+                        .iter_mut()
+                        .for_each(DatagramTransport::start_window);
                 }
             }
         }

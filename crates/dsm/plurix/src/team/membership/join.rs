@@ -20,6 +20,7 @@ use super::mesh::MeshBuilder;
 use super::watchdog::{Warnings, Watchdog};
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
+use crate::team::CheckpointPolicy;
 use crate::team::engine::datagram_transport::DatagramTransport;
 use crate::team::engine::{Engine, EpochResources};
 use crate::team::record::{self, Epoch};
@@ -211,7 +212,8 @@ pub(crate) fn connect(
     let options = team.checkpoints.filter(|_| station.route.is_some());
     let checkpoints = Checkpoints::new(options, mailbox);
     let (snooping, cluster) = (station.snooping(), station.cluster());
-    let datagrams = DatagramTransport::open(snooping, cluster, &epoch, &mut links)?;
+    let window = options.map_or(Duration::MAX, snoop_delay);
+    let datagrams = DatagramTransport::open(snooping, window, cluster, &epoch, &mut links)?;
     let resources = EpochResources {
         links,
         datagrams,
@@ -241,9 +243,13 @@ pub(crate) fn checkpoint_connector(
         ..connector.settings
     };
     if let Some(policy) = policy {
-        connector.delay = policy.schedule.interval(Duration::ZERO) / SNOOP_DELAY_DIVISOR;
+        connector.delay = snoop_delay(policy);
     }
     Some(connector)
+}
+
+fn snoop_delay(policy: CheckpointPolicy) -> Duration {
+    policy.schedule.interval(Duration::ZERO) / SNOOP_DELAY_DIVISOR
 }
 
 /// Returns the pages that overlap a range of heap offsets, or `None` if there are none.
