@@ -7,7 +7,7 @@ use plurix_protocol::{Span, station};
 use plurix_wire::message::{SessionRejection, ToStation};
 use plurix_wire::{
     CheckpointStrategy, Coherence, CommitNumber, Generation, PageNumber, StationCheckpoints,
-    WriteSet, WriteSetBuilder,
+    StationId, WriteSet, WriteSetBuilder,
 };
 
 use crate::harness::cluster::*;
@@ -135,6 +135,22 @@ fn timed_out_station_learns_its_commits_were_rolled_back() {
         rollback_point: CommitNumber(0),
     };
     assert_eq!(cluster.pop_queued(0), Some(ToStation::Rejected(rejection)));
+}
+
+#[test]
+fn replacement_of_a_process_does_not_wait_for_its_other_sessions() {
+    for (process, lost) in [(7, None), (8, Some(1))] {
+        let mut cluster = cluster_with_process(7, StationCheckpoints::Induced);
+        commit(&mut cluster, 1, write_two_pages(1));
+        cluster.close(0, false);
+        cluster.close(1, false);
+        cluster.join(station::Settings {
+            station: Some(StationId(1)),
+            process,
+            ..station::Settings::default()
+        });
+        assert_eq!(first_lost(&cluster), lost);
+    }
 }
 
 #[test]

@@ -332,7 +332,10 @@ impl Leader {
         }
         self.check_rollback(join.generation, join.last_seen)?;
         if let Some(slot) = self.sessions.predecessor(join)? {
-            self.remove_member(slot);
+            let others = self.sessions.ended_with(slot, join);
+            for slot in [slot].into_iter().chain(others) {
+                self.remove_member(slot);
+            }
         }
         let member = self.sessions.admit(join, &mut self.cx)?;
         let joined = StreamItem::Joined(member);

@@ -138,6 +138,15 @@ impl Sessions {
         }
     }
 
+    /// Returns the disconnected members in the process of `predecessor`, if `join` comes from
+    /// another process. Their process has been replaced, so waiting for them would only block the
+    /// pages that they own.
+    pub(super) fn ended_with(&self, predecessor: Slot, join: &Join) -> Vec<Slot> {
+        let mut siblings = self.siblings(predecessor);
+        siblings.retain(|it| self.process(*it) != join.process && self.connection(*it).is_none());
+        siblings
+    }
+
     /// Assigns a station id and an incarnation to a joining station, and logs the join.
     pub(super) fn admit(&mut self, join: &Join, cx: &mut Context) -> SessionResult<Member> {
         let stations_max = cx.settings.stations_max;
