@@ -75,6 +75,30 @@ fn slow_interrupted_comparison_resumes_and_writes_report() {
 }
 
 #[test]
+fn any_command_is_compared_with_a_check_of_its_output() {
+    let dir = Scratch::new();
+    let compare = |name: &str, check: &str| {
+        let plan = format!(
+            r#"title = "A pipeline"
+            repetitions = 1
+            models = ["adaptive"]
+            stations = [1]
+            [[programs]]
+            name = "sum"
+            path = "sh"
+            arguments = "-c 'date +%N; seq 3 | tail -1'"
+            {check}"#
+        );
+        let path = dir.join(&format!("{name}.toml"));
+        fs::write(&path, plan).unwrap();
+        format!("compare {path} --out {dir}/{name} --json")
+    };
+    assert_eq!(json(&compare("right", "check = 'grep -x 3'"))["runs"], 1);
+    fails(&compare("wrong", "check = 'grep -x 4'"), 1, &["grep -x 4"]);
+    fails(&compare("exact", ""), 1, &["wrong result"]);
+}
+
+#[test]
 fn failed_runs_are_reported_and_retried() {
     let dir = Scratch::new();
     let (plan, out) = (dir.join("plan.toml"), dir.join("report"));

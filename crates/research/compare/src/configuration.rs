@@ -200,7 +200,7 @@ impl Configuration {
     /// all configurations.
     #[must_use]
     pub fn arguments(&self, program: &Program, context: Context<'_>) -> Vec<String> {
-        let own = program.arguments.split_whitespace().map(str::to_owned);
+        let own = program.words();
         let mut options = self.memory_options();
         options.extend(self.network_options(context.hosts));
         let random = Random::new(context.seed, context.round);

@@ -31,6 +31,12 @@ pub enum PlanError {
         "program {0}: a study with min_seconds needs a size and {SIZE} in the arguments of each program, and other studies allow neither"
     )]
     Size(String),
+    /// A program's arguments have an unterminated quote.
+    #[error("program {0}: the arguments have an unterminated quote")]
+    Quote(String),
+    /// A built-in program has a `check`.
+    #[error("program {0}: a check needs a path, because built-in programs verify themselves")]
+    Check(String),
     /// A study needs more real hosts than there are.
     #[error("study '{0}' needs at least {1} hosts; list more in --hosts, or change the plan")]
     TooFewHosts(String, u32),
@@ -147,24 +153,34 @@ pub(crate) const SIZE: &str = "{n}";
 pub struct Program {
     /// Name of a built-in app, or the label of an executable.
     pub name: String,
-    /// Path of an unmodified executable, or of a C file that is compiled with OpenMP. It runs with
-    /// one thread per station, and its output must be the same as without Plurix.
+    /// Path of an unmodified executable, a script or a C file that is compiled with OpenMP, or the
+    /// name of a command in `PATH`. It runs with one thread per station.
     pub path: Option<String>,
+    /// A shell command that gets the program's standard output as its input, and succeeds if the
+    /// result is correct. By default, the output must be the same as without Plurix.
+    pub check: Option<String>,
     /// The initial value of `{n}` in the arguments. See [`Study::min_seconds`].
     pub size: Option<u64>,
-    /// The program's arguments, separated by spaces.
+    /// The program's arguments, which are split and unquoted as by a shell.
     #[serde(default)]
     pub arguments: String,
 }
 
 impl Program {
+    /// Returns the separate [`arguments`](Self::arguments).
+    #[must_use]
+    pub fn words(&self) -> Vec<String> {
+        // The plan's validation has rejected unbalanced quotes.
+        shlex::split(&self.arguments).unwrap_or_default()
+    }
+
     /// Returns the source code at [`path`](Self::path), if that is one of Plurix's own examples.
     /// They are built in, so that the built-in plans work in any directory.
     #[must_use]
     pub fn example_source(&self) -> Option<&'static str> {
         match self.path.as_deref()?.strip_prefix("examples/openmp/")? {
-            "laplace.c" => Some(include_str!("../../../../examples/openmp/laplace.c")),
-            "nbody.c" => Some(include_str!("../../../../examples/openmp/nbody.c")),
+            "laplace.c" => Some(include_str!("../plans/laplace.c")),
+            "nbody.c" => Some(include_str!("../plans/nbody.c")),
             _ => None,
         }
     }
@@ -315,6 +331,12 @@ impl Study {
             let is_sized = [program.size > Some(0), program.arguments.contains(SIZE)];
             if is_sized != [self.min_seconds.is_some(); 2] {
                 return Err(PlanError::Size(program.name.clone()));
+            }
+            if shlex::split(&program.arguments).is_none() {
+                return Err(PlanError::Quote(program.name.clone()));
+            }
+            if program.check.is_some() && program.path.is_none() {
+                return Err(PlanError::Check(program.name.clone()));
             }
         }
         require_non_negative("precision", self.precision)?;

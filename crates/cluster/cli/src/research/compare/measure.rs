@@ -14,6 +14,8 @@ use serde_json::Value;
 
 use super::runner::Runner;
 use super::{Options, load_json, processors, save_json};
+use crate::control::quote;
+use crate::executable::find_program;
 use crate::units::parse_duration;
 
 /// Timeout for each run. Longer than any program in a plan should take.
@@ -107,6 +109,7 @@ impl<'m> Measurer<'m> {
             journal.checksum(&program, configuration.stations),
             self.executable(&program),
         ) {
+            _ if program.check.is_some() => None,
             (Some(checksum), _) => Some(checksum.to_owned()),
             (None, Some(path)) => {
                 Some(self.native_checksum(path, &program, configuration.stations)?)
@@ -124,11 +127,26 @@ impl<'m> Measurer<'m> {
             ..Context::default()
         };
         let start = Instant::now();
-        let (command, result) =
+        let (command, mut result) =
             self.execute((configuration, &program), context, expected.is_none())?;
         (outcome.command, outcome.wall_s) = (command, start.elapsed().as_secs_f64());
         outcome.is_oversubscribed = configuration.is_oversubscribed(processors());
+        if let (Some(check), Ok(summary)) = (&program.check, &mut result) {
+            match self.check(check, summary["facts"]["output"].as_str().unwrap_or(""))? {
+                Ok(_) => summary["verified"] = true.into(),
+                Err(reason) => result = Err(format!("the check '{check}' has failed: {reason}")),
+            }
+        }
         Ok(outcome.with_result(result, expected.as_deref()))
+    }
+
+    /// Runs a program's `check` on its `output`, which remains in a file for inspection.
+    fn check(&self, check: &str, output: &str) -> anyhow::Result<Result<String, String>> {
+        let path = self.options.out.join("programs/output");
+        fs::write(&path, output).with_context(|| format!("cannot write {}", path.display()))?;
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("exec <\"$1\"\n{check}"), "sh"]);
+        self.runner.run(shell.arg(path))
     }
 
     fn executable(&self, program: &Program) -> Option<&str> {
@@ -165,19 +183,8 @@ impl<'m> Measurer<'m> {
         };
         let arguments = configuration.arguments(program, context);
         let result = self.runner.json(command.args(&arguments))?;
-        let quoted = |it: String| {
-            if it.contains(' ') {
-                format!("'{it}'")
-            } else {
-                it
-            }
-        };
-        line.extend(
-            ["plurix".to_owned()]
-                .into_iter()
-                .chain(arguments)
-                .map(quoted),
-        );
+        line.push("plurix".to_owned());
+        line.extend(arguments.iter().map(|it| quote(it.as_ref())));
         Ok((line.join(" "), result))
     }
 
@@ -189,7 +196,7 @@ impl<'m> Measurer<'m> {
         threads: u32,
     ) -> anyhow::Result<String> {
         let mut command = Command::new(path);
-        command.args(program.arguments.split_whitespace());
+        command.args(program.words());
         let output = self.runner.run(command.env(THREADS, threads.to_string()))?;
         let output = output.map_err(|reason| anyhow!("{path} fails without Plurix: {reason}"))?;
         Ok(checksum_of(&output))
@@ -263,6 +270,9 @@ fn check_unchanged(path: &str, file: &Path, out: &Path) -> anyhow::Result<()> {
 fn build(runner: &Runner, program: &Program, path: &str, out: &Path) -> anyhow::Result<String> {
     let text = |path: &Path| Ok(std::path::absolute(path)?.to_string_lossy().into_owned());
     let mut source = Path::new(path).to_owned();
+    if !source.is_file() {
+        source = find_program(path.as_ref());
+    }
     let dir = out.join("programs");
     plurix::private::secure_dir(&dir)?;
     if let (Some(example), Some(name)) = (program.example_source(), source.file_name()) {

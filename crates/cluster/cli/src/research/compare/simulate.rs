@@ -78,7 +78,7 @@ fn record(
     let mut command = runner.plurix();
     command.args(["trace", "record", "--json", "--out", trace, &program.name]);
     command.arg(format!("--workers={}", case.stations));
-    runner.json(command.args(program.arguments.split_whitespace()))
+    runner.json(command.args(program.words()))
 }
 
 /// Simulates one case from its `trace`. Checkpoint strategies are estimated only for predictions.
