@@ -58,6 +58,11 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
+    /// Returns the path for a file that outlasts the cluster.
+    pub(super) fn output(&self, name: &str) -> Result<PathBuf> {
+        Ok(self.dir.join("system").read_link()?.with_file_name(name))
+    }
+
     /// Creates a cluster without guests in the empty directory `dir`.
     pub(super) fn new(images: &Images, dir: &Path) -> Result<Self> {
         symlink(&images.system, dir.join("system"))?;

@@ -99,6 +99,7 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path, packages: &[PathBuf]) 
     for (folder, name) in [
         (GUEST_FILES, "arrays"),
         (GUEST_FILES, "journal"),
+        (GUEST_FILES, "stopped"),
         (TEST_PROGRAMS, "files"),
         (TEST_PROGRAMS, "process"),
         (TEST_PROGRAMS, "rewriter"),
@@ -109,6 +110,9 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path, packages: &[PathBuf]) 
         // With huge pages, the default stride makes `process.c` too large for an emulated guest.
         // Each tick of its timer starts a traced thread, which can take longer than a default tick.
         compile.args(["-DSPARSE_SHIFT=16", "-DTICK_NS=500000000"]);
+        if name == "stopped" {
+            compile.args(["-static", "-nostdlib", "-s"]);
+        }
         compile.args(["-I", TEST_PROGRAMS, "-O1", "-fopenmp", "-lm", "-o"]);
         let compile = compile.arg(contents.join(name));
         run_checked(compile, &format!("cannot compile {name}.c"))?;

@@ -20,7 +20,7 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 16] = [
+pub(super) const ALL: [(&str, Scenario); 17] = [
     ("smoke", smoke),
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
@@ -40,6 +40,7 @@ pub(super) const ALL: [(&str, Scenario); 16] = [
     ("docker", docker),
     ("mixed-hosts", mixed_hosts),
     ("fasttree", fasttree),
+    ("stopped-job", stopped_job),
     ("packages", packages),
 ];
 
@@ -253,6 +254,26 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     let compare = "diff <(grep 'Total branch-length' log) <(grep 'Total branch-length' progress)";
     job.run(&login, compare)?;
     job.finish(&login)
+}
+
+/// Writes the fixture of a stopped job, which every CPU since Westmere can resume, as `job.tar.gz`
+/// next to the guests' disks.
+fn stopped_job(cluster: &Cluster) -> Result<()> {
+    let [guest] = cluster.boot([WESTMERE])?;
+    let run = guest.plurix_run();
+    guest.run(&format!(
+        "mkdir job; cd job; cp /usr/local/bin/stopped .; {run} --dir state ./stopped &>../log &"
+    ))?;
+    wait_until("the program", || {
+        guest.holds("test -s job/result && plurix checkpoint job/state")
+    })?;
+    guest.run("plurix stop job/state; while pidof plurix; do sleep 1; done")?;
+    let hex = guest.run("tar -cz -C job . | od -An -v -tx1")?;
+    let bytes = hex.split_whitespace().map(|it| u8::from_str_radix(it, 16));
+    let path = cluster.output("job.tar.gz")?;
+    std::fs::write(&path, bytes.collect::<Result<Vec<_>, _>>()?)?;
+    println!("wrote {}", path.display());
+    Ok(())
 }
 
 /// Each package of a release is installed, and its binary recovers a job.

@@ -1,8 +1,9 @@
 //! `plurix drain` and `plurix add-host`: remove a host from a running cluster, or add one.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Args;
 use plurix::net::Address;
 use plurix_launcher::admin::drain_servers;
@@ -10,6 +11,7 @@ use plurix_launcher::cluster::Cluster;
 use plurix_launcher::hosts::resize;
 
 use crate::client::args::SecurityArgs;
+use crate::control::recorded_hosts;
 use crate::units::parse_duration;
 use crate::{Exit, output};
 
@@ -25,7 +27,7 @@ continue.";
 
 const ADD_EXAMPLES: &str = "\
 Examples:
-  plurix add-host e --via a --dir job
+  plurix add-host e --dir job
       Add host e to the job of 'plurix run --hosts a,b,c,d --dir job'";
 
 #[derive(Debug, Args)]
@@ -50,9 +52,9 @@ pub(crate) struct DrainOptions {
 pub(crate) struct AddOptions {
     /// The host to add: a new one, or one that was drained or lost.
     host: String,
-    /// Any host on which the job is running.
+    /// Any host on which the job is running. Required if --dir is not on a shared file system.
     #[arg(long, value_name = "HOST")]
-    via: String,
+    via: Option<String>,
     /// The --dir of the running 'plurix run --hosts'.
     #[arg(long)]
     dir: PathBuf,
@@ -63,7 +65,7 @@ pub(crate) struct AddOptions {
 /// The options of both commands.
 #[derive(Debug, Args)]
 pub(crate) struct CommonArgs {
-    /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
+    /// Remote shell, called as `COMMAND HOST ARGS...` [default: that of the job].
     #[arg(long, value_name = "COMMAND")]
     pub(crate) ssh: Option<String>,
     /// Maximum time to wait for each stage, such as the checkpoint or the copying of shards.
@@ -75,9 +77,9 @@ pub(crate) struct CommonArgs {
 }
 
 impl CommonArgs {
-    fn resize(&self) -> resize::Options {
+    fn resize(&self, dir: Option<&Path>) -> resize::Options {
         resize::Options {
-            ssh: self.ssh.clone(),
+            ssh: self.ssh.clone().or_else(|| recorded_hosts(dir?).1),
             timeout: self.timeout,
             print: output::eprint_line,
         }
@@ -87,13 +89,13 @@ impl CommonArgs {
 pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
     let (host, common) = (&options.host, &options.common);
     let report = match (&options.dir, &options.join) {
-        (Some(dir), _) => resize::drain(host, dir, &common.resize())?,
+        (Some(dir), _) => resize::drain(host, dir, &common.resize(Some(dir)))?,
         (_, Some(address)) => {
             let credentials = options.security.load_credentials()?;
             drain_servers(
                 host,
                 Cluster::new(address.clone(), credentials),
-                &common.resize(),
+                &common.resize(None),
             )?
         }
         _ => unreachable!("clap requires --dir or --join"),
@@ -109,7 +111,20 @@ pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
 
 pub(crate) fn add_host(options: &AddOptions) -> anyhow::Result<Exit> {
     let (host, common) = (&options.host, &options.common);
-    let report = resize::add(host, &options.via, &options.dir, &common.resize())?;
+    let (dir, resize) = (&options.dir, common.resize(Some(&options.dir)));
+    // Some of the recorded hosts may have been drained or lost.
+    let runs_job = |it: &String| it != host && resize::locate(it, dir, resize.ssh.clone()).is_ok();
+    let via = options
+        .via
+        .clone()
+        .or_else(|| recorded_hosts(dir).0.into_iter().find(runs_job));
+    let via = via.with_context(|| {
+        format!(
+            "found no host that runs a job in {}; name one with --via",
+            dir.display()
+        )
+    })?;
+    let report = resize::add(host, &via, dir, &resize)?;
     output::print_result(common.json, &report, |report| {
         let count = report.moved_stations.as_ref().map_or(0, Vec::len);
         let noun = if count == 1 { "station" } else { "stations" };

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use plurix::checkpoints::{LEASE_PREFIX, LOCK_FILE};
+use plurix::checkpoints::{LEASE_PREFIX, LOCK_FILE, is_launcher_file};
 use plurix::envelope::{Format, FormatError};
 use plurix::private::{self, is_gone};
 use plurix_jobs::LEASE_VARIABLE;
@@ -29,8 +29,8 @@ use rustix::process::{Pid, Signal, geteuid, getppid, kill_process};
 use signal_hook::consts::{SIGCONT, SIGTSTP};
 
 use crate::error::{Context, Result, ensure};
-use crate::random;
 use crate::threads::{lock, spawn};
+use crate::{random, version};
 
 const RENEW_PERIOD: Duration = Duration::from_secs(1);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -81,14 +81,23 @@ pub(crate) struct Lease {
 impl Lease {
     /// Creates or checks the private directory `dir`, and reserves it for the run with the id
     /// `run`. Waits for holders that are stopping or may have crashed, and passes a message about
-    /// each of them to `report`. Fails with [`InUse`] if a holder is active.
+    /// each of them to `report`. Fails with [`InUse`] if a holder is active, and without changing
+    /// anything if the job needs another [`version`].
     pub(crate) fn acquire(dir: &Path, run: u64, report: impl Fn(String)) -> Result<Self> {
         let context = || format!("cannot use --dir {}", dir.display());
         ensure!(!dir.is_file(), Directory: "{} is not a directory", dir.display());
+        version::check(dir)?;
         prepare(dir).with_context(context)?;
         let acquired = Self::wait(dir, run, report).with_context(context)?;
-        let dir = dir.to_owned();
-        Ok(acquired.map_err(|holder| InUse { dir, holder })?)
+        let lease = acquired.map_err(|holder| InUse {
+            dir: dir.to_owned(),
+            holder,
+        })?;
+        // The run that has just ended may have created the job.
+        version::check(dir)?;
+        // A full disk must not prevent `plurix clean`. The page server reports it to a run.
+        let _ = version::record(dir);
+        Ok(lease)
     }
 
     /// Returns the lease, or a description of the holder that does not release the directory.
@@ -181,6 +190,7 @@ impl Drop for Lease {
     fn drop(&mut self) {
         let _ = self.stop.send(());
         self.renewer.take().map(JoinHandle::join);
+        let _ = self.path.parent().map(version::remove_if_unused);
         // The next run removes a file that remains.
         let _ = fs::remove_file(&self.path);
     }
@@ -313,7 +323,7 @@ fn prepare(dir: &Path) -> io::Result<()> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.flat_map(|it| it.file_name().into_string());
     let (servers, others): (Vec<String>, Vec<String>) = names
-        .filter(|it| parse_name(it).is_none() && it != CONTROL_DIRECTORY)
+        .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
     let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
     let is_heap = others.iter().any(|it| it == "cluster");

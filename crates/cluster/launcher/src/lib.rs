@@ -39,6 +39,7 @@ mod run;
 pub mod signals;
 mod stall;
 pub mod threads;
+pub mod version;
 
 pub use clock::format_duration;
 pub use config::{Config, Recovery, Settings};

@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 pub use plurix_store::{
     CheckpointFileError, CheckpointFileInfo, FileRange, FileState, FileVerification, Imported,
-    InspectError, Inspector, LEASE_PREFIX, LOCK_FILE, Progress, ShardSource,
+    InspectError, Inspector, LEASE_PREFIX, LOCK_FILE, Progress, ShardSource, VERSION_FILE,
+    is_launcher_file,
 };
 use plurix_store::{Options, RealDisk, Store, boot_id};
 use plurix_wire::ClusterId;

@@ -22,6 +22,16 @@ pub const TIMELINE_FILE: &str = "timeline";
 pub const LOCK_FILE: &str = "lock";
 /// Prefix of the files with which `plurix run` reserves the directory. The store ignores them.
 pub const LEASE_PREFIX: &str = "lease-";
+/// The file in which a launcher records the version of Plurix. The store ignores it.
+pub const VERSION_FILE: &str = "plurix-version";
+
+/// Returns whether an entry of a data directory belongs to the launcher, and holds no data.
+#[must_use]
+pub fn is_launcher_file(entry: &str) -> bool {
+    // NFS renames a file that is removed while it is open, as a lease can be.
+    let prefixes = [LEASE_PREFIX, VERSION_FILE, ".nfs"];
+    prefixes.iter().any(|it| entry.starts_with(it))
+}
 
 /// Upper bound on the size of an identity file in any format version.
 const IDENTITY_BYTES_MAX: u64 = 4096;
@@ -79,9 +89,7 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
         "lost+found",
     ];
     let foreign = entries.iter().find(|entry| {
-        // NFS renames a file that is removed while it is open, as a lease can be.
-        let is_lease = entry.starts_with(LEASE_PREFIX) || entry.starts_with(".nfs");
-        !is_lease
+        !is_launcher_file(entry)
             && !known.contains(&entry.as_str())
             && entry.strip_suffix(TEMP_SUFFIX) != Some(identity::NAME)
     });

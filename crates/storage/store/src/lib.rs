@@ -47,7 +47,7 @@ mod wal;
 
 pub use checkpoint::{CheckpointRequest, CollectedPage, RecoveryBase, Skipped, StoredPages};
 pub use checkpoint_file::CHECKPOINT_FILE_VERSION;
-pub use directory::{LEASE_PREFIX, LOCK_FILE, TIMELINE_FILE};
+pub use directory::{LEASE_PREFIX, LOCK_FILE, TIMELINE_FILE, VERSION_FILE, is_launcher_file};
 pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 pub use error::{
     AppendError, CheckpointError, CheckpointFileError, FileError, ImportError, InspectError,

@@ -63,6 +63,11 @@ impl Directory {
         Ok(serde_json::from_slice(json)?)
     }
 
+    pub(super) fn invocation(&self) -> anyhow::Result<Invocation> {
+        let loaded = self.load(INVOCATION);
+        loaded.context("cannot read the job's command; repeat it by hand")
+    }
+
     /// Replaces a file atomically.
     pub(super) fn store(
         &self,
@@ -96,6 +101,7 @@ impl Directory {
 
     /// Returns the job's record, with the state [`Lost`](State::Lost) if its run has vanished.
     pub(super) fn record(&self) -> anyhow::Result<Record> {
+        plurix_launcher::version::check(&self.0)?;
         let (start, first) = (Instant::now(), self.load_record()?);
         let mut record = first.clone();
         while record.state.is_active() {

@@ -91,6 +91,15 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<Exit> {
     }
 }
 
+/// Returns the hosts and the `--ssh` option of the job in `dir`, as far as this host can read them.
+pub(crate) fn recorded_hosts(dir: &std::path::Path) -> (Vec<String>, Option<String>) {
+    let directory = directory::Directory(dir.to_owned());
+    let record = directory.load::<Record>(directory::STATUS);
+    let mut options = directory.invocation().into_iter().flat_map(|it| it.options);
+    let ssh = options.find_map(|it| Some(it.to_str()?.strip_prefix("--ssh=")?.to_owned()));
+    (record.unwrap_or_default().hosts, ssh)
+}
+
 /// Quotes a word for the shell, if necessary.
 pub(crate) fn quote(word: &std::ffi::OsStr) -> String {
     let (word, is_plain) = (word.to_string_lossy(), |it: char| {

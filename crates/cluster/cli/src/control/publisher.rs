@@ -126,7 +126,7 @@ impl Publisher {
         let shared = &mut *lock(&self.shared);
         let old = std::mem::replace(&mut shared.record, record.clone());
         shared.events.append(events);
-        let outline = |it: &Record| (it.state, it.checkpoints.min(1), it.obstacle.is_some());
+        let outline = |it: &Record| (it.state, it.checkpoints, it.obstacle.is_some());
         if outline(&old) != outline(record) || old.answers != record.answers {
             shared.is_urgent = true;
             self.thread.thread().unpark();

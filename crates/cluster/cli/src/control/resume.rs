@@ -9,8 +9,8 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use plurix_launcher::lease::CONTROL_DIRECTORY;
 
-use super::directory::{Directory, INVOCATION, Invocation};
-use super::record::{Record, State};
+use super::directory::{Directory, Invocation};
+use super::record::State;
 use super::status::describe_state;
 use super::{DirArgs, quote};
 use crate::arguments::job::Job;
@@ -44,7 +44,24 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
         "the job is already {}",
         describe_state(&record)
     );
-    let mut job = prepare(&directory, &record, options.requeue.then_some("--requeue"))?;
+    let (invocation, dir) = (directory.invocation()?, directory.0.canonicalize()?);
+    // The files of a copy must not be confused with those of the original.
+    ensure!(
+        invocation.dir == dir,
+        "the job was moved or copied from {}; in its new working directory, run: plurix run --dir \
+         {} {}",
+        invocation.dir.display(),
+        dir.display(),
+        record.command
+    );
+    let working = &invocation.working_directory;
+    std::env::set_current_dir(working).with_context(|| {
+        format!(
+            "cannot enter the job's working directory {}",
+            working.display()
+        )
+    })?;
+    let mut job = prepare(invocation, &dir, options.requeue.then_some("--requeue"))?;
     job.program.intent = Intent::Resume;
     run::run(job.program, job.cluster, &job.matches)
 }
@@ -67,10 +84,13 @@ pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
     );
     // The backups that a copy names belong to the original.
     let is_copy =
-        |it: Invocation| it.dir != path && Path::new(&it.dir).join(CONTROL_DIRECTORY).exists();
-    if record.state != State::Finished && !directory.load(INVOCATION).is_ok_and(is_copy) {
+        |it: &Invocation| it.dir != path && Path::new(&it.dir).join(CONTROL_DIRECTORY).exists();
+    let invocation = (record.state != State::Finished).then(|| directory.invocation());
+    if let Some(invocation) = invocation.transpose()?.filter(|it| !is_copy(it)) {
+        // The working directory may have been moved or deleted too.
+        let _ = std::env::set_current_dir(&invocation.working_directory);
         // Only the job's own data names the backups of its files.
-        let mut job = prepare(&directory, &record, None)?;
+        let mut job = prepare(invocation, &path, None)?;
         job.program.intent = Intent::Discard;
         job.cluster.silence();
         let exit = run::run(job.program, job.cluster, &job.matches)?;
@@ -86,27 +106,8 @@ pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Enters the job's working directory, and returns its command with one `extra` option.
-fn prepare(directory: &Directory, record: &Record, extra: Option<&str>) -> anyhow::Result<Job> {
-    let invocation = directory.load::<Invocation>(INVOCATION);
-    let invocation = invocation.context("cannot read the job's command; repeat it by hand")?;
-    let (dir, original) = (directory.0.canonicalize()?, Path::new(&invocation.dir));
-    // The files of a copy must not be confused with those of the original.
-    ensure!(
-        dir == original,
-        "the job was moved or copied from {}; in its new working directory, run: plurix run --dir \
-         {} {}",
-        original.display(),
-        dir.display(),
-        record.command
-    );
-    let working = Path::new(&invocation.working_directory);
-    std::env::set_current_dir(working).with_context(|| {
-        format!(
-            "cannot enter the job's working directory {}",
-            working.display()
-        )
-    })?;
+/// Returns the command of the job in `dir` with one `extra` option, and opens its standard input.
+fn prepare(invocation: Invocation, dir: &Path, extra: Option<&str>) -> anyhow::Result<Job> {
     // If the file is missing, the run reports that its input differs.
     if let Some((path, offset)) = invocation.input
         && let Ok(mut file) = File::open(path)

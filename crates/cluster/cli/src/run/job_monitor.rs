@@ -21,7 +21,8 @@ use crate::control::{
 use crate::executable::{self, Intent, StartOptions};
 use crate::units::format_span;
 
-/// Interval between two reports of a long checkpoint or restore.
+/// Time until the first report of a checkpoint or restore, and between further reports.
+const TRANSFER_NOTICE_MS: u64 = 2000;
 const TRANSFER_REPORT_MS: u64 = 5000;
 /// An allocation brings progress if it saves at least this much work.
 const PROGRESS_MIN_MS: u64 = 1000;
@@ -53,9 +54,9 @@ pub(super) struct JobMonitor {
     /// When the program was last seen running, and when its processes were last sampled.
     seen_at: u64,
     sampled_at: u64,
-    /// When the latest checkpoint was added to the history, and a transfer was last reported.
+    /// When the latest checkpoint was added to the history, and the next report of a transfer is due.
     checkpoint_logged_at: u64,
-    transfer_reported_at: u64,
+    transfer_report_at: u64,
     is_interactive: bool,
     allocation: Option<Allocation>,
     is_expired: bool,
@@ -86,7 +87,7 @@ impl JobMonitor {
             seen_at: 0,
             sampled_at: 0,
             checkpoint_logged_at: 0,
-            transfer_reported_at: 0,
+            transfer_report_at: 0,
             is_interactive: std::io::stderr().is_terminal(),
             allocation,
             is_expired: false,
@@ -192,13 +193,13 @@ impl JobMonitor {
             .transfer
             .is_none_or(|old| old.bytes > program.transfer.map_or(0, |it| it.bytes))
         {
-            self.transfer_reported_at = now;
+            self.transfer_report_at = now + TRANSFER_NOTICE_MS;
         }
         self.record.transfer = program.transfer;
         if let Some(transfer) = program.transfer.filter(|_| self.is_interactive)
-            && now >= self.transfer_reported_at + TRANSFER_REPORT_MS
+            && now >= self.transfer_report_at
         {
-            self.transfer_reported_at = now;
+            self.transfer_report_at = now + TRANSFER_REPORT_MS;
             view.info(format_args!("plurix: {}", describe_transfer(transfer)));
         }
         let is_running = health.checkpoints.is_some() || self.record.method == Method::None;

@@ -1,7 +1,7 @@
 //! `--requeue`: continues a Slurm batch job in further allocations until it is done.
 
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
@@ -20,6 +20,8 @@ const EXTRA_MARGIN_MAX: Duration = Duration::from_secs(300);
 const COST_FACTOR: u32 = 3;
 /// Time for Slurm to end a job that has been requeued.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for `scontrol` to answer, which includes its own retries while the controller is busy.
+const SCONTROL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The Slurm allocation of this process.
 #[derive(Debug)]
@@ -99,7 +101,12 @@ fn usable_time(remaining: Duration, cost: Duration) -> Duration {
 }
 
 fn scontrol(arguments: &[&str]) -> anyhow::Result<String> {
-    let output = Command::new("scontrol").args(arguments).output();
+    let (mut command, (sender, receiver)) = (Command::new("scontrol"), mpsc::channel());
+    command.args(arguments);
+    // Slurm ends a process that remains together with the allocation.
+    std::thread::spawn(move || sender.send(command.output()));
+    let output = receiver.recv_timeout(SCONTROL_TIMEOUT).ok();
+    let output = output.context("scontrol does not answer; Slurm's controller may be down")?;
     let output = output.context("cannot run scontrol, which --requeue needs")?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "scontrol: {}", errors.trim());

@@ -145,6 +145,68 @@ fn a_killed_job_reports_its_lost_work_and_can_be_discarded() {
 }
 
 #[test]
+fn a_moved_job_can_be_deleted() {
+    let sandbox = Sandbox::new();
+    let run = sandbox.start(SCRIPT);
+    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    wait_until("a backup", || sandbox.backups() > 0);
+    sandbox.succeeds("stop ../heap");
+    run.finish();
+    sandbox.native("mv ../heap ../moved");
+    sandbox
+        .plurix("resume ../moved")
+        .assert_fails(1, "was moved");
+    sandbox.succeeds("clean ../moved --force");
+    assert_eq!(
+        (sandbox.0.join("moved").exists(), sandbox.backups()),
+        (false, 0)
+    );
+}
+
+/// Replaces a page's text with its requests, its errors, and the visible parts of its chart.
+const PROBE: &str = "<script>const errors=[];onerror=it=>errors.push(it);onload=()=>{
+document.querySelector('#fit').click();
+const chart=document.querySelector('svg').getBoundingClientRect();
+const isVisible=it=>{const box=it.getBoundingClientRect();
+return box.width>0&&box.height>0&&box.left>=chart.left&&box.right<=chart.right+1};
+const parts=[...document.querySelectorAll('svg text,svg g:has(>title)')].filter(isVisible);
+const requests=performance.getEntriesByType('resource').length;
+document.documentElement.textContent=
+`${requests} requests, ${errors.length} errors|${parts.map(it=>it.textContent).join('|')}`}</script>";
+
+#[test]
+#[ignore = "group 9 of .ci/run"]
+fn a_browser_draws_the_report() {
+    if !plurix_skip::require_program("chromium", &["--version"]) {
+        return;
+    }
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start(SCRIPT);
+    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    sandbox.succeeds("checkpoint ../heap");
+    sandbox.wait_for_status("work", |it| it["at_risk_ms"].as_u64() > Some(1500));
+    assert!(run.kill_program());
+    run.wait_for_log("the failure has cost about");
+    sandbox.release(1);
+    run.finish();
+    sandbox.succeeds("report ../heap");
+    let page = fs::read_to_string(sandbox.0.join("native/report.html")).unwrap();
+    let page = page.replacen("<head>", &format!("<head>{PROBE}"), 1);
+    fs::write(sandbox.0.join("page.html"), page).unwrap();
+    let browser = "HOME=$PWD chromium --headless --no-sandbox --dump-dom file://$PWD/../page.html";
+    let drawn = sandbox.native(browser);
+    for part in [
+        "0 requests, 0 errors|",
+        "job: bash",
+        "checkpoint 1",
+        "job: failure",
+        "repeated",
+    ] {
+        assert_contains(drawn.text(), part);
+    }
+}
+
+#[test]
 fn a_job_is_resumed_with_its_standard_input() {
     let sandbox = Sandbox::new();
     let run = sandbox.start(

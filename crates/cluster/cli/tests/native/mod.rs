@@ -16,6 +16,7 @@ mod stops;
 mod streams;
 mod suspension;
 mod undo;
+mod versions;
 mod workloads;
 
 use std::collections::BTreeMap;

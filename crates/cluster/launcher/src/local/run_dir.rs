@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use plurix::checkpoints::LEASE_PREFIX;
+use plurix::checkpoints::is_launcher_file;
 use plurix::net::Address;
 use plurix::{TemporaryDir, private};
 
@@ -57,7 +57,7 @@ impl RunDir {
     pub(super) fn has_files(&self) -> bool {
         let entries = std::fs::read_dir(&self.heap).into_iter().flatten();
         let mut names = entries.flatten().map(|it| it.file_name());
-        self.is_persistent && names.any(|it| !it.to_string_lossy().starts_with(LEASE_PREFIX))
+        self.is_persistent && names.any(|it| !is_launcher_file(&it.to_string_lossy()))
     }
 
     /// Fails if the page servers of this run do not match those of the run in the data directory.

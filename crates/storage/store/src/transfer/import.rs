@@ -8,7 +8,7 @@ use plurix_wire::{CheckpointId, ClusterId, Durability};
 use super::header::DescriptorHeader;
 use crate::checkpoint::create_segment;
 use crate::checkpoint_file::format;
-use crate::directory::{self, LEASE_PREFIX, LOCK_FILE};
+use crate::directory::{self, LOCK_FILE, is_launcher_file};
 use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointError, ImportError, OpenError};
 use crate::identity::{self, BootId, Identity};
@@ -96,8 +96,7 @@ fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
         // Ignore empty subdirectories and the lock file, which a failed import may have left.
         let is_store_dir =
             [segment::DIRECTORY, format::DIRECTORY, SHARDS_DIRECTORY].contains(&&*entry);
-        let is_ignored =
-            entry == LOCK_FILE || entry == "lost+found" || entry.starts_with(LEASE_PREFIX);
+        let is_ignored = entry == LOCK_FILE || entry == "lost+found" || is_launcher_file(&entry);
         if is_ignored || is_store_dir && directory.list(&entry).map_err(OpenError::from)?.is_empty()
         {
             continue;
