@@ -54,7 +54,8 @@ pub(super) struct JobMonitor {
     /// When the program was last seen running, and when its processes were last sampled.
     seen_at: u64,
     sampled_at: u64,
-    /// When the latest checkpoint was added to the history, and the next report of a transfer is due.
+    /// When the latest checkpoint was added to the history, and when the next transfer report is
+    /// due.
     checkpoint_logged_at: u64,
     transfer_report_at: u64,
     is_interactive: bool,

@@ -85,7 +85,7 @@ pub fn open_terminal() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((master.into(), unsafe { adopt(slave) }?))
 }
 
-/// Whether `process_vm_readv(2)` is permitted. Docker's seccomp profile denies it before version 23.
+/// Whether `process_vm_readv(2)` is permitted. Docker denies it by default before version 23.
 pub(crate) static HAS_PROCESS_VM: LazyLock<bool> = LazyLock::new(|| {
     // SAFETY: without any ranges, the call accesses no memory.
     unsafe { libc::process_vm_readv(0, std::ptr::null(), 0, std::ptr::null(), 0, 0) == 0 }

@@ -5,9 +5,9 @@
 //! Datagrams are sent before their message and read when the message arrives. By then they have
 //! always arrived on one host, and nearly always between hosts.
 //!
-//! A datagram costs more than the connection, and helps only if its version of the page becomes part
-//! of a checkpoint. A page that is sent repeatedly is therefore sent as a datagram only once per
-//! *window*. Each checkpoint starts a new window, so that its own versions are snooped.
+//! A datagram costs more than the connection, and helps only if its version of the page becomes
+//! part of a checkpoint. A page that is sent repeatedly is therefore sent as a datagram only once
+//! per *window*. Each checkpoint starts a new window, so that its own versions are snooped.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

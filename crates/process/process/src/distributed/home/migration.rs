@@ -6,7 +6,7 @@
 //!                  └──────────── checkpoint ──────────────┘
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use plurix_coherence::{Cache, Claim, MEMORY, Micros, NodeId};
@@ -34,6 +34,9 @@ const STAY_MIN: Micros = 20_000;
 /// Gathered threads stay at home this many times as long as it took to gather them, so that a
 /// program that needs it often does not spend its time moving.
 const STAY_FACTOR: Micros = 10;
+/// A search for spin loops stops every thread. If a program has so many that a search takes longer
+/// than [`STAY_MIN`], the next one waits this many times the excess.
+const SEARCH_PAUSE_FACTOR: Micros = 20;
 /// Interval between checks whether an obstacle to distribution has gone.
 const OBSTACLE_PERIOD: Micros = 500_000;
 /// The time at home before a program without an OpenMP team is distributed. It is about eight times
@@ -76,7 +79,10 @@ impl Home {
             self.retry_at = now() + self.remaining_delay(process, pid).min(REPORT_PERIOD_MAX);
         }
         if now() < self.retry_at {
+            let start = now();
             self.search_spin_loops(process, host, pid)?;
+            let earliest = now() + SEARCH_PAUSE_FACTOR * (now() - start).saturating_sub(STAY_MIN);
+            self.spin_search.0 = self.spin_search.0.max(earliest);
             self.check_at = self.check_at.min(self.retry_at).min(self.spin_search.0);
             return Ok(());
         }
@@ -248,9 +254,14 @@ impl Home {
 
     /// Returns the node for a thread. Each thread has the lowest rank that was free at its start.
     pub(super) fn place(&mut self, tid: Pid) -> NodeId {
-        let used = BTreeSet::from_iter(self.ranks.values().copied());
-        let free = (0..).find(|it| !used.contains(it)).unwrap_or(0);
-        let (rank, nodes) = (*self.ranks.entry(tid).or_insert(free), self.peers.len());
+        let rank = self.ranks.get(&tid).copied().unwrap_or_else(|| {
+            let mut is_used = vec![false; self.ranks.len()];
+            let known = self.ranks.values().filter(|it| **it < self.ranks.len());
+            known.for_each(|it| is_used[*it] = true);
+            is_used.iter().take_while(|it| **it).count()
+        });
+        self.ranks.insert(tid, rank);
+        let nodes = self.peers.len();
         let node = match self.options.team_size {
             Some(size) if size.get() > nodes => rank % size * nodes / size,
             _ => rank % nodes,
