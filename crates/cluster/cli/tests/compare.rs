@@ -89,7 +89,7 @@ fn any_command_is_compared_with_a_check_of_its_output() {
             arguments = "-c 'date +%N; seq 3 | tail -1'"
             {check}"#
         );
-        let path = dir.join(&format!("{name}.toml"));
+        let path = dir.join(format!("{name}.toml"));
         fs::write(&path, plan).unwrap();
         format!("compare {path} --out {dir}/{name} --json")
     };
