@@ -20,9 +20,9 @@
 //! The heap returns plain references while the application and the protocol continue to write to
 //! it. The following rules keep those references valid.
 //!
-//! 1. **The memory has a single owner.** The heap is an anonymous memfd that is mapped once. Its
-//!    descriptor is closed before [`HeapMemory::reserve`] returns, and `MADV_DONTFORK` hides it
-//!    from child processes. Only the owning `HeapMemory`, which is `!Sync`, can access the mapping.
+//! 1. **The memory has a single owner.** The heap is anonymous memory, or a memfd that is mapped
+//!    once and closed. `MADV_DONTFORK` hides it from child processes. Only the owning
+//!    `HeapMemory`, which is `!Sync`, can access the mapping.
 //! 2. **Writing to a present page requires `&mut self`.** [`write`](HeapMemory::write),
 //!    [`apply`](HeapMemory::apply), [`evict`](HeapMemory::evict), [`open`](HeapMemory::open),
 //!    [`overwrite`](HeapMemory::overwrite) and [`rollback`](HeapMemory::rollback) borrow the whole

@@ -1,5 +1,5 @@
-//! Linux memory backend. Heaps use a memfd, tables use anonymous memory, log segments use file
-//! mappings, and memory shared between processes uses sealed memfds.
+//! Linux memory backend. Heaps and tables use anonymous memory, log segments use file mappings, and
+//! memory shared between processes uses sealed memfds.
 
 use std::ffi::c_void;
 use std::fs::File;
@@ -18,6 +18,8 @@ use super::{Backend, Memory, heap_bytes_max};
 
 /// The seals that prevent a memfd from shrinking or growing.
 const LENGTH_SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW);
+/// Size of a transparent huge page.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// One mapping, unmapped when dropped.
 pub struct Mapped {
@@ -31,9 +33,73 @@ unsafe impl Send for Mapped {}
 // SAFETY: a shared reference only exposes the base address and `madvise` calls.
 unsafe impl Sync for Mapped {}
 
-/// Maps a new memfd and closes its descriptor, so that the mapping is the only way to access it.
-pub(super) fn heap(bytes: usize) -> io::Result<Mapped> {
-    map_pages(&memfd("plurix-heap", bytes)?, bytes, read_write())
+/// The memory of a heap.
+pub(super) struct Heap {
+    mapped: Mapped,
+    is_anonymous: bool,
+}
+
+/// Maps anonymous memory, which is the fastest to allocate. Strict overcommit accounting charges
+/// such a reservation in full, so the fallback is a memfd, whose descriptor is closed.
+pub(super) fn heap(bytes: usize) -> io::Result<Heap> {
+    let is_strict = std::fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|it| it == b"2\n");
+    let private = (!is_strict).then(|| anonymous(bytes, read_write(), MapFlags::empty()).ok());
+    let (mapped, is_anonymous) = match private.flatten() {
+        Some(mapped) => (advise_pages(&mapped).map(|()| mapped)?, true),
+        None => (
+            map_pages(&memfd("plurix-heap", bytes)?, bytes, read_write())?,
+            false,
+        ),
+    };
+    Ok(Heap {
+        mapped,
+        is_anonymous,
+    })
+}
+
+impl Memory for Heap {
+    fn base(&self) -> NonNull<u8> {
+        self.mapped.base()
+    }
+
+    fn release(&mut self, range: Range<usize>) -> bool {
+        if !self.is_anonymous {
+            return self.mapped.release(range);
+        }
+        let start = self.mapped.pointer(range.start);
+        // SAFETY: the caller checked the bounds, and `&mut self` grants exclusive access.
+        unsafe { madvise(start, range.len(), Advice::LinuxDontNeed) }.is_ok()
+    }
+
+    /// A large range is likely to be followed by the next one, so the huge pages that start in it
+    /// are allocated in full. That is several times faster per byte.
+    fn populate(&self, range: Range<usize>) -> bool {
+        let base = self.base().addr().get();
+        let aligned = |at: usize| (base + at).next_multiple_of(HUGE_PAGE_BYTES) - base;
+        let huge = aligned(range.start)..aligned(range.end).min(self.mapped.bytes);
+        if self.is_anonymous && range.len() >= HUGE_PAGE_BYTES / 2 && !huge.is_empty() {
+            // The advice is withdrawn afterward. Otherwise the kernel would refill evicted pages.
+            for advice in [
+                Advice::LinuxHugepage,
+                Advice::LinuxPopulateWrite,
+                Advice::LinuxNoHugepage,
+            ] {
+                // SAFETY: the range is in bounds, and the advice does not change the contents. A
+                // failure only costs speed.
+                let _ = unsafe { madvise(self.mapped.pointer(huge.start), huge.len(), advice) };
+            }
+        }
+        self.mapped.populate(range)
+    }
+}
+
+pub(super) fn prefer_huge_pages(buffer: &Vec<u8>) {
+    let skipped = buffer.as_ptr().align_offset(HUGE_PAGE_BYTES);
+    let bytes = buffer.capacity().saturating_sub(skipped) / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
+    let start = buffer.as_ptr().wrapping_add(skipped).cast_mut().cast();
+    // SAFETY: the range is empty or within the buffer, and the advice does not change its contents.
+    // A failure only costs speed.
+    let _ = unsafe { madvise(start, bytes, Advice::LinuxHugepage) };
 }
 
 /// Creates a shared mapping of `memory` whose pages are allocated and released individually.

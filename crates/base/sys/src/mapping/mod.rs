@@ -193,6 +193,15 @@ impl Mapping {
     }
 }
 
+/// Returns an empty vector with `capacity` bytes, which the kernel should back with huge pages.
+#[must_use]
+pub fn large_buffer(capacity: usize) -> Vec<u8> {
+    let buffer = Vec::with_capacity(capacity);
+    #[cfg(all(target_os = "linux", not(miri)))]
+    linux::prefer_huge_pages(&buffer);
+    buffer
+}
+
 /// Returns the largest size that can be passed to [`Mapping::heap`] without killing the process.
 pub fn heap_bytes_max(backend: Backend) -> u64 {
     match backend {
