@@ -56,7 +56,7 @@ fn compile_native(source: &Path, program: &Path) {
 }
 
 #[test]
-fn native_threaded_program_is_recorded_via_page_faults() {
+fn ordinary_threaded_program_is_recorded_and_replayed() {
     if !plurix_skip::require_program("cc", &["--version"]) {
         return;
     }
@@ -65,27 +65,33 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     let (program, trace) = (path("edges"), path("trace"));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/edges.c");
     compile_native(&source, &program);
-    let record = format!("trace record --json --out {trace} --native {program}");
+    let record = format!("trace record --json --out {trace} --workers 5 --native {program}");
     let result = output(&format!("{record} --threads 4"));
     // The program's own output precedes the JSON summary.
     let end = result.stdout.iter().position(|it| *it == b'\n').unwrap();
     let (printed, recorded) = result.stdout.split_at(end);
     assert_eq!(printed, b"12096, 6", "{}", stderr_text(&result));
     let recorded: Value = serde_json::from_slice(recorded).unwrap();
-    assert_eq!(recorded["workers"], 4, "{recorded}");
+    // The main thread is a worker too.
+    assert_eq!(recorded["workers"], 5, "{recorded}");
+    assert!(recorded["phases"].as_u64() >= Some(7), "{recorded}");
 
     let found = json(&format!("trace simulate {trace} --json"));
     // In each of six iterations, each of the four threads reads a page of its neighbor.
     let weak = &found["speeds"][0];
     assert!(weak["pages"].as_u64() >= Some(24), "{found}");
-    for team in ["--threads 2 --model weak", "--model transactional"] {
+    for team in [
+        "--threads 2 --model weak",
+        "--model sequential",
+        "--model transactional",
+    ] {
         verified(&format!("trace replay {trace} --stations 2 {team} --json"));
     }
 
     let source = write_file(&dir, "serial.c", b"int main() { return 0; }");
     compile_native(&source, &path("serial"));
     let line = format!("trace record --native {dir}/serial");
-    fails(&line, 1, &["no threads that share mapped memory"]);
+    fails(&line, 1, &["has not run several threads"]);
     fails("trace record", 2, &["what to record"]);
 }
 

@@ -36,7 +36,7 @@ mod worker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};
 pub use client::{ClientError, Input, adopt_directory, clean_up};
-pub use plurix_process::distributed::Invalidation;
+pub use plurix_process::distributed::{Invalidation, RECORDING_VARIABLE, Record};
 pub use plurix_process::{CpuFeatures, probe_host, redirect_stop_signals};
 pub use worker::run_worker;
 

@@ -8,12 +8,10 @@
 //!   program ── run on local threads ──► Trace ──► file ──► replay, simulation or estimate
 //! ```
 //!
-//! `format.rs` implements the file format, which is documented in docs/file-format.md. `native.rs`
-//! records unmodified programs through page faults. `resize.rs` adapts a trace to a different
-//! number of workers.
+//! `format.rs` implements the file format, which is documented in docs/file-format.md. `resize.rs`
+//! adapts a trace to a different number of workers.
 
 mod format;
-mod native;
 mod resize;
 
 use std::sync::{Mutex, PoisonError};
@@ -22,7 +20,6 @@ use std::time::{Duration, Instant};
 use plurix::team::{Event, Program, run_on_threads, run_traced};
 
 pub use format::{InvalidTrace, Trace};
-pub use native::{NativeError, record_native};
 
 /// Size of a cache line in bytes.
 pub const CACHE_LINE_BYTES: usize = 64;

@@ -3,7 +3,6 @@
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <sys/mman.h>
 
 #define PAGES 64
 #define PAGE_DOUBLES 512
@@ -35,7 +34,7 @@ void *work(void *number) {
 
 int main(int count, char **words) {
   if (count > 2) threads = atoi(words[2]);
-  all = mmap(NULL, sizeof *all, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+  all = calloc(1, sizeof *all);
   pthread_barrier_init(&all->step, NULL, threads);
   pthread_mutex_init(&all->lock, NULL);
   pthread_t others[64];

@@ -50,6 +50,7 @@ use crate::error::{Context as _, Result};
 pub use home::{Home, HomeOptions};
 pub(crate) use home::{RemotePages, Unloaded};
 pub use link::{Connect, Link, Offer, check_host, serve};
+pub use node::{RECORDING_VARIABLE, Record};
 pub use plurix_coherence::{Contents, Invalidation};
 pub use profile::{NodeProfile, PageProfile, Profile, Usage};
 pub use team::preload_library;

@@ -5,6 +5,7 @@ mod command;
 mod player;
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 use plurix::{Ptr, Result, Transaction, plain};
 use plurix_trace::Trace;
@@ -42,6 +43,8 @@ pub struct Replay {
     trace: Trace,
     /// The trace as it was recorded. Only the coordinator has it.
     recorded: Option<Trace>,
+    /// For each worker, the indices of the events that end its phases.
+    phase_ends: OnceLock<Vec<Vec<usize>>>,
 }
 
 /// The heap record from which each station reconstructs the [`Replay`].
@@ -60,6 +63,7 @@ pub(crate) fn new(options: &Options, placement: Placement) -> Result<TeamApp<Rep
     let replay = Replay {
         trace: trace.clone().for_workers(workers.clamp(1, u16::MAX.into())),
         recorded: Some(trace),
+        phase_ends: OnceLock::new(),
     };
     TeamApp::new(replay, options.team, placement)
 }
@@ -75,6 +79,7 @@ impl TeamProgram for Replay {
     fn set_workers(&mut self, workers: usize) {
         if let Some(recorded) = &self.recorded {
             self.trace = recorded.clone().for_workers(workers);
+            self.phase_ends.take();
         }
     }
 
@@ -89,6 +94,7 @@ impl TeamProgram for Replay {
         Ok(Self {
             trace,
             recorded: None,
+            phase_ends: OnceLock::new(),
         })
     }
 

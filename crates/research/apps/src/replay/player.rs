@@ -32,6 +32,15 @@ impl WorkerMemory {
     }
 }
 
+impl Replay {
+    fn phase_ends(&self) -> &[Vec<usize>] {
+        let ends = |events: &Vec<Event>| {
+            Vec::from_iter((0..events.len()).filter(|it| events[*it] == Event::EndPhase))
+        };
+        (self.phase_ends).get_or_init(|| self.trace.workers.iter().map(ends).collect())
+    }
+}
+
 impl Program for Replay {
     type Data = Region<u8>;
     /// The total number of replayed events.
@@ -48,7 +57,7 @@ impl Program for Replay {
         phase: u64,
     ) -> Result<Phase<u64>> {
         let events = &self.trace.workers[worker.index()];
-        if phase == self.trace.phases() {
+        if phase == self.phase_ends()[0].len() as u64 {
             let total = worker.reduce(events.len() as u64, |a, b| a + b)?;
             return Ok(Phase::Done(total));
         }
@@ -57,9 +66,9 @@ impl Program for Replay {
             region: *region,
             cache_line: self.trace.is_page_granular.then_some(line),
         };
-        let mut phases = events.split(|event| *event == Event::EndPhase);
-        let events = phases.nth(phase as usize).unwrap_or_default();
-        play_phase(worker, memory, events)?;
+        let ends = &self.phase_ends()[worker.index()];
+        let start = phase.checked_sub(1).map_or(0, |it| ends[it as usize] + 1);
+        play_phase(worker, memory, &events[start..ends[phase as usize]])?;
         Ok(Phase::Continue)
     }
 }

@@ -2,6 +2,7 @@
 //! simulated cluster.
 
 mod estimate;
+mod native;
 mod record;
 mod simulate;
 

@@ -5,16 +5,13 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::exit;
 
 use anyhow::Context as _;
 use clap::Args;
 use plurix_apps::replay::RecordCommand;
-use plurix_trace::{NativeError, record_native};
 use serde_json::json;
-use signal_hook::consts::SIGINT;
 
 use crate::units::{format_bytes, format_duration};
 use crate::{EXIT_INTERRUPTED, Exit, UsageError, output, signals};
@@ -27,13 +24,12 @@ Examples:
   plurix trace simulate trace
   plurix trace estimate trace
       Predict the speed and the cost of failures with one machine per recorded worker
-  plurix trace record --out trace --native ./program --threads 8
-      Record any executable that uses pthreads
+  plurix trace record --out trace --workers 8 --native ./program --threads 8
+      Record any executable that uses pthreads or OpenMP
 
-A built-in app runs on --workers threads of this process. For a native program, accesses to
-MAP_SHARED memory (anonymous or file-backed) are recorded at page granularity. Its threads run as
-separate processes, so all other memory is private to each thread. The program runs twice, to
-measure the overhead of recording.";
+A built-in app runs on --workers threads of this process. A native program runs twice: once by
+itself, and once with its threads on --workers stations. The trace has the pages that each station
+reads and writes between two barriers.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, subcommand_value_name = "APP", subcommand_help_heading = "Apps")]
@@ -43,6 +39,11 @@ pub(crate) struct Options {
     /// Record this executable instead of a built-in app. All following arguments are passed to it.
     #[arg(long, value_name = "PROGRAM", num_args = 1.., allow_hyphen_values = true)]
     native: Vec<OsString>,
+    /// Number of workers among which the threads of a native program are divided. It is also the
+    /// default of OMP_NUM_THREADS.
+    #[arg(long, value_name = "N", default_value_t = 4, requires = "native")]
+    #[arg(value_parser = clap::value_parser!(u16).range(2..=128))]
+    workers: u16,
     /// Trace file to write.
     #[arg(long, global = true, value_name = "FILE", default_value = "trace")]
     out: PathBuf,
@@ -64,11 +65,9 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
                 let _ = fs::remove_dir_all(&temp_path);
                 exit(i32::from(EXIT_INTERRUPTED));
             })?;
-            match record_native(&native, directory.path()) {
-                Err(NativeError::Failed(status)) if status.signal() == Some(SIGINT) => {
-                    return Ok(Exit::Interrupted);
-                }
-                recorded => recorded?,
+            match super::native::record(&native, options.workers, directory.path())? {
+                Some(recorded) => recorded,
+                None => return Ok(Exit::Interrupted),
             }
         }
         _ => {

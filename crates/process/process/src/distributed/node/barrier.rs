@@ -136,6 +136,9 @@ impl Node {
     /// Resumes the threads that a barrier has released. Call this after the node's messages have
     /// been sent, because other nodes wait for those.
     pub(in crate::distributed) fn resume_released(&mut self) -> Result<()> {
+        if !self.released.is_empty() {
+            self.update_recorded_phase()?;
+        }
         (self.released.drain(..)).try_for_each(|it| ptrace::resume_emulating(it).context(ACTION))
     }
 }

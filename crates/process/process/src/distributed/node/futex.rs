@@ -59,6 +59,7 @@ impl Node {
         if matches!(command, FUTEX_WAKE | FUTEX_WAKE_BITSET) {
             if value as i32 > 1 {
                 self.cache.on_barrier();
+                (self.shadow.recorder.iter()).try_for_each(|it| it.on_barrier())?;
             }
             return self.wake(thread, address, bitset, (value as i32).max(1) as usize);
         }

@@ -5,10 +5,12 @@ mod barrier;
 mod capacity;
 mod futex;
 mod profiler;
+mod recorder;
 mod report;
 mod serial;
 mod shadow;
 mod spinning;
+mod stop;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,7 +21,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::process::setpriority_process;
 
 use super::affinity::Cpus;
-use super::message::{Body, Call, Envelope, StoppedThread, ToHome, ToNode};
+use super::message::{Body, Call, Envelope, ToHome, ToNode};
 use super::profile::Usage;
 use super::{Offer, REPORT_PERIOD_MIN, earliest, now};
 use crate::error::{Context as _, Error, Result};
@@ -32,6 +34,8 @@ use capacity::Capacity;
 pub(super) use capacity::{RESERVE_BYTES, measurement_period, too_small};
 use futex::Step;
 use profiler::Profiler;
+use recorder::Recorder;
+pub use recorder::{RECORDING_VARIABLE, Record};
 use report::cpu_time;
 use serial::Serial;
 pub(super) use shadow::Shadow;
@@ -249,6 +253,7 @@ impl Node {
             ToNode::Prepare(setup) => {
                 (self.id, self.cache) = (setup.id, Cache::new(setup.id, self.invalidation));
                 self.shadow.reset(events, &setup.vdso, &setup.code)?;
+                self.shadow.recorder = Recorder::new(setup.id)?.map(Box::new);
                 self.bind(&setup.cpus);
             }
             ToNode::Round(round, team, nodes) => {
@@ -376,6 +381,7 @@ impl Node {
     /// Handles the pending page faults.
     pub(super) fn on_faults(&mut self) -> Result<()> {
         let now = self.account();
+        self.update_recorded_phase()?;
         for fault in self.shadow.userfault.faults().context("read page faults")? {
             let fault = Fault {
                 thread: fault.thread,
@@ -386,6 +392,10 @@ impl Node {
             if let Some(profiler) = &mut self.profiler {
                 profiler.on_fault(&self.shadow, fault, now);
             }
+            (self
+                .shadow
+                .with_recorder(|it, shadow| it.on_fault(shadow, fault)))
+            .transpose()?;
             self.cache.on_fault(&mut self.shadow, fault, now)?;
             let thread = self.threads.get_mut(&fault.thread);
             if thread.is_some_and(|it| std::mem::take(&mut it.is_spinning)) {
@@ -546,47 +556,11 @@ impl Node {
 
     /// Lets a thread continue after its system call.
     fn finish(&mut self, tid: Pid, result: i64) -> Result<()> {
+        self.update_recorded_phase()?;
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         (thread.registers.rax, thread.registers.orig_rax) = (result, -1);
         (thread.state, thread.is_in_first_call) = (State::Running, false);
         ptrace::set_registers(tid, thread.registers).context(ACTION)?;
         ptrace::resume_emulating(tid).context(ACTION)
-    }
-
-    /// Interrupts the running threads. Once all are stopped, sends them home and returns `true`.
-    fn try_to_stop(&mut self) -> Result<bool> {
-        let mut is_done = true;
-        for (tid, thread) in &self.threads {
-            match thread.state {
-                State::Running if now() < thread.runs_until => {}
-                State::Running => ptrace::interrupt(*tid).context(ACTION)?,
-                State::Calling if self.shadow.is_vdso(thread.registers.rip) => {}
-                _ => continue,
-            }
-            is_done = false;
-        }
-        if is_done {
-            self.report();
-            let mut stopped = Vec::new();
-            for (tid, mut thread) in std::mem::take(&mut self.threads) {
-                if let State::Synchronizing(_) = thread.state {
-                    // This is a spurious wake-up.
-                    thread.registers = ptrace::registers(tid).context(ACTION)?;
-                    (thread.registers.rax, thread.registers.orig_rax) = (0, -1);
-                }
-                stopped.push(StoppedThread {
-                    id: thread.id,
-                    context: Context::read(tid, thread.registers)?,
-                    awaits_result: thread.state == State::Calling,
-                });
-                self.spare.insert(tid);
-            }
-            self.cache.forget_threads();
-            self.futexes.clear();
-            self.is_stopping = false;
-            let team = self.take_team();
-            self.send(Some(ToHome::Stopped(stopped, team)));
-        }
-        Ok(is_done)
     }
 }

@@ -2,7 +2,7 @@
 
 use plurix_coherence::Micros;
 
-use super::{Node, RESERVE_BYTES, State};
+use super::{Node, RESERVE_BYTES, Record, State};
 use crate::distributed::message::{Report, ToHome};
 use crate::distributed::{REPORT_PERIOD_MIN, now};
 use crate::procfs;
@@ -53,7 +53,10 @@ impl Node {
         }
         let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
         self.usage.pushed_pages += self.cache.take_pushed_pages();
-        self.usage.computing += self.sampler.without_spin_loops(total);
+        let computing = self.sampler.without_spin_loops(total);
+        self.usage.computing += computing;
+        // If the disk is full, the next access fails to be recorded too, and reports that.
+        (self.shadow.recorder.iter()).for_each(|it| _ = it.log(Record::Compute(computing)));
         self.send(Some(ToHome::Report(Box::new(Report {
             usage: self.usage,
             times,

@@ -45,7 +45,8 @@ impl Node {
     }
 
     fn charge(&mut self, node: NodeId, bytes: u64) {
-        if node == self.id || !self.runs_serial_code() {
+        // A recording attributes accesses to nodes, so the thread must stay on its own.
+        if node == self.id || !self.runs_serial_code() || self.shadow.recorder.is_some() {
             return;
         }
         let phase = self.shadow.team[team::RELEASED].load(SeqCst);

@@ -21,6 +21,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::recorder::Recorder;
 use crate::distributed::layout::{Layout, Region};
 use crate::distributed::team;
 use crate::error::{Context as _, Error, Result};
@@ -60,6 +61,7 @@ pub(in crate::distributed) struct Shadow {
     pub(super) installed: u64,
     /// Set for a profile, to the contents of some pages when they were evicted.
     pub(super) evicted: Option<BTreeMap<u64, Box<Page>>>,
+    pub(super) recorder: Option<Box<Recorder>>,
 }
 
 pub(super) type Page = [u8; PAGE_BYTES as usize];
@@ -125,6 +127,7 @@ impl Shadow {
             program_vdso: 0..0,
             installed: 0,
             evicted: None,
+            recorder: None,
         };
         shadow.unmap_all(events).map_err(limited)?;
         Ok(shadow)
@@ -132,8 +135,44 @@ impl Shadow {
 
     /// Frees all pages.
     pub(super) fn clear(&mut self) -> Result<()> {
+        self.with_recorder(|it, _| it.evict(0..ADDRESS_END));
+        self.free(0..ADDRESS_END)
+    }
+
+    /// Calls `act` if the program is being recorded.
+    pub(super) fn with_recorder<R>(
+        &mut self,
+        act: impl FnOnce(&mut Recorder, &Self) -> R,
+    ) -> Option<R> {
+        let mut recorder = self.recorder.take()?;
+        let result = act(&mut recorder, self);
+        self.recorder = Some(recorder);
+        Some(result)
+    }
+
+    /// Makes absent pages accessible, and wakes the threads that wait for them.
+    pub(super) fn fill(&self, range: Range<u64>, bytes: &[u8], access: Access) -> Result<()> {
+        let copy = |part: Range<u64>| {
+            let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
+            (self.userfault).fill_all(part, Fill::Bytes(&bytes[offsets]), access == Access::Read)
+        };
+        apply(range.clone(), copy).context("install a page")
+    }
+
+    pub(super) fn set_access(&self, range: Range<u64>, access: Access) -> Result<()> {
+        let protect = |range| self.userfault.protect(&range, access == Access::Read);
+        apply(range, protect).context("protect a page")
+    }
+
+    pub(super) fn free(&self, Range { start, end }: Range<u64>) -> Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        fallocate(&self.memory, flags, 0, ADDRESS_END).context(ACTION)
+        fallocate(&self.memory, flags, start, end - start).context("evict a page")
+    }
+
+    fn read_at(&self, address: u64, bytes: &mut [u8]) -> Result<()> {
+        (self.memory.read_exact_at(bytes, address)).context("read a cached page")?;
+        self.recorder.iter().for_each(|it| it.read(address, bytes));
+        Ok(())
     }
 
     fn unmap_all(&mut self, events: &mut Events) -> Result<()> {
@@ -200,8 +239,7 @@ impl Shadow {
     /// Reads a value. Absent pages read as zeros.
     pub(super) fn peek<T: FromBytes + IntoBytes>(&self, address: u64) -> Result<T> {
         let mut value = T::new_zeroed();
-        let read = self.memory.read_exact_at(value.as_mut_bytes(), address);
-        read.map(|()| value).context("read a cached page")
+        self.read_at(address, value.as_mut_bytes()).map(|()| value)
     }
 
     /// Returns the instruction at which a thread is blocked, unless it is running.
@@ -231,17 +269,17 @@ impl Frames for Shadow {
 
     fn install(&mut self, range: Range<u64>, bytes: &[u8], access: Access) -> Result<()> {
         self.installed += bytes.len() as u64;
-        let copy = |part: Range<u64>| {
-            let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
-            (self.userfault).fill_all(part, Fill::Bytes(&bytes[offsets]), access == Access::Read)
-        };
-        apply(range.clone(), copy).context("install a page")
+        let recorded =
+            self.with_recorder(|it, shadow| it.install(shadow, range.start, bytes, access));
+        recorded.unwrap_or_else(|| self.fill(range, bytes, access))
     }
 
     fn protect(&mut self, pages: Pages, access: Access) -> Result<()> {
-        let protect = |range| self.userfault.protect(&range, access == Access::Read);
-        let protected = pages.ranges().try_for_each(|it| apply(it, protect));
-        protected.context("protect a page")
+        pages.ranges().try_for_each(|range| {
+            let recorded =
+                self.with_recorder(|it, shadow| it.protect(shadow, range.clone(), access));
+            recorded.unwrap_or_else(|| self.set_access(range, access))
+        })
     }
 
     fn read(&mut self, pages: Pages) -> Result<Contents> {
@@ -250,7 +288,7 @@ impl Frames for Shadow {
         for range in pages.ranges() {
             let part;
             (part, rest) = rest.split_at_mut((range.end - range.start) as usize);
-            (self.memory.read_exact_at(part, range.start)).context("read a cached page")?;
+            self.read_at(range.start, part)?;
         }
         Ok(Contents::new(pages, bytes))
     }
@@ -265,9 +303,8 @@ impl Frames for Shadow {
                 copies.insert(address, page);
             }
         }
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let evict = |it: Range<u64>| fallocate(&self.memory, flags, it.start, it.end - it.start);
-        pages.ranges().try_for_each(evict).context("evict a page")
+        self.with_recorder(|it, _| pages.ranges().for_each(|range| it.evict(range)));
+        pages.ranges().try_for_each(|it| self.free(it))
     }
 
     fn mapping(&self, address: u64) -> Range<u64> {

@@ -1,0 +1,204 @@
+//! Records an unmodified multithreaded program, by running it with one station for each worker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs, io};
+
+use anyhow::{Context as _, Result, ensure};
+use plurix::team::Event;
+use plurix_native::{RECORDING_VARIABLE, Record};
+use plurix_trace::{PAGE_BYTES, Recorded, Trace};
+use rustix::fs::{SeekFrom, seek, tell};
+use signal_hook::consts::SIGINT;
+
+use crate::EXIT_INTERRUPTED;
+
+/// Runs the command line `program` twice: natively with its output discarded, and then recorded.
+/// Temporary files are created in `directory`. Returns `None` if the user has interrupted a run.
+pub(super) fn record(
+    program: &[OsString],
+    workers: u16,
+    directory: &Path,
+) -> Result<Option<Recorded>> {
+    let (records, input) = (directory.join("records"), tell(io::stdin()));
+    fs::create_dir(&records)?;
+    let mut native = Command::new(&program[0]);
+    native
+        .args(&program[1..])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let Some(untraced_time) = run(native, workers)? else {
+        return Ok(None);
+    };
+    let cpu_time = children_cpu_time()?;
+    // Only a file can be read again.
+    input
+        .and_then(|it| seek(io::stdin(), SeekFrom::Start(it)))
+        .ok();
+    let mut recorded = Command::new(env::current_exe()?);
+    recorded.args([
+        "run",
+        "--quiet",
+        "--always-distribute",
+        "--checkpoint-interval=1000h",
+    ]);
+    recorded
+        .arg(format!("--stations={workers}"))
+        .arg("--dir")
+        .arg(directory.join("job"));
+    recorded
+        .arg("--")
+        .args(program)
+        .env(RECORDING_VARIABLE, &records);
+    let Some(traced_time) = run(recorded, workers)? else {
+        return Ok(None);
+    };
+    let nodes = (0..workers.into()).map(|it| Record::read_all(&records, it));
+    let trace = merge(&nodes.collect::<io::Result<Vec<_>>>()?, cpu_time);
+    ensure!(
+        trace.workers.len() > 1,
+        "the program has not run several threads for long enough to record them; use a larger input"
+    );
+    Ok(Some(Recorded {
+        trace,
+        untraced_time,
+        traced_time,
+    }))
+}
+
+/// Returns how long `command` takes, or `None` if it is interrupted.
+fn run(mut command: Command, workers: u16) -> Result<Option<Duration>> {
+    let threads = env::var_os("OMP_NUM_THREADS").unwrap_or_else(|| workers.to_string().into());
+    let start = Instant::now();
+    let status = command.env("OMP_NUM_THREADS", threads).status();
+    let status =
+        status.with_context(|| format!("cannot start {}", command.get_program().display()))?;
+    if status.signal() == Some(SIGINT) || status.code() == Some(EXIT_INTERRUPTED.into()) {
+        return Ok(None);
+    }
+    ensure!(
+        status.success(),
+        "the program failed ({status}); no trace was recorded"
+    );
+    Ok(Some(start.elapsed()))
+}
+
+/// Returns the user time of the children that have exited.
+fn children_cpu_time() -> Result<Duration> {
+    let stat = fs::read_to_string("/proc/self/stat")?;
+    // `cutime` is field 16. The second field is a name in parentheses, which may contain spaces.
+    let field = stat
+        .rsplit(')')
+        .next()
+        .and_then(|it| it.split_whitespace().nth(13));
+    let ticks: u32 = field.unwrap_or_default().parse()?;
+    Ok(Duration::from_secs(ticks.into()) / rustix::param::clock_ticks_per_second() as u32)
+}
+
+/// Combines the records of the nodes that have run threads. The accessed pages become one region,
+/// in the order of their addresses. Faults inflate the compute times, so their sum is scaled to
+/// `cpu_time`.
+fn merge(nodes: &[Vec<Record>], cpu_time: Duration) -> Trace {
+    let (mut pages, mut phases, mut total) = (BTreeSet::new(), BTreeSet::new(), 0);
+    for records in nodes {
+        let mut phase = 0;
+        for record in records {
+            match *record {
+                Record::Phase(next) => phase = phase.max(next),
+                Record::Compute(time) => total += time,
+                Record::Read(page) | Record::Write(page) => {
+                    pages.insert(page);
+                    phases.insert(phase);
+                }
+            }
+        }
+    }
+    let offsets = BTreeMap::from_iter(pages.into_iter().zip((0..).step_by(PAGE_BYTES)));
+    let (phases, length) = (Vec::from_iter(phases), PAGE_BYTES as u64);
+    let scale = cpu_time.as_micros() as f64 / total.max(1) as f64;
+    let convert = |records: &Vec<Record>| {
+        let (mut events, mut ended, mut seen) = (Vec::new(), 0, BTreeSet::new());
+        for record in records.iter().chain([&Record::Phase(u64::MAX)]) {
+            let event = match *record {
+                Record::Phase(next) => {
+                    while phases.get(ended).is_some_and(|it| *it < next) {
+                        events.push(Event::EndPhase);
+                        seen.clear();
+                        ended += 1;
+                    }
+                    continue;
+                }
+                Record::Compute(time) if time > 0 && ended < phases.len() => {
+                    Event::Compute((time as f64 * scale) as u64)
+                }
+                // A page that another node takes away is reported again.
+                Record::Read(page) if seen.insert((page, false)) => {
+                    Event::Read(offsets[&page], length)
+                }
+                Record::Write(page) if seen.insert((page, true)) => {
+                    Event::Write(offsets[&page], length)
+                }
+                _ => continue,
+            };
+            match (events.last_mut(), event) {
+                (Some(Event::Read(start, bytes)), Event::Read(next, _))
+                | (Some(Event::Write(start, bytes)), Event::Write(next, _))
+                    if *start + *bytes == next =>
+                {
+                    *bytes += length
+                }
+                _ => events.push(event),
+            }
+        }
+        events
+    };
+    let has_accesses =
+        |records: &&Vec<Record>| records.iter().any(|it| matches!(it, Record::Read(_)));
+    Trace {
+        bytes: offsets.len() as u64 * length,
+        is_page_granular: true,
+        workers: nodes.iter().filter(has_accesses).map(convert).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn phases_are_aligned_and_pages_are_compacted() {
+        use Record::{Compute, Phase, Read, Write};
+        let nodes = [
+            vec![
+                Read(0x5000),
+                Read(0x9000),
+                Read(0x5000),
+                Phase(7),
+                Write(0x9000),
+                Compute(30),
+            ],
+            vec![Phase(3), Phase(7), Read(0x9000), Compute(10), Phase(8)],
+            vec![Compute(0)],
+        ];
+        let trace = merge(&nodes, Duration::from_micros(20));
+        use Event::EndPhase;
+        let first = [
+            Event::Read(0, 8192),
+            EndPhase,
+            Event::Write(4096, 4096),
+            Event::Compute(15),
+            EndPhase,
+        ];
+        let second = [
+            EndPhase,
+            Event::Read(4096, 4096),
+            Event::Compute(5),
+            EndPhase,
+        ];
+        assert_eq!(trace.workers, [&first[..], &second]);
+    }
+}

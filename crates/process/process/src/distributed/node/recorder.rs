@@ -1,0 +1,225 @@
+//! Records which pages a node's threads read and write between the program's barriers.
+//!
+//! The cache only sees misses. The recorder therefore keeps the cached pages out of the shadow
+//! process, and moves each one in when a thread accesses it. At every barrier, it takes them out
+//! again.
+//!
+//! All nodes run on one machine, and write to the directory that [`RECORDING_VARIABLE`] names. Each
+//! has a file of [`Record`]s. They count the barriers with the length of one more file.
+//!
+//! **Invariant**: no page is mapped with more access than the cache permits.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::atomic::Ordering::SeqCst;
+
+use plurix_coherence::{Access, Fault, Micros, NodeId};
+use zerocopy::IntoBytes as _;
+
+use super::Node;
+use super::shadow::{Page, Shadow};
+use crate::PAGE_BYTES;
+use crate::distributed::team;
+use crate::error::{Context as _, Result};
+
+/// The environment variable that enables recording, and names an empty directory for the result.
+pub const RECORDING_VARIABLE: &str = "PLURIX_RECORD";
+const ACTION: &str = "record the program's memory accesses";
+
+/// An event of one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Record {
+    /// The following events belong to this phase. Phase numbers ascend, but may have gaps.
+    Phase(u64),
+    /// The first load from the page at this address in the phase, unless a store came first.
+    Read(u64),
+    /// The first store to the page at this address in the phase.
+    Write(u64),
+    /// The threads have used this many microseconds of CPU time, including that for their faults.
+    Compute(Micros),
+}
+
+impl Record {
+    /// Returns the events that `node` has recorded in `directory`.
+    ///
+    /// # Errors
+    /// If the file exists, but cannot be read.
+    pub fn read_all(directory: &Path, node: usize) -> io::Result<Vec<Self>> {
+        let bytes = match std::fs::read(directory.join(node.to_string())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            result => result?,
+        };
+        let kinds = [Self::Phase, Self::Read, Self::Write, Self::Compute];
+        let words = bytes.as_chunks().0.iter().map(|it| u64::from_ne_bytes(*it));
+        Ok(words.map(|it| kinds[it as usize & 3](it >> 2)).collect())
+    }
+
+    fn encode(self) -> u64 {
+        match self {
+            Self::Phase(value) => value << 2,
+            Self::Read(value) => value << 2 | 1,
+            Self::Write(value) => value << 2 | 2,
+            Self::Compute(value) => value << 2 | 3,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Recorder {
+    records: File,
+    barriers: File,
+    phase: u64,
+    /// The access that the cache permits to each of its pages.
+    permitted: BTreeMap<u64, Access>,
+    /// The pages that are in the shadow process, with their access.
+    mapped: BTreeMap<u64, Access>,
+    /// The contents of the other pages.
+    hidden: BTreeMap<u64, Box<Page>>,
+    /// The faults that wait for the cache.
+    pending: Vec<Fault>,
+}
+
+impl Recorder {
+    /// Returns a recorder for `node` if the program is being recorded.
+    pub(super) fn new(node: NodeId) -> Result<Option<Self>> {
+        let Some(directory) = std::env::var_os(RECORDING_VARIABLE) else {
+            return Ok(None);
+        };
+        let open = |name: &str| {
+            let path = Path::new(&directory).join(name);
+            File::options()
+                .create(true)
+                .append(true)
+                .open(path)
+                .context(ACTION)
+        };
+        Ok(Some(Self {
+            records: open(&node.to_string())?,
+            barriers: open("barriers")?,
+            phase: 0,
+            permitted: BTreeMap::new(),
+            mapped: BTreeMap::new(),
+            hidden: BTreeMap::new(),
+            pending: Vec::new(),
+        }))
+    }
+
+    pub(super) fn log(&self, record: Record) -> Result<()> {
+        let written = (&self.records).write_all(record.encode().as_bytes());
+        written.context(ACTION)
+    }
+
+    /// Starts a new phase on all nodes.
+    pub(super) fn on_barrier(&self) -> Result<()> {
+        (&self.barriers).write_all(&[0]).context(ACTION)
+    }
+
+    pub(super) fn on_fault(&mut self, shadow: &Shadow, fault: Fault) -> Result<()> {
+        self.pending.retain(|it| it.thread != fault.thread);
+        self.pending.push(fault);
+        self.resolve_faults(shadow)
+    }
+
+    /// Maps the pages that threads wait for, if the cache permits that.
+    fn resolve_faults(&mut self, shadow: &Shadow) -> Result<()> {
+        for fault in std::mem::take(&mut self.pending) {
+            let (page, access) = (fault.address & !(PAGE_BYTES - 1), fault.access);
+            if self.permitted.get(&page) < Some(&access) {
+                self.pending.push(fault);
+            } else if self.mapped.get(&page) < Some(&access) {
+                self.log(match access {
+                    Access::Read => Record::Read(page),
+                    Access::Write => Record::Write(page),
+                })?;
+                self.mapped.insert(page, access);
+                match self.hidden.remove(&page) {
+                    Some(bytes) => shadow.fill(page..page + PAGE_BYTES, &bytes[..], access)?,
+                    None => shadow.set_access(page..page + PAGE_BYTES, access)?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn install(
+        &mut self,
+        shadow: &Shadow,
+        start: u64,
+        bytes: &[u8],
+        access: Access,
+    ) -> Result<()> {
+        for (page, bytes) in (start..)
+            .step_by(PAGE_BYTES as usize)
+            .zip(bytes.as_chunks().0)
+        {
+            self.permitted.insert(page, access);
+            self.hidden.insert(page, Box::new(*bytes));
+        }
+        self.resolve_faults(shadow)
+    }
+
+    pub(super) fn protect(
+        &mut self,
+        shadow: &Shadow,
+        range: Range<u64>,
+        access: Access,
+    ) -> Result<()> {
+        (self.permitted.range_mut(range.clone())).for_each(|(_, it)| *it = access);
+        for (page, mapped) in self.mapped.range_mut(range).filter(|it| *it.1 > access) {
+            *mapped = access;
+            shadow.set_access(*page..page + PAGE_BYTES, access)?;
+        }
+        self.resolve_faults(shadow)
+    }
+
+    /// Copies the parts of `bytes`, which start at `address`, that are not in the shadow process.
+    pub(super) fn read(&self, address: u64, bytes: &mut [u8]) {
+        let end = address + bytes.len() as u64;
+        for (page, contents) in self.hidden.range(address & !(PAGE_BYTES - 1)..end) {
+            let part = address.max(*page)..end.min(page + PAGE_BYTES);
+            let offsets = |base: u64| (part.start - base) as usize..(part.end - base) as usize;
+            bytes[offsets(address)].copy_from_slice(&contents[offsets(*page)]);
+        }
+    }
+
+    pub(super) fn evict(&mut self, range: Range<u64>) {
+        for (page, _) in self.permitted.extract_if(range, |_, _| true) {
+            self.mapped.remove(&page);
+            self.hidden.remove(&page);
+        }
+    }
+
+    /// Takes all pages out of the shadow process, whose threads may be running.
+    fn begin_phase(&mut self, shadow: &Shadow, phase: u64) -> Result<()> {
+        for (page, access) in std::mem::take(&mut self.mapped) {
+            if access == Access::Write {
+                shadow.set_access(page..page + PAGE_BYTES, Access::Read)?;
+            }
+            self.hidden.insert(page, Box::new(shadow.peek(page)?));
+            shadow.free(page..page + PAGE_BYTES)?;
+        }
+        self.phase = phase;
+        self.log(Record::Phase(phase))
+    }
+}
+
+impl Node {
+    /// Starts a new phase of the recording if the program has passed a barrier. Call this before
+    /// resuming a thread.
+    pub(super) fn update_recorded_phase(&mut self) -> Result<()> {
+        let Some(recorder) = &self.shadow.recorder else {
+            return Ok(());
+        };
+        let barriers = recorder.barriers.metadata().context(ACTION)?.len();
+        let phase = barriers + self.shadow.team[team::RELEASED].load(SeqCst);
+        if phase <= recorder.phase {
+            return Ok(());
+        }
+        self.report();
+        let result = (self.shadow).with_recorder(|it, shadow| it.begin_phase(shadow, phase));
+        result.unwrap_or(Ok(()))
+    }
+}

@@ -1,0 +1,47 @@
+//! Stops a node's threads, so that their registers can return to the home.
+
+use super::{ACTION, Node, State};
+use crate::distributed::message::{StoppedThread, ToHome};
+use crate::distributed::now;
+use crate::error::{Context as _, Result};
+use crate::image::Context;
+use crate::sys::ptrace;
+
+impl Node {
+    /// Interrupts the running threads. Once all are stopped, sends them home and returns `true`.
+    pub(super) fn try_to_stop(&mut self) -> Result<bool> {
+        let mut is_done = true;
+        for (tid, thread) in &self.threads {
+            match thread.state {
+                State::Running if now() < thread.runs_until => {}
+                State::Running => ptrace::interrupt(*tid).context(ACTION)?,
+                State::Calling if self.shadow.is_vdso(thread.registers.rip) => {}
+                _ => continue,
+            }
+            is_done = false;
+        }
+        if is_done {
+            self.report();
+            let mut stopped = Vec::new();
+            for (tid, mut thread) in std::mem::take(&mut self.threads) {
+                if let State::Synchronizing(_) = thread.state {
+                    // This is a spurious wake-up.
+                    thread.registers = ptrace::registers(tid).context(ACTION)?;
+                    (thread.registers.rax, thread.registers.orig_rax) = (0, -1);
+                }
+                stopped.push(StoppedThread {
+                    id: thread.id,
+                    context: Context::read(tid, thread.registers)?,
+                    awaits_result: thread.state == State::Calling,
+                });
+                self.spare.insert(tid);
+            }
+            self.cache.forget_threads();
+            self.futexes.clear();
+            self.is_stopping = false;
+            let team = self.take_team();
+            self.send(Some(ToHome::Stopped(stopped, team)));
+        }
+        Ok(is_done)
+    }
+}
