@@ -121,7 +121,7 @@ benchmarks! {
         "team-checkpoint-memory" team_checkpoint::cost::memory:
             "peak memory of all processes vs. the team's data"
         "team-checkpoint-hosts" team_checkpoint::hosts::run:
-            "checkpoint time on four hosts with 1 Gbit/s links vs. one central page server"
+            "checkpoint time on four hosts with slow links vs. one central page server"
         "team-checkpoint-every-barrier" team_checkpoint::cost::every_barrier:
             "added run time with a checkpoint of 1% of the pages at every barrier"
     }

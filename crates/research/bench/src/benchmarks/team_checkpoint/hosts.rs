@@ -23,8 +23,9 @@ use crate::{disk, plurix_cli};
 
 /// Number of hosts that run a station. One more host has none.
 const STATIONS: usize = 4;
+/// At 1 Gbit/s, the CPUs and the disk that all hosts share would be the bottleneck.
 const LINK: Link = Link {
-    megabits: 1000,
+    megabits: 200,
     is_shared: false,
 };
 /// Number of initial checkpoints that are not measured, because they may precede the first report
@@ -39,11 +40,11 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             return Ok(Vec::new());
         }
     };
-    let bytes = team_bytes(plan, 2);
+    let bytes = team_bytes(plan, 1);
     let measure = |servers| checkpoint_times(&lan.hosts, servers, bytes, plan.pairs);
     let distributed = measure(&[0, 1, 2, 3])?;
     let description = format!(
-        "blocking checkpoint of {} MiB, 4 hosts with 1 Gbit/s links and a page server each, 2 \
+        "blocking checkpoint of {} MiB, 4 hosts with 200 Mbit/s links and a page server each, 2 \
          replicas, one disk",
         bytes >> 20
     );
