@@ -109,6 +109,7 @@ impl World {
             _ => input.writes(pages),
         };
         Commit {
+            sent: None,
             sequence: CommitSequence(sequence),
             acknowledged: CommitSequence(input.near(sequence.saturating_sub(unsettled))),
             snapshot: CommitNumber(input.near(self.history.logged)),

@@ -100,7 +100,9 @@ impl History {
                         assert_eq!(received, contents, "cache lines differ from their commit");
                     }
                 }
-                StreamItem::Invalidated(_) | StreamItem::Recall(_) | StreamItem::WriteBackAck => {
+                StreamItem::Invalidated(_)
+                | StreamItem::Recall { .. }
+                | StreamItem::WriteBackAck => {
                     panic!("invalidate-mode item in update mode")
                 }
                 StreamItem::Latest

@@ -171,6 +171,8 @@ mutants! {
         ServeStale = "serve-stale", one in 1;
         /// A failed station's commits are undone although other stations have seen some of them.
         UndoSeen = "undo-seen", one in 1;
+        /// The leader overlooks that other stations can see the writes that a commit sends through.
+        HideWriteThrough = "hide-write-through", one in 1;
         /// A station does not retransmit unacknowledged write-backs after reconnecting.
         ForgetWriteBack = "forget-write-back", one in 1;
     }

@@ -157,6 +157,12 @@ impl<'a> Section<'a> {
         &self.encoded[SECTION_HEADER + EXTENT_HEADER * extent_count(self.encoded)..]
     }
 
+    /// Returns the page's new contents if the section replaces all of them.
+    #[must_use]
+    pub fn whole_page(&self) -> Option<&'a PageBytes> {
+        self.payload().try_into().ok()
+    }
+
     /// Iterates over the extents in ascending order of offset.
     pub fn extents(&self) -> impl Iterator<Item = Extent<'a>> + use<'a> {
         let count = extent_count(self.encoded);
@@ -222,6 +228,12 @@ impl WriteSetBuilder {
         Self::default()
     }
 
+    /// Makes the empty builder encode the next write set in `buffer`.
+    pub fn set_buffer(&mut self, mut buffer: Vec<u8>) {
+        buffer.clear();
+        self.encoded = buffer;
+    }
+
     /// Appends a write of `bytes` at `offset` of `page`.
     ///
     /// # Panics
@@ -253,6 +265,21 @@ impl WriteSetBuilder {
         self.payload.extend_from_slice(bytes);
     }
 
+    /// Appends a write of the whole `page`. This is faster than [`push`](Self::push).
+    ///
+    /// # Panics
+    /// If pages are not in ascending order.
+    pub fn push_page(&mut self, page: PageNumber, bytes: &PageBytes) {
+        assert!(self.page < Some(page), "pages must ascend");
+        self.close_page();
+        (self.page, self.extent_end) = (Some(page), PAGE_BYTES);
+        self.encoded.extend_from_slice(&page.0.to_le_bytes());
+        for field in [1, PAGE_BYTES as u16, 0, PAGE_BYTES as u16] {
+            self.encoded.extend_from_slice(&field.to_le_bytes());
+        }
+        self.encoded.extend_from_slice(bytes);
+    }
+
     /// Returns the accumulated write set and resets the builder, which keeps its capacity.
     pub fn finish(&mut self) -> WriteSet {
         self.close_page();
@@ -267,7 +294,9 @@ impl WriteSetBuilder {
     }
 
     fn close_page(&mut self) {
-        let Some(page) = self.page.take() else { return };
+        let Some(page) = self.page.take().filter(|_| !self.extents.is_empty()) else {
+            return;
+        };
         let extents = (self.extents.len() / EXTENT_HEADER) as u16;
         let payload = self.payload.len() as u16;
         self.encoded.extend_from_slice(&page.0.to_le_bytes());

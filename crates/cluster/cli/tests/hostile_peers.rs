@@ -259,6 +259,7 @@ fn check_protocol_violations(fixture: &mut Fixture) {
     let page = |page| PageRange::new(PageNumber(page), 1);
     let pages = vec![page(5), page(1)];
     let commit = Commit {
+        sent: None,
         sequence: CommitSequence(9),
         acknowledged: CommitSequence(9),
         snapshot: CommitNumber(0),

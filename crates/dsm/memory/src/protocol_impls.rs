@@ -45,6 +45,10 @@ impl PageMemory for HeapMemory {
         self.finish();
     }
 
+    fn finish_retained(&mut self, writes: &WriteSet) {
+        self.finish_retained(writes);
+    }
+
     fn rollback(&mut self) {
         self.rollback();
     }

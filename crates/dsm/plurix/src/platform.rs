@@ -16,6 +16,7 @@
 //! unmodified driver, allocator and task queue.
 
 use std::fmt;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Weak;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
@@ -24,13 +25,14 @@ use std::time::{Duration, Instant};
 use plurix_net::{ConnectError, Connection, NetError, SHM_POLLS_PER_SOCKET_POLL};
 use plurix_wire::ClusterId;
 use plurix_wire::message::{ToLeader, ToStation};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Default interval at which the background service polls the session while the program computes.
 pub const SERVICE_PERIOD: Duration = Duration::from_millis(20);
 /// Polling interval for threads that accompany a program and have nothing urgent to do. Each
 /// wake-up takes time from the program, and evicts a part of its caches.
 pub const IDLE_PERIOD: Duration = Duration::from_millis(100);
-/// Polling interval while the station has dirty pages, which other stations may be waiting for.
+/// Polling interval in invalidate mode, in which other stations may be waiting for dirty pages.
 const RECALL_PERIOD: Duration = Duration::from_millis(1);
 
 /// The operating-system services that one station needs.
@@ -105,6 +107,11 @@ pub trait Link: fmt::Debug + Send {
     /// host.
     fn close_proves_failure(&self) -> bool;
 
+    /// Returns a descriptor that is readable while data is available, if there is one.
+    fn socket(&self) -> Option<OwnedFd> {
+        None
+    }
+
     /// Returns the number of bytes sent and received so far, or zero if they are not counted.
     fn bytes_exchanged(&self) -> u64 {
         0
@@ -137,8 +144,9 @@ pub(crate) trait ServiceTarget: fmt::Debug + Send + Sync {
     /// whether to keep polling.
     fn poll(&self) -> bool;
 
-    /// Whether this station has dirty pages, which other stations may be waiting for.
-    fn has_dirty_pages(&self) -> bool;
+    /// Returns whether the station retains its writes, and if so, the socket on which recalls
+    /// arrive. Returns `None` while the program's thread drives the session.
+    fn recalls(&self) -> Option<(bool, Option<OwnedFd>)>;
 }
 
 impl Service {
@@ -149,16 +157,25 @@ impl Service {
         self.session.upgrade().is_some_and(|session| session.poll())
     }
 
-    /// Time until the next poll.
-    pub(crate) fn period(&self) -> Duration {
-        match self.session.upgrade() {
-            Some(session) if session.has_dirty_pages() => RECALL_PERIOD,
-            _ => until_tick(self.period),
+    /// Waits until the next poll is due. `is_retaining` is the state between two calls.
+    pub(crate) fn pause(&self, is_retaining: &mut bool) {
+        let recalls = self.session.upgrade().and_then(|session| session.recalls());
+        let socket;
+        (*is_retaining, socket) = recalls.unwrap_or((*is_retaining, None));
+        match (socket, Timespec::try_from(RECALL_PERIOD)) {
+            // An error only ends the pause early.
+            (Some(it), Ok(time)) => _ = poll(&mut [PollFd::new(&it, PollFlags::IN)], Some(&time)),
+            _ if *is_retaining => std::thread::park_timeout(RECALL_PERIOD),
+            _ => std::thread::park_timeout(until_tick(self.period)),
         }
     }
 }
 
 impl Link for Connection {
+    fn socket(&self) -> Option<OwnedFd> {
+        (!self.uses_shm()).then(|| self.as_fd().try_clone_to_owned().ok())?
+    }
+
     fn bytes_exchanged(&self) -> u64 {
         self.traffic().sent + self.traffic().received
     }

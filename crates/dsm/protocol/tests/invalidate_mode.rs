@@ -106,6 +106,30 @@ fn partly_observed_commit_forces_write_back_or_rollback() {
 }
 
 #[test]
+fn recalled_page_is_written_through_and_reveals_its_commit() {
+    let mut cluster = cluster(StationCheckpoints::Independent);
+    commit(&mut cluster, 0, write_byte(1, 1));
+    assert_eq!(read_latest(&mut cluster, 1, &[1]), [1]);
+    commit(&mut cluster, 0, write_two_pages(2));
+    assert_eq!(cluster.stations[0].dirty_pages(), 1);
+    // The reader's copy is updated, so it needs no fetch.
+    read_latest(&mut cluster, 1, &[]);
+    assert_eq!(cluster.byte(1, 1), Some(2));
+    cluster.close(0, true);
+    assert_eq!(cluster.server.loss, Some(Command::RollBack));
+}
+
+#[test]
+fn page_that_is_no_longer_read_is_retained_again() {
+    let mut cluster = cluster(StationCheckpoints::Independent);
+    commit(&mut cluster, 0, write_byte(1, 1));
+    read_latest(&mut cluster, 1, &[1]);
+    (0..300).for_each(|_| commit(&mut cluster, 0, write_byte(1, 2)));
+    assert_eq!(cluster.stations[0].dirty_pages(), 1);
+    assert_eq!(read_latest(&mut cluster, 1, &[1]), [2]);
+}
+
+#[test]
 fn pending_fetch_gets_old_version_when_owner_fails() {
     let mut cluster = cluster(StationCheckpoints::Induced);
     commit(&mut cluster, 0, write_two_pages(1));

@@ -33,6 +33,7 @@ pub(crate) fn commit(read: (PageNumber, u32), written: (PageNumber, u32)) -> Res
         cache_lines: CacheLineMask(1 << line),
     };
     let request = Request::Commit(Commit {
+        sent: None,
         sequence: CommitSequence(TYPICAL_SEQUENCE),
         acknowledged: CommitSequence(TYPICAL_SEQUENCE - 1),
         snapshot: CommitNumber(TYPICAL_SEQUENCE),

@@ -296,7 +296,7 @@ fn latest_commit_in(batch: &Batch) -> CommitNumber {
         StreamItem::CacheLines(lines) => lines.number,
         StreamItem::Rejected { .. }
         | StreamItem::Invalidated(_)
-        | StreamItem::Recall(_)
+        | StreamItem::Recall { .. }
         | StreamItem::WriteBackAck
         | StreamItem::Joined(_)
         | StreamItem::Left(_)

@@ -80,6 +80,7 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
     let commit = |sequence, snapshot, reads: &[u32], writes| {
         let read = |page: &u32| PageCacheLines::new(PageNumber(*page), CacheLineMask(1));
         let commit = Commit {
+            sent: None,
             sequence: CommitSequence(sequence),
             acknowledged: CommitSequence(0),
             snapshot,

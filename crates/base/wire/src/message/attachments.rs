@@ -75,7 +75,7 @@ impl Message for ToStation {
                 StreamItem::Committed { .. }
                 | StreamItem::Rejected { .. }
                 | StreamItem::Invalidated(_)
-                | StreamItem::Recall(_)
+                | StreamItem::Recall { .. }
                 | StreamItem::WriteBackAck
                 | StreamItem::Latest
                 | StreamItem::Token

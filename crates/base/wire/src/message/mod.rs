@@ -413,9 +413,13 @@ pub enum StreamItem {
     CacheLines(Box<CacheLineUpdate>),
     /// Invalidates cached pages that another station has modified and now owns.
     Invalidated(Vec<PageRange>),
-    /// Asks the station to send a [`Request::WriteBack`] for these pages. An empty list recalls all
-    /// dirty pages.
-    Recall(Vec<PageRange>),
+    /// Asks the station to send a [`Request::WriteBack`].
+    Recall {
+        /// The recalled pages, in ascending order. An empty list recalls all dirty pages.
+        ranges: Vec<PageRange>,
+        /// Whether another station needs the pages, as opposed to a checkpoint.
+        is_shared: bool,
+    },
     /// Acknowledges the oldest unacknowledged [`WriteBack`].
     WriteBackAck,
     /// The reply to [`Request::Latest`].

@@ -42,7 +42,10 @@ fn attachments_round_trip_to_their_fields() {
         StreamItem::Delta(delta(1)),
         page(2, PageContent::Zero, vec![delta(3)]),
         StreamItem::Latest,
-        StreamItem::Recall(vec![PageRange::new(PageNumber(3), 2)]),
+        StreamItem::Recall {
+            ranges: vec![PageRange::new(PageNumber(3), 2)],
+            is_shared: true,
+        },
         StreamItem::Token,
         page(4, filled(4), vec![delta(5), delta(6)]),
         StreamItem::CacheLines(Box::new(lines)),

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::slice;
 
 use plurix_wire::{
-    CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineMask, CacheLineNumber, PAGE_BYTES,
+    CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineMask, CacheLineNumber, PAGE_BYTES, PageNumber,
 };
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
@@ -168,10 +168,14 @@ impl HeapMemory {
         let mut unsaved = 0..0;
         for (page, lines) in split_by_page(at, length) {
             let saved = self.table.saved(page);
+            let number = PageNumber(page as u32);
+            let has_image = self.table.is_zero(number) || self.undo.images.get(number).is_some();
             for ones in set_bit_ranges(lines.0 & !saved) {
                 let first = page * CACHE_LINES_PER_PAGE;
                 let next = first + ones.start..first + ones.end;
-                if unsaved.end == next.start {
+                if has_image {
+                    self.undo.save_in_image(next);
+                } else if unsaved.end == next.start {
                     unsaved.end = next.end;
                 } else {
                     self.save(std::mem::replace(&mut unsaved, next));

@@ -23,6 +23,7 @@ mod slices;
 mod undo_log;
 mod write_set;
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 
@@ -60,6 +61,8 @@ pub struct HeapMemory {
     pending: PendingWrites,
     comparer: Comparer,
     builder: WriteSetBuilder,
+    /// The buffers of the latest large write sets. Reusing them avoids page faults.
+    spare: VecDeque<bytes::Bytes>,
 }
 
 impl HeapMemory {
@@ -109,6 +112,7 @@ impl HeapMemory {
             pending: PendingWrites::default(),
             comparer: Comparer::detect(),
             builder: WriteSetBuilder::new(),
+            spare: VecDeque::new(),
         })
     }
 
@@ -176,6 +180,7 @@ impl HeapMemory {
         self.assert_absent(page);
         // An absent page is already zeroed: it was either never written or cleared on eviction.
         self.table.set_present(page);
+        self.table.set_zero(page, true);
     }
 
     /// Evicts `page` and releases its memory. Does nothing if the page is absent.
@@ -199,13 +204,17 @@ impl HeapMemory {
         let start = page_offset(range.first);
         let bytes = start..start + range.count as usize * PAGE_BYTES;
         let released = self.memory.release(bytes);
-        for page in range.pages().filter(|page| self.table.is_present(*page)) {
+        for page in range.pages() {
+            if !self.is_present(page) {
+                continue;
+            }
             if !released {
                 // SAFETY: `&mut self` excludes every reference into the heap.
                 unsafe { self.memory.store(page_offset(page), &[0; PAGE_BYTES]) };
             }
             self.table.set_absent(page);
             self.pending.remove_page(page);
+            self.forget_image(page);
         }
     }
 
@@ -262,8 +271,15 @@ impl HeapMemory {
         assert!(is_present, "page {page} must be present to be written");
         let fits = offset <= PAGE_BYTES && length <= PAGE_BYTES - offset;
         assert!(fits, "{length} bytes at {offset} overrun page {page}");
+        self.forget_image(page);
         // SAFETY: `&mut self` excludes every reference into the heap, so `bytes` cannot overlap it.
         unsafe { self.memory.store(page_offset(page) + offset, bytes) };
+    }
+
+    /// Records that the committed contents of `page` change, so the undo log must copy them again.
+    fn forget_image(&mut self, page: PageNumber) {
+        self.table.set_zero(page, false);
+        self.undo.images.remove(page);
     }
 
     fn assert_idle(&self) {

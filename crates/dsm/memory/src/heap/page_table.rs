@@ -37,6 +37,9 @@ pub(super) struct PageTable {
     entries: ZeroedSlice<Entry>,
     pub(super) present: ZeroedSlice<Cell<u64>>,
     present_count: Cell<usize>,
+    /// The present pages that are known to be all zeros, apart from the current transaction's
+    /// writes.
+    zero: ZeroedSlice<Cell<u64>>,
     /// Reference bits for clock page replacement: the pages that were installed or accessed since
     /// the clock hand passed them. The bit of an absent page is meaningless.
     pub(super) referenced: ZeroedSlice<Cell<u64>>,
@@ -55,6 +58,7 @@ impl PageTable {
             entries: ZeroedSlice::new(backend, pages)?,
             present: ZeroedSlice::new(backend, pages.div_ceil(WORD_BITS))?,
             present_count: Cell::new(0),
+            zero: ZeroedSlice::new(backend, pages.div_ceil(WORD_BITS))?,
             referenced: ZeroedSlice::new(backend, pages.div_ceil(WORD_BITS))?,
             word_count: Cell::new(0),
             hand: 0,
@@ -78,6 +82,17 @@ impl PageTable {
         let (word, bit) = position(page);
         let word = self.present.get(word);
         word.is_some_and(|word| word.get() & bit != 0)
+    }
+
+    pub(super) fn is_zero(&self, page: PageNumber) -> bool {
+        let (word, bit) = position(page);
+        self.zero[word].get() & bit != 0
+    }
+
+    pub(super) fn set_zero(&self, page: PageNumber, is_zero: bool) {
+        let (word, bit) = position(page);
+        let others = self.zero[word].get() & !bit;
+        self.zero[word].set(if is_zero { others | bit } else { others });
     }
 
     /// Marks `page` as present and referenced.

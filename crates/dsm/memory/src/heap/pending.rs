@@ -176,6 +176,7 @@ impl HeapMemory {
                 // The page was evicted while the commit was in flight. If it has been fetched
                 // again, it may lack the commit's bytes, so write them directly.
                 if apply_to_base && self.is_present(section.page()) {
+                    self.forget_image(section.page());
                     // SAFETY: `&mut self` excludes every reference into the heap.
                     unsafe { self.memory.store(fragment.start(), fragment.bytes) };
                 }

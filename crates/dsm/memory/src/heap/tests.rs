@@ -350,3 +350,41 @@ fn take_writes_undoes_writes_and_keeps_read_set() {
     heap.rollback();
     assert!(heap.is_idle());
 }
+
+proptest::proptest! {
+    /// Each step opens a range, changes one byte of it, and ends in one of several ways.
+    #[test]
+    #[cfg_attr(miri, ignore = "slow")]
+    fn reused_before_images_restore_the_committed_state(
+        steps in proptest::collection::vec((0..6_usize, 1..5_usize, 0..9000_usize, 0..8_u8), 1..60),
+    ) {
+        const HALF: usize = PAGE_BYTES / 2;
+        let (mut heap, mut committed) = (heap(), [[0; PAGE_BYTES]; 3]);
+        for (value, (start, halves, at, end)) in (1..).zip(steps) {
+            let range = start * HALF..(start + halves).min(6) * HALF;
+            let opened = heap.open_slice::<u8>(range.start as u64, range.len()).unwrap();
+            opened[at % range.len()] = value;
+            let writes = heap.coarse_write_set();
+            let page = PageNumber(at as u32 % 3);
+            match end {
+                0..=3 => heap.finish_retained(&writes),
+                4 => heap.finish(),
+                _ => heap.rollback(),
+            }
+            for section in writes.sections().filter(|_| end <= 4) {
+                section.apply(&mut committed[section.page().0 as usize]);
+            }
+            if end == 6 {
+                heap.write(page, at % PAGE_BYTES, &[value]);
+                committed[page.0 as usize][at % PAGE_BYTES] = value;
+            } else if end == 7 {
+                heap.evict(page);
+                committed[page.0 as usize] = [value; PAGE_BYTES];
+                heap.install(page, &[value; PAGE_BYTES]);
+            }
+            for (page, bytes) in (0..).zip(&committed) {
+                assert!(heap.page_bytes(PageNumber(page)) == Some(bytes), "page {page}");
+            }
+        }
+    }
+}

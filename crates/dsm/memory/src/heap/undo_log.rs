@@ -2,20 +2,30 @@
 //!
 //! Consecutive cache lines that are saved together form one extent, which is copied, compared and
 //! restored with a single memory operation.
+//!
+//! A station that retains its commits already has a copy of the pages that it has recently written.
+//! The log uses these *images* instead of copying the pages again. Nor does it copy a page that is
+//! known to be all zeros.
+//!
+//! **Invariant**: between transactions, each image equals its page.
 
 use std::ops::Range;
 
-use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineNumber};
+use plurix_protocol::station::WholePages;
+use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineNumber, PAGE_BYTES, PageBytes};
 
 use crate::simd_compare::CacheLine;
+
+static ZEROS: PageBytes = [0; PAGE_BYTES];
 
 /// The location of consecutive saved cache lines.
 #[derive(Debug, Clone, Copy)]
 struct Extent {
     first: CacheLineNumber,
     lines: u32,
-    /// Index of the extent's first cache line in `UndoLog::bytes`.
-    start_index: u32,
+    /// Index of the extent's first cache line in `UndoLog::bytes`, or `None` if the extent lies
+    /// within a page that has an image or is all zeros.
+    start_index: Option<u32>,
 }
 
 /// Before-images of cache lines, each saved once. The buffers are reused across transactions.
@@ -23,6 +33,7 @@ struct Extent {
 pub(super) struct UndoLog {
     extents: Vec<Extent>,
     bytes: Vec<CacheLine>,
+    pub(super) images: WholePages,
 }
 
 /// Consecutive cache lines with their contents before the transaction.
@@ -63,9 +74,23 @@ impl UndoLog {
         self.extents.push(Extent {
             first,
             lines: lines.len() as u32,
-            start_index: self.bytes.len() as u32,
+            start_index: Some(self.bytes.len() as u32),
         });
         self.bytes.extend_from_slice(lines);
+    }
+
+    /// Like [`save`](Self::save), for cache lines within a page that has an image or is all zeros.
+    pub(super) fn save_in_image(&mut self, lines: Range<usize>) {
+        self.extents.push(Extent {
+            first: CacheLineNumber(lines.start as u64),
+            lines: lines.len() as u32,
+            start_index: None,
+        });
+    }
+
+    /// Returns the number of saved cache lines.
+    pub(super) fn lines(&self) -> usize {
+        self.extents.iter().map(|it| it.lines as usize).sum()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -74,10 +99,24 @@ impl UndoLog {
 
     /// Iterates over all extents in unspecified order.
     pub(super) fn extents(&self) -> impl Iterator<Item = SavedExtent<'_>> {
-        self.extents.iter().map(|extent| SavedExtent {
-            first: extent.first,
-            lines: &self.bytes[extent.start_index as usize..][..extent.lines as usize],
-        })
+        self.extents.iter().map(
+            |&Extent {
+                 first,
+                 lines,
+                 start_index,
+             }| {
+                let saved = match start_index {
+                    Some(index) => &self.bytes[index as usize..],
+                    None => {
+                        let image = first.page().and_then(|page| self.images.get(page));
+                        let image = image.unwrap_or(&ZEROS);
+                        &image.as_chunks().0[first.0 as usize % CACHE_LINES_PER_PAGE..]
+                    }
+                };
+                let lines = &saved[..lines as usize];
+                SavedExtent { first, lines }
+            },
+        )
     }
 
     /// Iterates over all extents in ascending address order.

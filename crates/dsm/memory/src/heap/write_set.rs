@@ -17,6 +17,7 @@
 use std::ops::Range;
 use std::slice;
 
+use bytes::Bytes;
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageNumber, WriteSet};
@@ -29,6 +30,10 @@ use crate::simd_compare::CacheLine;
 /// four-byte header plus decoding time worth a few more bytes. With this limit, adjacent numbers in
 /// which only the low bytes changed form one extent.
 const GAP_BYTES_MAX: usize = 8;
+/// Transactions that have opened this many bytes reuse the buffer of an earlier write set.
+const REUSED_BYTES_MIN: usize = 1 << 20;
+/// Number of buffers that a program needs if it alternates between two arrays.
+const SPARE_BUFFERS_MAX: usize = 3;
 
 impl HeapMemory {
     /// Returns whether the transaction opened or overwrote anything, even without changing it.
@@ -55,6 +60,34 @@ impl HeapMemory {
     /// Returns the bytes that the transaction changed or wrote blindly, which may be none. The
     /// transaction remains in progress.
     pub fn write_set(&mut self) -> WriteSet {
+        self.build_write_set(false)
+    }
+
+    /// Like [`write_set`](Self::write_set), but includes every byte of a page that was opened in
+    /// full and has changed. This is faster, because the comparison ends at the first difference.
+    pub fn coarse_write_set(&mut self) -> WriteSet {
+        let bytes = self.undo.lines() * CACHE_LINE_BYTES;
+        if bytes < REUSED_BYTES_MIN {
+            return self.build_write_set(true);
+        }
+        let unused = self.spare.iter().position(Bytes::is_unique);
+        let mut buffer = Vec::from(
+            unused
+                .and_then(|it| self.spare.remove(it))
+                .unwrap_or_default(),
+        );
+        // The headers take less than 1/256 of a write set of whole pages.
+        if buffer.capacity() < bytes + bytes / 256 {
+            buffer = plurix_sys::mapping::large_buffer(bytes + bytes / 256);
+        }
+        self.builder.set_buffer(buffer);
+        let writes = self.build_write_set(true);
+        self.spare.push_front(writes.as_bytes().clone());
+        self.spare.truncate(SPARE_BUFFERS_MAX);
+        writes
+    }
+
+    fn build_write_set(&mut self, is_coarse: bool) -> WriteSet {
         let Self {
             memory,
             table,
@@ -62,20 +95,26 @@ impl HeapMemory {
             blind_writes,
             comparer,
             builder,
-            pending: _,
+            ..
         } = self;
         let mut push = |extent: Range<usize>| {
             let page = PageNumber::containing(extent.start as u64);
             let offset = extent.start % PAGE_BYTES;
             // SAFETY: `&mut self` excludes writers, and every page in the undo log is present.
             let bytes = unsafe { memory.array::<PAGE_BYTES>(extent.start - offset) };
-            builder.push(page, offset, &bytes[offset..offset + extent.len()]);
+            match extent.len() {
+                PAGE_BYTES => builder.push_page(page, bytes),
+                length => builder.push(page, offset, &bytes[offset..offset + length]),
+            }
         };
         let mut overwritten = super::blind_writes::Cursor::new(blind_writes);
         let mut pending: Option<Range<usize>> = None;
         let drops_silent_stores = mutant::triggers(Mutant::DropSilentStores);
         for extent in undo.sorted().flat_map(|extent| extent.split_by_page()) {
             let range = extent.range();
+            if pending.as_ref().is_some_and(|it| it.end >= range.end) {
+                continue;
+            }
             // SAFETY: the cache lines are in a present page, and `&mut self` excludes writers
             // during the comparison.
             let current: &[CacheLine] = unsafe {
@@ -83,7 +122,14 @@ impl HeapMemory {
             };
             // Large opened ranges are often unchanged, so compare the whole extent first.
             let is_long = extent.lines.len() > 1 && !drops_silent_stores;
-            if is_long && current == extent.lines && !overwritten.overlaps(&range) {
+            let page = range.start / PAGE_BYTES;
+            let is_whole = is_coarse && table.read(page) & table.saved(page) == u64::MAX;
+            if (is_long || is_whole) && current == extent.lines && !overwritten.overlaps(&range) {
+                continue;
+            }
+            if is_whole {
+                let whole = page * PAGE_BYTES..(page + 1) * PAGE_BYTES;
+                pending.replace(whole).into_iter().for_each(&mut push);
                 continue;
             }
             for ((line, before), current) in extent.iter_lines().zip(current) {
@@ -143,11 +189,29 @@ impl HeapMemory {
             // separate allocation.
             unsafe { self.memory.store(start, bytes) };
         }
-        self.finish();
+        self.end();
     }
 
     /// Ends the transaction and keeps its writes.
     pub fn finish(&mut self) {
+        self.table.for_each_touched(|page, _| {
+            if self.table.saved(page.0 as usize) != 0 {
+                self.table.set_zero(page, false);
+                self.undo.images.remove(page);
+            }
+        });
+        self.end();
+    }
+
+    /// Like [`finish`](Self::finish), but keeps the whole pages in `writes` as the before-images of
+    /// later transactions. `writes` must be the transaction's complete write set.
+    pub fn finish_retained(&mut self, writes: &WriteSet) {
+        self.end();
+        writes.pages().for_each(|it| self.table.set_zero(it, false));
+        self.undo.images.add(writes, |_, _| {});
+    }
+
+    fn end(&mut self) {
         self.table.clear_touched();
         self.undo.clear();
         self.blind_writes.clear();

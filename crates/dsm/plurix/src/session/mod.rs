@@ -33,13 +33,17 @@ impl ServiceTarget for Shared {
         })
     }
 
-    fn has_dirty_pages(&self) -> bool {
-        let mut has_dirty_pages = false;
+    fn recalls(&self) -> Option<(bool, Option<std::os::fd::OwnedFd>)> {
+        let mut recalls = None;
         self.try_poll(|driver| {
-            has_dirty_pages = driver.machine.needs_write_back();
+            let is_retaining = driver.machine.retains_writes();
+            recalls = Some((
+                is_retaining,
+                is_retaining.then(|| driver.socket()).flatten(),
+            ));
             true
         });
-        has_dirty_pages
+        recalls
     }
 }
 

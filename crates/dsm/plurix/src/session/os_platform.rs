@@ -86,7 +86,8 @@ impl Platform for OsPlatform {
         std::thread::Builder::new()
             .name("plurix-service".to_owned())
             .spawn(move || {
-                let pause = || std::thread::park_timeout(service.period());
+                let mut is_retaining = false;
+                let pause = || service.pause(&mut is_retaining);
                 driver_lock::run_service(pause, || service.poll());
             })
             .map(Some)

@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use plurix_protocol::station::Outcome;
-use plurix_wire::message::{COMMIT_BYTES_MAX, CommitRejection};
+use plurix_wire::WriteSet;
+use plurix_wire::message::CommitRejection;
 use tracing::debug_span;
 use tracing::field::Empty;
 
@@ -232,16 +233,21 @@ impl Station {
     }
 
     fn commit(&mut self, on_commit: CommitCallbacks, guarantees: Guarantees) -> Result<Attempt> {
-        let changed = self.pages.has_writes();
-        let writes = if changed {
-            self.pages.write_set()
-        } else {
-            Default::default()
-        };
+        let (mut writes, mut limit) = (WriteSet::EMPTY, 0);
+        if self.pages.has_writes() {
+            let driver = self.shared.driver();
+            let is_coarse = driver.machine.retains_whole_pages();
+            limit = driver.machine.commit_bytes_max();
+            drop(driver);
+            writes = match is_coarse {
+                true => self.pages.coarse_write_set(),
+                false => self.pages.write_set(),
+            };
+        }
         if let Some(WriteHook(hook)) = &mut self.write_hook {
             hook(&writes);
         }
-        let (bytes, limit) = (writes.as_bytes().len(), COMMIT_BYTES_MAX);
+        let bytes = writes.as_bytes().len();
         if bytes > limit {
             self.shared.driver().machine.abort(&mut self.pages);
             return Err(ErrorKind::TooLarge { bytes, limit }.into());

@@ -323,6 +323,10 @@ pub struct TeamOptions {
     /// arrives late then gets [`TeamError::Finished`]. By default the last station to leave removes
     /// the team, and a station that arrives later starts a new run.
     pub retain: bool,
+    /// Let the contents of the regions be lost as soon as any station has finished. In invalidate
+    /// mode, a transactional team then does not send its remaining pages to the page server.
+    /// Default: off.
+    pub discard_regions: bool,
 }
 
 impl TeamOptions {
@@ -352,6 +356,7 @@ impl TeamOptions {
             fingerprint: None,
             announce_resume: true,
             retain: false,
+            discard_regions: false,
         }
     }
 

@@ -5,6 +5,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use plurix_memory::{AccessError, Exclusive, HeapSlices, Shared as SharedSlice};
+use plurix_protocol::station::InstallPages as _;
+use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use super::access::fetch;
@@ -28,6 +30,8 @@ pub(crate) struct FetchState {
     poison: Option<Retry>,
     /// The pages that missed, each with its wait time.
     pub(crate) misses: Vec<(PageNumber, Duration)>,
+    /// The last page of the latest slice that missed.
+    last_page: Option<PageNumber>,
 }
 
 impl Transaction<'_> {
@@ -39,7 +43,7 @@ impl Transaction<'_> {
             shared: self.shared,
             fetch_state: Mutex::new(FetchState {
                 poison,
-                misses: Vec::new(),
+                ..FetchState::default()
             }),
         }
     }
@@ -103,6 +107,17 @@ impl Slices<'_> {
         match access() {
             Err(AccessError::Missing { .. }) => {}
             other => return Ok(other?),
+        }
+        // Read-ahead would fetch pages beyond an isolated slice, which other stations may be
+        // writing.
+        let mut absent = pages(offset, bytes).filter(|page| !self.borrows.is_present(*page));
+        let (first, last) = (absent.next(), pages(offset, bytes).last());
+        let previous = std::mem::replace(&mut self.fetch_state.lock_unpoisoned().last_page, last);
+        if let (Some(first), Some(last)) = (first, absent.last())
+            && previous.is_none_or(|it| it.0 + 1 != first.0)
+        {
+            self.prefetch(offset, bytes);
+            (self.borrows).prepare(PageRange::new(first, last.0 - first.0 + 1));
         }
         for page in pages(offset, bytes) {
             if !self.borrows.is_present(page) {

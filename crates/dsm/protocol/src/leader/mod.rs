@@ -30,6 +30,7 @@
 //! 4. Each member is notified of joins and departures in log order.
 
 mod context;
+mod durability;
 mod events;
 mod heap_checkpoints;
 mod introspection;

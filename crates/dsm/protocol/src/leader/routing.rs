@@ -1,19 +1,18 @@
 //! Routes events to the leader's components, and orders the steps of the operations that involve
-//! several of them: joining, removing a member, starting a checkpoint, and shutting down.
+//! several of them: joining, removing a member, and shutting down.
 
 use plurix_wire::message::introspection::{Query, QueryResponse};
 use plurix_wire::message::team_checkpoint::{
     TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse,
 };
 use plurix_wire::message::{
-    IncarnationTag, Join, Member, Request, Resume, SessionRejection, StreamItem, ToLeader,
-    ToStation, Violation,
+    FETCH_PAGES_MAX, IncarnationTag, Join, Member, Request, Resume, SessionRejection, StreamItem,
+    ToLeader, ToStation, Violation,
 };
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::wal_record::Body;
-use plurix_wire::{CheckpointStrategy, CommitNumber, Generation, PageNumber};
+use plurix_wire::{CommitNumber, Generation, PageNumber};
 
-use super::heap_checkpoints::HeapCheckpoints;
 use super::invalidate_mode::{InvalidateMode, RecallReason};
 use super::pages::Waiter;
 use super::sequencer::Outcomes;
@@ -95,6 +94,14 @@ impl Leader {
 
     /// Handles a message, or parks it if it has to wait for pages.
     fn handle_or_park(&mut self, now: Time, connection: ConnectionId, message: ToLeader) {
+        if let ToLeader::Request(_, Request::Fetch { range, .. }) = &message
+            && self.cx.pages.has_owned_pages()
+        {
+            // Recall the pages now, even if the fetch has to wait for earlier ones. Their
+            // write-backs then overlap with the replies to those fetches.
+            let pages = range.pages().take(FETCH_PAGES_MAX as usize);
+            self.cx.pages.recall_ahead(pages);
+        }
         if !self.parked.must_queue(connection, &message) {
             let (sessions, cx) = (&self.sessions, &mut self.cx);
             match ParkedMessages::load_pages(connection, &message, sessions, &self.sequencer, cx) {
@@ -205,6 +212,7 @@ impl Leader {
             Request::Commit(commit) => {
                 let paused = self.invalidate.pauses_commits();
                 self.sequencer.commit(slot, commit, paused, streams, cx)?;
+                self.reveal_write_through(slot);
             }
             Request::Token { attempt_us } => {
                 // Each token request queues a grant, so check the limit on queued replies.
@@ -303,7 +311,17 @@ impl Leader {
                 return;
             };
             let result = self.sequencer.decide(slot, commit, streams, cx);
+            self.reveal_write_through(slot);
             self.finish_request(now, slot, result);
+        }
+    }
+
+    /// Records that the member's commit is visible to others, if it has just written data through.
+    fn reveal_write_through(&mut self, slot: Slot) {
+        if let Some(number) = self.sequencer.written_through.take()
+            && !mutant::triggers(Mutant::HideWriteThrough)
+        {
+            self.invalidate.reveal(slot, number, &self.sessions);
         }
     }
 
@@ -507,88 +525,5 @@ impl Leader {
             self.refuse(client, SessionRejection::ShuttingDown);
         }
         self.cx.emit(Command::Shutdown { connection });
-    }
-
-    fn notify_durable(&mut self, now: Time) {
-        self.teams.acknowledge(&mut self.cx);
-        let is_awaited = self.streams.notify_durable(&self.sessions, &self.cx);
-        if is_awaited || self.teams.awaits_durability(&self.cx) {
-            self.make_durable(now);
-        }
-    }
-
-    /// Starts a sync or, in invalidate mode, a checkpoint. Members that start to wait while a sync
-    /// is in progress share the next one.
-    fn make_durable(&mut self, now: Time) {
-        if self.cx.is_invalidate_mode() {
-            self.checkpoints.expedite();
-            self.request_checkpoint(now);
-        } else if self.cx.log.start_sync() {
-            self.cx.emit(Command::Sync);
-        }
-    }
-
-    /// Evicts pages if memory use is over the limit. If that is not enough, requests a checkpoint
-    /// so that dirty pages become evictable.
-    pub(super) fn relieve_memory_pressure(&mut self, now: Time) {
-        let pages = &mut self.cx.pages;
-        if pages.is_over_limit() {
-            pages.evict(self.cx.log.checkpoint.number);
-            let helps = pages.is_over_limit() && pages.checkpoint.dirty_count() > 0;
-            if helps && self.checkpoints.can_relieve_pressure(now) {
-                self.request_checkpoint(now);
-            }
-        }
-    }
-
-    /// Advances the team checkpoints. If a team has committed since commit `before`, starts to make
-    /// that commit durable, and requests a heap checkpoint if one is due.
-    fn advance_teams(&mut self, now: Time, before: CommitNumber) {
-        self.teams.advance(now, &mut self.streams, &mut self.cx);
-        let has_committed = self.last_commit() > before;
-        if has_committed && HeapCheckpoints::is_due_after_team_commit(&self.cx) {
-            self.request_checkpoint(now);
-        }
-        // Invalidate mode makes commits durable by the heap checkpoint that was just requested.
-        if self.teams.awaits_durability(&self.cx) && !self.cx.is_invalidate_mode() {
-            self.make_durable(now);
-        }
-    }
-
-    /// Starts a checkpoint now, or as soon as the one in progress completes.
-    pub(super) fn request_checkpoint(&mut self, now: Time) {
-        self.checkpoints.request();
-        self.checkpoint_if_due(now);
-    }
-
-    pub(super) fn checkpoint_if_due(&mut self, now: Time) {
-        if !self.is_stopping
-            && !self.teams.blocks_heap_checkpoint()
-            && let Some((strategy, pacing)) = self.checkpoints.take_due(now, &self.cx)
-        {
-            self.begin_checkpoint(now, strategy, pacing);
-        }
-    }
-
-    pub(super) fn begin_checkpoint(&mut self, now: Time, strategy: CheckpointStrategy, pace: Span) {
-        // A blocking checkpoint handles no messages, so owned pages must be recalled first.
-        let (reason, cx) = (RecallReason::BlockingCheckpoint, &mut self.cx);
-        let is_blocking = strategy == CheckpointStrategy::Blocking;
-        if is_blocking && !self.invalidate.start_full_recall(reason, cx) {
-            return self.checkpoints.restart_interval(now);
-        }
-        let changed = self.checkpoints.begin(now, strategy, pace, cx);
-        let snooped_percent = match cx.is_invalidate_mode() {
-            true => self.invalidate.take_snooped_percent(changed, &cx.pages),
-            false => self.teams.take_snooped_percent(),
-        };
-        cx.pages.recall_all();
-        let state = self.encode_state();
-        self.cx.emit(Command::BeginCheckpoint {
-            position: self.cx.log.stamp(),
-            state,
-            strategy,
-            snooped_percent,
-        });
     }
 }

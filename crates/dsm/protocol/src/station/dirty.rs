@@ -9,31 +9,50 @@
 //! The writes are stored separately from the page memory, so that the driver can write them back
 //! while a transaction is running.
 //!
-//! **Invariant**: a page's write-back contains every byte that this station's commits have modified
+//! With independent checkpoints, a page that was recalled for another station is *shared* for a
+//! number of commits, which send its writes along. The leader forwards those to the page's readers,
+//! which saves them a miss and a recall in every phase. This is competitive updating (Karlin et
+//! al., "Competitive snoopy caching", Algorithmica 3, 1988).
+//!
+//! **Invariant**: a page's write-back contains every byte that this station's commits have retained
 //! since the page's previous write-back, up to the latest commit that the leader has confirmed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use plurix_wire::message::{PageRange, Request, StreamItem, Welcome, WriteBack};
+use plurix_wire::message::{
+    COMMIT_BYTES_MAX, Commit, PageRange, Request, StreamItem, Welcome, WriteBack,
+};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{
-    Coherence, CommitNumber, CommitSequence, PAGE_BYTES, PageNumber, StationCheckpoints, WriteSet,
+    Coherence, CommitNumber, CommitSequence, PAGE_BYTES, PageNumber, Section, StationCheckpoints,
+    WriteSet, WriteSetBuilder,
 };
 
-use super::Station;
 use super::overlay::Overlay;
 use super::send_queue::PendingCommit;
+use super::{PageMemory, Station};
 use crate::page_set::PageSet;
 
 /// Maximum number of pages per write-back message. The limit is high enough that the dirty pages
 /// almost always fit in one message and become visible atomically. It is low enough that the
 /// message fits even if every second byte was modified.
 const WRITE_BACK_PAGES_MAX: usize = 4096;
+/// Number of commits to a recalled page that treat it as shared. The next one retains the page
+/// again, which tests whether another station still reads it.
+const SHARED_COMMITS: u8 = u8::MAX;
+/// Maximum number of bytes that a commit writes through. More data travels faster by recalls,
+/// because the leader forwards each recalled page as it arrives, but a commit only when it is
+/// complete.
+const WRITE_THROUGH_BYTES_MAX: usize = 256 << 10;
+/// Writes to a shared page that are at most this long are always sent. They are typically flags.
+const SMALL_WRITE_BYTES: usize = 256;
+/// Maximum size of a commit whose data stays at the station, in bytes.
+const RETAINED_COMMIT_BYTES_MAX: usize = 16 << 30;
 
 /// Committed writes that the leader does not have yet.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct DirtyPages {
-    pub(super) coherence: Coherence,
+    coherence: Coherence,
     checkpoints: StationCheckpoints,
     changes: Overlay,
     /// The writes of commits up to and including this one have already been retained or written
@@ -45,6 +64,8 @@ pub(super) struct DirtyPages {
     abandoned: Vec<PendingCommit>,
     /// Pages recalled while commits were in flight. Those commits may be ordered before the recall.
     recalled: PageSet,
+    /// The shared pages, each with the number of further commits that treat it as shared.
+    shared: BTreeMap<PageNumber, u8>,
 }
 
 impl DirtyPages {
@@ -66,11 +87,54 @@ impl DirtyPages {
         }
     }
 
-    fn add(&mut self, number: CommitNumber, writes: &WriteSet) {
+    fn is_independent(&self) -> bool {
+        (self.coherence, self.checkpoints)
+            == (Coherence::Invalidate, StationCheckpoints::Independent)
+    }
+
+    /// Decides which writes of a new commit request are sent, and which are retained.
+    pub(super) fn divide(&mut self, commit: &mut Commit) {
+        if self.coherence != Coherence::Invalidate {
+            return;
+        }
+        let size = |section: &Section<'_>| section.encoded().len();
+        let is_shared = |section: &Section<'_>| self.shared.contains_key(&section.page());
+        let fits = self.shared.len() * PAGE_BYTES <= WRITE_THROUGH_BYTES_MAX || {
+            let shared = commit.writes.sections().filter(is_shared);
+            shared.map(|it| size(&it)).sum::<usize>() <= WRITE_THROUGH_BYTES_MAX
+        };
+        let mut budget = WRITE_THROUGH_BYTES_MAX;
+        commit.retain(|section| {
+            let Some(commits) = self.shared.get_mut(&section.page()) else {
+                return false;
+            };
+            *commits -= 1;
+            if *commits == 0 {
+                self.shared.remove(&section.page());
+            }
+            let is_sent = (fits || size(section) <= SMALL_WRITE_BYTES) && size(section) <= budget;
+            budget -= if is_sent { size(section) } else { 0 };
+            is_sent
+        });
+    }
+
+    /// Ends a committed transaction in `memory`.
+    pub(super) fn keep_writes(&self, commit: &Commit, memory: &mut impl PageMemory) {
+        match self.is_independent() {
+            true => memory.finish_retained(&commit.writes),
+            false => memory.finish(),
+        }
+    }
+
+    fn add(&mut self, number: CommitNumber, commit: &Commit) {
         // Skip a commit that was already added, because results are redelivered after a reconnect.
         if number > self.latest_commit {
             self.latest_commit = number;
-            self.changes.add(writes);
+            self.changes.add(&commit.writes);
+            // The leader had all earlier writes to these pages before it accepted the commit.
+            for page in commit.sent_writes().pages() {
+                self.changes.remove(page);
+            }
         }
     }
 }
@@ -82,10 +146,14 @@ impl Station {
         match item {
             StreamItem::Committed { sequence, number } => self.retain_writes(*sequence, *number),
             StreamItem::Rejected { sequence, .. } => self.remove_abandoned(*sequence),
-            StreamItem::Recall(ranges) if ranges.is_empty() => self.write_back_all(),
-            StreamItem::Recall(ranges) => {
+            StreamItem::Recall { ranges, .. } if ranges.is_empty() => self.write_back_all(),
+            StreamItem::Recall { ranges, is_shared } => {
                 let pages: Vec<_> = ranges.iter().copied().flat_map(PageRange::pages).collect();
                 self.handle_recall(&pages);
+                if *is_shared && self.dirty.is_independent() {
+                    let shared = pages.iter().map(|page| (*page, SHARED_COMMITS));
+                    self.dirty.shared.extend(shared);
+                }
                 if self.has_commits_in_flight() {
                     self.dirty.recalled.insert_all(pages);
                 }
@@ -104,17 +172,44 @@ impl Station {
         let found = current
             .or_else(|| self.pipeline.get(sequence))
             .or_else(|| self.dirty.abandoned.iter().find(has_sequence));
-        let writes = found.map(|submitted| submitted.commit().writes.clone());
-        let writes = writes.unwrap_or_default();
-        self.dirty.add(number, &writes);
+        let commit = found.map(|submitted| submitted.commit().clone());
+        let commit = commit.unwrap_or_default();
+        self.dirty.add(number, &commit);
         self.remove_abandoned(sequence);
         let was_recalled = |page: &PageNumber| self.dirty.recalled.remove(*page);
-        let recalled: Vec<_> = writes.pages().filter(was_recalled).collect();
+        let retained = commit.dirty.iter().map(|it| it.page);
+        let recalled: Vec<_> = retained.filter(was_recalled).collect();
         if !recalled.is_empty() {
             self.handle_recall(&recalled);
         }
-        if self.dirty.changes.page_count() * PAGE_BYTES > self.settings.queue_bytes_max {
+        if self.dirty_pages() > self.dirty_pages_max() {
             self.write_back_all();
+        }
+    }
+
+    /// Returns the maximum number of dirty pages. With induced checkpoints, they should fit in one
+    /// write-back.
+    #[must_use]
+    pub fn dirty_pages_max(&self) -> usize {
+        match self.dirty.is_independent() {
+            true => self.settings.cache_pages_max,
+            false => self.settings.queue_bytes_max / PAGE_BYTES,
+        }
+    }
+
+    /// Returns whether most committed pages never leave the station. Finding the exact bytes that a
+    /// transaction has changed in a page then costs more than it saves.
+    #[must_use]
+    pub fn retains_whole_pages(&self) -> bool {
+        self.dirty.is_independent()
+    }
+
+    /// Returns the maximum size of a commit's write set, in bytes.
+    #[must_use]
+    pub fn commit_bytes_max(&self) -> usize {
+        match self.dirty.is_independent() {
+            true => RETAINED_COMMIT_BYTES_MAX,
+            false => COMMIT_BYTES_MAX,
         }
     }
 
@@ -147,17 +242,32 @@ impl Station {
             if writes.is_empty() {
                 return;
             }
-            let through = self.dirty.latest_commit;
-            let message = WriteBack { through, writes };
-            self.dirty.unacknowledged.push_back(message.clone());
-            self.request(Request::WriteBack(message));
+            self.send_write_back(writes);
         }
+    }
+
+    fn send_write_back(&mut self, writes: WriteSet) {
+        let through = self.dirty.latest_commit;
+        let message = WriteBack { through, writes };
+        self.dirty.unacknowledged.push_back(message.clone());
+        self.request(Request::WriteBack(message));
     }
 
     /// Writes back all dirty pages.
     pub fn write_back_all(&mut self) {
-        let pages: Vec<_> = self.dirty.changes.page_numbers().collect();
-        self.write_back(&pages);
+        self.write_back(&self.dirty.changes.page_numbers());
+    }
+
+    /// Gives up the retained writes to `range`, whose contents become undefined.
+    pub fn discard_dirty(&mut self, range: PageRange) {
+        let mut pages = self.dirty.changes.page_numbers();
+        pages.retain(|page| range.contains(*page) && self.dirty.changes.remove(*page));
+        // The leader still needs a write-back to end the ownership, for which one byte suffices.
+        let mut writes = WriteSetBuilder::new();
+        pages.iter().for_each(|page| writes.push(*page, 0, &[0]));
+        if !pages.is_empty() {
+            self.send_write_back(writes.finish());
+        }
     }
 
     /// Resends unacknowledged write-backs after the session has resumed.
@@ -189,8 +299,7 @@ impl Station {
         changes.page_count() > 0 || !unacknowledged.is_empty() || !abandoned.is_empty()
     }
 
-    /// Returns the number of pages with writes that exist only on this station. Used by test
-    /// oracles.
+    /// Returns the number of pages with writes that exist only on this station.
     #[must_use]
     pub fn dirty_pages(&self) -> usize {
         self.dirty.changes.page_count()

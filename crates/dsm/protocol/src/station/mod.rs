@@ -35,6 +35,7 @@ mod priority_token;
 mod send_queue;
 mod session;
 mod subscriptions;
+mod whole_pages;
 
 use std::collections::BTreeMap;
 
@@ -58,6 +59,7 @@ use prefetch::ReadAheadWindow;
 use priority_token::PriorityToken;
 use send_queue::{PendingCommit, SendQueue};
 pub use session::StreamError;
+pub use whole_pages::WholePages;
 
 /// Configuration of a [`Station`].
 #[derive(Debug, Clone)]
@@ -411,14 +413,15 @@ impl Station {
         let session = self.session.as_mut().expect("a transaction has a session");
         session.sequence = session.sequence.next();
         let (tag, sequence) = (session.tag(), session.sequence);
-        let commit = Commit {
+        let mut commit = Commit {
             acknowledged: session.acknowledged,
             follows,
             reads,
             ..Commit::new(sequence, snapshot, writes)
         };
+        self.dirty.divide(&mut commit);
         self.send_commit(sequence);
-        PendingCommit::new(tag, commit, self.dirty.coherence)
+        PendingCommit::new(tag, commit)
     }
 
     fn is_between_transactions(&self) -> bool {
@@ -463,7 +466,7 @@ impl Station {
         session.acknowledged = commit.sequence;
         if let Some(result) = self.cache.take_sole_result() {
             match result {
-                Ok(_) => memory.finish(),
+                Ok(_) => self.dirty.keep_writes(commit, memory),
                 Err(_) => memory.rollback(),
             }
             return result;
@@ -476,7 +479,7 @@ impl Station {
             // Updates ordered before this commit may overwrite its writes, so `apply` reapplies the
             // writes at their position in the commit order.
             match self.cache.commit_result(commit.sequence) {
-                Some(Ok(_)) => memory.finish(),
+                Some(Ok(_)) => self.dirty.keep_writes(commit, memory),
                 _ => memory.rollback(),
             }
             self.cache.apply(memory, Some(commit))

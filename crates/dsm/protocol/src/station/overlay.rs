@@ -4,11 +4,18 @@ use std::collections::BTreeMap;
 
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber, WriteSet, WriteSetBuilder};
 
+use super::WholePages;
+
 const WORD_BITS: usize = 64;
 
 /// Merged write sets. Memory use is proportional to the number of modified pages.
 #[derive(Debug, Clone, Default, Hash)]
-pub(super) struct Overlay(BTreeMap<PageNumber, Box<PageOverlay>>);
+pub(super) struct Overlay {
+    /// Pages that were recently replaced in full. They are not copied.
+    whole: WholePages,
+    /// All other pages.
+    merged: BTreeMap<PageNumber, Box<PageOverlay>>,
+}
 
 /// The modified bytes of one page, and a bitmap of their offsets.
 #[derive(Debug, Clone, Hash)]
@@ -20,29 +27,38 @@ struct PageOverlay {
 impl Overlay {
     /// Merges `writes` into the overlay, overwriting earlier values.
     pub(super) fn add(&mut self, writes: &WriteSet) {
-        for section in writes.sections() {
-            let overlay = self.0.entry(section.page()).or_insert_with(|| {
+        self.whole.add(writes, |earlier, section| {
+            let overlay = self.merged.entry(section.page()).or_insert_with(|| {
                 Box::new(PageOverlay {
                     bytes: [0; PAGE_BYTES],
                     changed: [0; PAGE_BYTES / WORD_BITS],
                 })
             });
+            if let Some(bytes) = earlier {
+                overlay.bytes = *bytes;
+                overlay.mark(0, PAGE_BYTES);
+            }
             section.apply(&mut overlay.bytes);
             for extent in section.extents() {
                 let offset = usize::from(extent.offset);
                 overlay.mark(offset, offset + extent.bytes.len());
             }
+        });
+        if !self.merged.is_empty() {
+            for section in writes.sections().filter(|it| it.whole_page().is_some()) {
+                self.merged.remove(&section.page());
+            }
         }
     }
 
-    /// Discards the writes to `page`.
-    pub(super) fn remove(&mut self, page: PageNumber) {
-        self.0.remove(&page);
+    /// Discards the writes to `page`. Returns whether there were any.
+    pub(super) fn remove(&mut self, page: PageNumber) -> bool {
+        self.whole.remove(page) || self.merged.remove(&page).is_some()
     }
 
     /// Returns the number of modified pages.
     pub(super) fn page_count(&self) -> usize {
-        self.0.len()
+        self.whole.pages().len() + self.merged.len()
     }
 
     /// Removes and returns the writes to the next `max_pages` modified pages in `pages`, which must
@@ -53,25 +69,28 @@ impl Overlay {
         max_pages: usize,
     ) -> WriteSet {
         let mut builder = WriteSetBuilder::new();
-        let overlays = pages.filter_map(|page| Some((page, self.0.remove(&page)?)));
-        for (page, overlay) in overlays.take(max_pages) {
-            overlay.write(page, &mut builder);
-        }
+        let taken = pages.filter(|page| {
+            if let Some(bytes) = self.whole.get(*page) {
+                builder.push_page(*page, bytes);
+            } else if let Some(overlay) = self.merged.get(page) {
+                overlay.write(*page, &mut builder);
+            }
+            self.remove(*page)
+        });
+        taken.take(max_pages).for_each(drop);
         builder.finish()
     }
 
     /// Returns the modified pages in ascending order.
-    pub(super) fn page_numbers(&self) -> impl Iterator<Item = PageNumber> {
-        self.0.keys().copied()
+    pub(super) fn page_numbers(&self) -> Vec<PageNumber> {
+        let mut pages = Vec::from_iter(self.whole.pages().chain(self.merged.keys().copied()));
+        pages.sort_unstable();
+        pages
     }
 
     /// Converts the overlay into a single write set.
-    pub(super) fn finish(self) -> WriteSet {
-        let mut builder = WriteSetBuilder::new();
-        for (page, overlay) in self.0 {
-            overlay.write(page, &mut builder);
-        }
-        builder.finish()
+    pub(super) fn finish(mut self) -> WriteSet {
+        self.take(&mut self.page_numbers().into_iter(), usize::MAX)
     }
 }
 
@@ -127,6 +146,8 @@ mod tests {
             let mut overlay = Overlay::default();
             let (mut one_by_one, mut merged) = ([0; PAGE_BYTES], [0; PAGE_BYTES]);
             for (offset, length, value) in writes {
+                let offset = if length % 3 == 0 { 0 } else { offset };
+                let length = if length % 3 == 0 { PAGE_BYTES } else { length };
                 let length = length.min(PAGE_BYTES - offset);
                 let set = WriteSet::single(PageNumber(4), offset, &vec![value; length]);
                 set.sections().for_each(|section| section.apply(&mut one_by_one));

@@ -32,6 +32,11 @@ pub trait PageMemory: InstallPages {
     }
     /// Ends the transaction and keeps its writes.
     fn finish(&mut self);
+    /// Like [`finish`](Self::finish), for a commit whose complete write set the station retains.
+    /// The memory may share the buffer of `writes`, to avoid copying before-images.
+    fn finish_retained(&mut self, _writes: &WriteSet) {
+        self.finish();
+    }
     /// Ends the transaction and undoes its writes.
     fn rollback(&mut self);
     /// Ends the transaction and keeps its writes as the pending writes of a pipelined commit.

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use plurix_wire::message::{Commit, IncarnationTag, Request, ToLeader};
-use plurix_wire::{Coherence, CommitSequence, Generation};
+use plurix_wire::{CommitSequence, Generation};
 
 use crate::state_hash::Unhashed;
 
@@ -66,10 +66,7 @@ pub(super) struct PendingCommit {
 }
 
 impl PendingCommit {
-    pub(super) fn new(tag: IncarnationTag, mut commit: Commit, coherence: Coherence) -> Self {
-        if coherence == Coherence::Invalidate {
-            commit.dirty = commit.written_cache_lines().collect();
-        }
+    pub(super) fn new(tag: IncarnationTag, commit: Commit) -> Self {
         let message = ToLeader::Request(tag, Request::Commit(commit));
         Self { message }
     }

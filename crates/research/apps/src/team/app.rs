@@ -224,7 +224,7 @@ impl<P: TeamProgram> Task for StationTask<P> {
             // the team does neither.
             team.fingerprint = Some(0);
             team.announce_resume = false;
-            team.retain = true;
+            (team.retain, team.discard_regions) = (true, true);
             Ok((program, team))
         })?;
         if number >= u64::from(team.stations) {

@@ -167,6 +167,7 @@ impl Sequencer {
             .map(|station| {
                 let (reads, writes) = transaction(&mut self.random, station);
                 let commit = Commit {
+                    sent: None,
                     sequence: self.sequence,
                     acknowledged: CommitSequence(self.sequence.0 - 1),
                     snapshot,

@@ -133,10 +133,10 @@ pub(crate) fn check_station(
         "a station has {pages} pages, but the heap has only {heap}"
     );
     require!(
-        station.dirty_pages() * PAGE_BYTES <= settings.queue_bytes_max,
-        "a station retains {} dirty pages, but the limit is {} bytes",
+        station.dirty_pages() <= station.dirty_pages_max(),
+        "a station retains {} dirty pages, but the limit is {}",
         station.dirty_pages(),
-        settings.queue_bytes_max
+        station.dirty_pages_max()
     );
     let version_store = leader.version_store_bytes_max as u64;
     let whole = pages * MERGED_BYTES_MAX + version_store;

@@ -120,6 +120,7 @@ impl Client {
             Pending::Write(value) => {
                 let (page, offset) = slot_of(index);
                 Request::Commit(Commit {
+                    sent: None,
                     sequence: CommitSequence(self.sequence),
                     acknowledged: CommitSequence(self.sequence - 1),
                     snapshot: self.through,

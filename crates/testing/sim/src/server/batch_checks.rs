@@ -33,7 +33,7 @@ impl World {
                 }
                 StreamItem::Rejected { .. }
                 | StreamItem::Invalidated(_)
-                | StreamItem::Recall(_)
+                | StreamItem::Recall { .. }
                 | StreamItem::WriteBackAck
                 | StreamItem::Joined(_)
                 | StreamItem::Left(_)

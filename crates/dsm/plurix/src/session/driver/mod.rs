@@ -4,6 +4,8 @@
 //! service thread while the program computes. A commit or a page miss therefore needs no thread
 //! switch.
 
+mod leave;
+
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
@@ -30,8 +32,6 @@ const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// The back-off is the duration of the outage divided by this value, so it lengthens the outage by
 /// at most that fraction.
 const BACKOFF_DIVISOR: u32 = 8;
-/// Maximum time that a leaving station waits for the write-back of its dirty pages.
-const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence from the leader, the station looks for a new leader in the background.
 /// The time doubles whenever the search finds the same leader, which was therefore only slow.
 const SEARCH_AFTER: Duration = Duration::from_millis(300);
@@ -331,6 +331,11 @@ impl Driver {
         (self.metrics.messages, bytes.unwrap_or(0))
     }
 
+    /// See [`Link::socket`].
+    pub(crate) fn socket(&self) -> Option<std::os::fd::OwnedFd> {
+        self.connection.as_ref()?.socket()
+    }
+
     /// Sends pending messages without receiving. The next read reports any error.
     pub(crate) fn send_pending(&mut self) {
         if let Some(connection) = &mut self.connection {
@@ -558,33 +563,6 @@ impl Driver {
         self.outage.backoff = (outage / BACKOFF_DIVISOR).clamp(BACKOFF_MIN, self.backoff_max());
         self.outage.retry_at = now + self.outage.backoff;
         Ok(())
-    }
-
-    /// Closes the session gracefully, on a best-effort basis.
-    pub(crate) fn leave(&mut self) {
-        self.write_back_all();
-        self.machine.leave();
-        // If this message is lost, the leader notices the closed connection.
-        self.send_pending();
-        self.connection = None;
-    }
-
-    /// Writes back all dirty pages, of which this station may have the only copy, and waits until
-    /// the page server has them.
-    pub(crate) fn write_back_all(&mut self) {
-        let begin = self.platform.now();
-        while self.machine.needs_write_back()
-            && self.connection.is_some()
-            && self.platform.now() - begin < WRITE_BACK_TIMEOUT
-        {
-            self.machine.write_back_all();
-            if self.step(false).is_err() {
-                return;
-            }
-            if let Some(connection) = &mut self.connection {
-                let _ = connection.wait(BACKOFF_MIN);
-            }
-        }
     }
 }
 

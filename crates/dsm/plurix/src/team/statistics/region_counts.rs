@@ -109,9 +109,10 @@ impl RegionTable {
 
     /// Records the write set of a transaction that is about to commit.
     pub(crate) fn record_commit(&mut self, writes: &WriteSet) {
+        let sizes = Vec::from_iter(writes.sections().map(|it| (it.page(), it.encoded().len())));
         for (range, counts) in &mut self.0 {
-            let sections = writes.sections().filter(|it| range.contains(it.page()));
-            let bytes: u64 = sections.map(|it| it.encoded().len() as u64).sum();
+            let sizes = sizes.iter().filter(|it| range.contains(it.0));
+            let bytes: u64 = sizes.map(|it| it.1 as u64).sum();
             counts.bytes += bytes;
             counts.diffs += u64::from(bytes > 0);
         }

@@ -62,7 +62,8 @@ pub(super) fn run(
     finish: &mut Finish<'_>,
 ) -> Result<Report<OutputHandle>> {
     let rank = record::acquire_rank(station, team)?;
-    let mut reports = run_with_takeover(station, team, program, rank)?.into_iter();
+    let finished = FinishedSessions::default();
+    let mut reports = run_with_takeover(station, team, program, rank, &finished)?.into_iter();
     let mut report = reports.next().expect("this station has its own report");
     for other in reports {
         report.outputs.extend(other.outputs);
@@ -71,12 +72,31 @@ pub(super) fn run(
         report.costs.messages += other.costs.messages;
         report.costs.bytes += other.costs.bytes;
     }
-    station.transaction(|tx| {
+    let sessions = std::mem::take(&mut *finished.lock_unpoisoned());
+    let regions = station.transaction(|tx| {
         finish(tx, &report)?;
-        record::mark_finished(tx, &team.name)
+        record::mark_finished(tx, &team.name)?;
+        record::regions(tx, &team.name)
     })?;
+    // The last phase can run again, and needs the regions, until the page server knows that the
+    // team has finished.
+    station.shared.driver().write_back_all();
+    if station.shared.driver().machine.needs_write_back() {
+        return Ok(report);
+    }
+    for mut session in sessions {
+        // A checkpoint that began earlier has recalled its pages by the time of the reply.
+        if session.latest().is_ok() {
+            let mut driver = session.shared.driver();
+            (regions.iter().flatten()).for_each(|it| driver.machine.discard_dirty(it.range()));
+        }
+    }
     Ok(report)
 }
+
+/// The sessions of the workers that have finished. They stay open if closing them would write back
+/// pages that the team is about to [discard](TeamOptions::discard_regions).
+type FinishedSessions = Mutex<Vec<Station>>;
 
 /// Runs the workers of one rank until the team has finished.
 fn run_rank(
@@ -84,6 +104,7 @@ fn run_rank(
     team: &TeamOptions,
     program: &dyn ErasedProgram,
     rank: u16,
+    finished: &FinishedSessions,
 ) -> Result<Report<OutputHandle>> {
     let (timer, formed) = (RecoveryTimer::new(station), Instant::now());
     let own = record::workers_of(rank, team.stations, team.total_workers());
@@ -120,7 +141,20 @@ fn run_rank(
         timer.on_phase_end(completed, || local.sessions.regions().waited() / workers);
     };
     let work = |worker, waits: WaitClock<'_>| {
-        let body = AssertUnwindSafe(|| run_worker(program, (&local, worker), waits, &on_phase_end));
+        let body = AssertUnwindSafe(|| {
+            let mut session = local.sessions.join()?;
+            let result = run_worker(
+                &mut session,
+                program,
+                (&local, worker),
+                waits,
+                &on_phase_end,
+            )?;
+            if team.discard_regions && session.shared.driver().machine.retains_whole_pages() {
+                finished.lock_unpoisoned().push(session);
+            }
+            Ok(result)
+        });
         let result = catch_unwind(body);
         if !matches!(result, Ok(Ok(_))) {
             // Release the local workers that are waiting for this one.
@@ -213,27 +247,26 @@ fn claim_workers(
 
 /// Runs the phases of one worker.
 fn run_worker(
+    station: &mut Station,
     program: &dyn ErasedProgram,
     (local, worker): (&Arc<LocalWorkers>, usize),
     waits: WaitClock<'_>,
     on_phase_end: &dyn Fn(u64),
 ) -> Result<WorkerResult> {
-    let mut station = local.sessions.join()?;
-    let mut reported = Reported::of(&station);
+    let mut reported = Reported::of(station);
     let side = Mutex::new(SideSession::new(Arc::clone(local), worker));
     let slot = local.table.slot(worker)?;
-    large_phase::apply_journal(&mut station, local, worker)?;
+    large_phase::apply_journal(station, local, worker)?;
     let mut is_large = false;
     let mut phase = station.transaction(|tx| Ok(tx.get(slot)?.phases))?;
     if let Some(before) = phase.checked_sub(1) {
         // Repeat the barrier of the last committed phase, because this station may replace one that
         // failed while waiting there.
-        local.end_phase(&mut station, before, false)?;
+        local.end_phase(station, before, false)?;
     }
     loop {
         let context = (&**local, worker, &side);
-        let mut run =
-            |is_large| run_phase(&mut station, program, context, waits, (phase, is_large));
+        let mut run = |is_large| run_phase(station, program, context, waits, (phase, is_large));
         let outcome = match run(is_large) {
             Err(error) if matches!(error.kind(), ErrorKind::TooLarge { .. }) && !is_large => {
                 // The phase exceeded the commit size limit. Run it again with its writes journaled
@@ -244,11 +277,11 @@ fn run_worker(
             result => result?,
         };
         if is_large {
-            large_phase::apply_journal(&mut station, local, worker)?;
+            large_phase::apply_journal(station, local, worker)?;
         }
-        local.end_phase(&mut station, phase, matches!(outcome, Phase::Done(_)))?;
+        local.end_phase(station, phase, matches!(outcome, Phase::Done(_)))?;
         waits.stop();
-        local.sessions.add_statistics(&station, &mut reported);
+        local.sessions.add_statistics(station, &mut reported);
         phase += 1;
         on_phase_end(phase);
         if let Phase::Done(output) = outcome {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tracing::info;
 
-use super::run_rank;
 use super::worker_sessions::JoinConfig;
+use super::{FinishedSessions, run_rank};
 use crate::error::Result;
 use crate::station::Station;
 use crate::team::TeamError::{Fenced, Finished, Full};
@@ -27,14 +27,15 @@ pub(super) fn run_with_takeover(
     team: &TeamOptions,
     program: &dyn ErasedProgram,
     rank: u16,
+    finished: &FinishedSessions,
 ) -> Result<Vec<Report<OutputHandle>>> {
     let config = JoinConfig::for_station(station, team)?;
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let take_over = || take_over_failed(&config, team, program, &is_done);
+        let take_over = || take_over_failed(&config, team, program, &is_done, finished);
         let others = team.shrink_on_failure.then(|| scope.spawn(take_over));
         let guard = SetOnDrop(&is_done);
-        let own = run_rank(station, team, program, rank);
+        let own = run_rank(station, team, program, rank, finished);
         drop(guard);
         let others = others.map(join_scoped);
         let mut reports = vec![own?];
@@ -58,6 +59,7 @@ fn take_over_failed(
     team: &TeamOptions,
     program: &dyn ErasedProgram,
     is_done: &AtomicBool,
+    finished: &FinishedSessions,
 ) -> Result<Vec<Report<OutputHandle>>> {
     let mut reports = Vec::new();
     let mut station = config.join()?;
@@ -69,7 +71,7 @@ fn take_over_failed(
         }
         let result = record::acquire_rank(&mut station, team).and_then(|rank| {
             info!(target: "plurix::team", team = team.name, rank, "taking over the rank of a failed station");
-            run_with_takeover(&mut station, team, program, rank)
+            run_with_takeover(&mut station, team, program, rank, finished)
         });
         match result {
             Ok(result) => reports.extend(result),

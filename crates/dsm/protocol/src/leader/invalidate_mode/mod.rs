@@ -10,6 +10,9 @@
 //!     | write-back ────────────►|── page ─────────────────►|
 //! ```
 //!
+//! A commit may also carry the data of some of its pages, which are then updated as in write-update
+//! coherence. Stations use this *write-through* for pages that are recalled repeatedly.
+//!
 //! A request that needs a recalled page is parked, like one that needs a page from disk. A
 //! non-blocking checkpoint recalls all owned pages, and delays only the commits that write a page
 //! being recalled. A blocking checkpoint delays all commits until no page has an owner.
@@ -23,7 +26,7 @@
 
 use std::collections::BTreeMap;
 
-use plurix_wire::message::{PageRange, SessionRejection, StreamItem, Violation, WriteBack};
+use plurix_wire::message::{SessionRejection, StreamItem, Violation, WriteBack};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, Incarnation, PageNumber, StationCheckpoints};
 
@@ -55,8 +58,8 @@ pub(super) struct InvalidateMode {
     full_recall: Option<RecallReason>,
     /// Number of pages recalled in preparation for the next checkpoint.
     recalled_pages: Unhashed<u64>,
-    /// For each process, the latest of its commits that has been at least partly written back, so
-    /// that other stations may have seen it.
+    /// For each process, the latest of its commits that has been at least partly written back or
+    /// through, so that other stations may have seen it.
     revealed: BTreeMap<ProcessKey, CommitNumber>,
     /// The first lost commit of each incarnation whose last commits were undone.
     first_lost_commit: BTreeMap<Incarnation, CommitNumber>,
@@ -108,25 +111,31 @@ impl InvalidateMode {
         streams.check_reply_backlog(slot, cx)?;
         streams.reply(slot, StreamItem::WriteBackAck, cx);
         if let Some(newest) = pages().map(|page| cx.pages.version(page)).max() {
-            let process = ProcessKey::of(slot, sessions);
-            let revealed = self.revealed.entry(process).or_default();
-            *revealed = newest.min(changes.through).max(*revealed);
+            self.reveal(slot, newest.min(changes.through), sessions);
         }
         Ok(())
     }
 
+    /// Records that other stations may see a part of commit `number` by the member at `slot`.
+    pub(super) fn reveal(&mut self, slot: Slot, number: CommitNumber, sessions: &Sessions) {
+        let process = ProcessKey::of(slot, sessions);
+        let revealed = self.revealed.entry(process).or_default();
+        *revealed = number.max(*revealed);
+    }
+
     /// Sends the pending recalls to the pages' owners.
     pub(super) fn send_recalls(sessions: &Sessions, streams: &mut UpdateStreams, cx: &mut Context) {
-        while let Some((slot, page)) = cx.pages.next_recall() {
+        while let Some((slot, recall)) = cx.pages.next_recall() {
             if !sessions.is_occupied(slot) {
                 continue;
             }
-            streams.reply(slot, StreamItem::Recall(vec![PageRange::from(page)]), cx);
+            streams.reply(slot, recall, cx);
             if cx.settings.station_checkpoints == StationCheckpoints::Induced {
                 // Also recall all dirty pages of the other stations in the owner's process. The
                 // recalled page may depend on their commits, which they could otherwise still lose.
                 for sibling in sessions.siblings(slot) {
-                    streams.reply(sibling, StreamItem::Recall(Vec::new()), cx);
+                    let (ranges, is_shared) = (Vec::new(), false);
+                    streams.reply(sibling, StreamItem::Recall { ranges, is_shared }, cx);
                 }
             }
         }

@@ -15,6 +15,8 @@ pub(crate) struct CacheLineWriters {
 struct Writers {
     page: PageNumber,
     touched: bool,
+    /// The last commit that wrote all cache lines, which supersedes older entries of `last`.
+    whole: CommitNumber,
     last: Box<[CommitNumber; CACHE_LINES_PER_PAGE]>,
     /// The page's version when tracking began, which stands in for all earlier writers.
     baseline: CommitNumber,
@@ -41,6 +43,7 @@ impl CacheLineWriters {
             self.slots.push(Writers {
                 page,
                 touched: true,
+                whole: CommitNumber(0),
                 last,
                 baseline: CommitNumber(0),
             });
@@ -70,20 +73,26 @@ impl CacheLineWriters {
         let writers = &mut self.slots[slot as usize];
         if let Some(baseline) = baseline {
             writers.last.fill(baseline);
-            writers.baseline = baseline;
+            (writers.whole, writers.baseline) = (baseline, baseline);
         }
-        lines.indices().for_each(|line| writers.last[line] = number);
+        match lines {
+            CacheLineMask::ALL => writers.whole = number,
+            _ => lines.indices().for_each(|line| writers.last[line] = number),
+        }
     }
 
     /// Returns the commit that last wrote cache line `line`, if it is known exactly.
     pub(crate) fn last(&self, slot: u32, line: usize) -> Option<CommitNumber> {
         let writers = &self.slots[slot as usize];
-        let last = writers.last[line];
+        let last = writers.last[line].max(writers.whole);
         (last != writers.baseline).then_some(last)
     }
 
     pub(crate) fn written_since(&self, slot: u32, snapshot: CommitNumber) -> CacheLineMask {
-        let last = &self.slots[slot as usize].last;
+        let Writers { whole, last, .. } = &self.slots[slot as usize];
+        if *whole > snapshot {
+            return CacheLineMask::ALL;
+        }
         CacheLineMask((0..CACHE_LINES_PER_PAGE).fold(0, |mask, line| {
             mask | u64::from(last[line] > snapshot) << line
         }))

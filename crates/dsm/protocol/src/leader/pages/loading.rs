@@ -58,7 +58,7 @@ impl PendingLoads {
     }
 
     /// Adds a waiter for `page`. Returns `true` if it is the first.
-    fn add_waiter(&mut self, page: PageNumber, waiter: Waiter) -> bool {
+    pub(super) fn add_waiter(&mut self, page: PageNumber, waiter: Waiter) -> bool {
         let waiters = self.waiters.entry(page).or_default();
         let is_first = waiters.is_empty();
         if !waiters.contains(&waiter) {
@@ -84,7 +84,10 @@ impl PageTable {
         for page in pages {
             if self.owners.contains(page) {
                 if self.loading.add_waiter(page, waiter) {
-                    self.recall(page);
+                    self.recall(
+                        page,
+                        matches!(waiter, Waiter::Connection(_) | Waiter::Token),
+                    );
                 }
                 count += 1;
             } else if self.is_on_disk(page) {

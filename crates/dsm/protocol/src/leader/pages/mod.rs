@@ -29,7 +29,7 @@ mod tests;
 mod validation;
 
 use std::hash::{Hash, Hasher};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use plurix_wire::redo::RedoBuffer;
 use plurix_wire::{CacheLineMask, CommitNumber, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
@@ -49,6 +49,9 @@ use owners::Owners;
 use validation::LastWrite;
 
 const CHUNK_PAGES: usize = 512;
+
+/// The frame of the pages whose first commit has no data at the leader yet.
+static ZEROS: LazyLock<Arc<PageBytes>> = LazyLock::new(zeros);
 
 /// The contents and metadata of one page.
 #[derive(Debug, Clone, Default, Hash)]
@@ -148,20 +151,26 @@ impl PageTable {
     fn entry(&mut self, page: PageNumber) -> &mut Entry {
         assert!(self.contains(page), "page is outside the heap");
         let (chunk, index) = position(page);
+        if self.get(page).is_none() {
+            self.allocate_chunk(chunk);
+        }
+        &mut self.chunks[chunk].as_mut().expect("just allocated")[index]
+    }
+
+    // Not inlined, because its stack frame is so large that the caller would have to probe it.
+    #[cold]
+    #[inline(never)]
+    fn allocate_chunk(&mut self, chunk: usize) {
         if chunk >= self.chunks.len() {
             self.chunks.resize_with(chunk + 1, || None);
         }
-        let (disk, base) = (&self.disk, self.base);
-        let chunk = self.chunks[chunk].get_or_insert_with(|| {
-            Box::new(std::array::from_fn(|index| {
-                let page = page_at(chunk * CHUNK_PAGES + index);
-                Entry {
-                    last_write: disk.initial_write(page, base),
-                    ..Entry::default()
-                }
-            }))
-        });
-        &mut chunk[index]
+        self.chunks[chunk] = Some(Box::new(std::array::from_fn(|index| {
+            let page = page_at(chunk * CHUNK_PAGES + index);
+            Entry {
+                last_write: self.disk.initial_write(page, self.base),
+                ..Entry::default()
+            }
+        })));
     }
 
     fn last_write(&self, page: PageNumber) -> LastWrite {
@@ -210,7 +219,7 @@ impl PageTable {
         let writers = &mut self.cache_line_writers;
         writers.record(slot, is_fresh.then_some(previous), lines, number);
         let frame = &mut self.entry(page).frame;
-        (previous, frame.bytes.get_or_insert_with(zeros))
+        (previous, frame.bytes.get_or_insert_with(|| ZEROS.clone()))
     }
 
     /// Like [`apply`](Self::apply), but for log replay. Records no undo data and tracks versions

@@ -13,13 +13,19 @@
 //! 3. The leader's frame holds the page as of just before the first commit that was not written
 //!    back.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use plurix_wire::message::PageCacheLines;
+use plurix_wire::message::{PageCacheLines, PageRange, StreamItem};
 use plurix_wire::{CommitNumber, PageNumber, Section};
+use rustc_hash::FxHashMap;
 
 use super::{PageTable, Slot, Waiter};
+use crate::state_hash::Unordered;
+
+/// Maximum number of pages per recall. Each recall is answered separately, so the first pages can
+/// be forwarded while later ones are still arriving.
+const RECALL_PAGES_MAX: usize = 64;
 
 /// The station that has a page's dirty data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -32,9 +38,9 @@ pub(super) struct Owner {
 /// All pages that have an owner.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Owners {
-    pub(super) pages: BTreeMap<PageNumber, Owner>,
-    /// Recalls that have not been sent yet.
-    pending_recalls: VecDeque<(Slot, PageNumber)>,
+    pub(super) pages: Unordered<FxHashMap<PageNumber, Owner>>,
+    /// Recalls that have not been sent yet, each with whether another station needs the page.
+    pending_recalls: VecDeque<(Slot, PageNumber, bool)>,
 }
 
 impl Owners {
@@ -48,8 +54,11 @@ impl PageTable {
         !self.owners.pages.is_empty()
     }
 
-    pub(crate) fn owned_pages(&self) -> impl Iterator<Item = PageNumber> {
-        self.owners.pages.keys().copied()
+    /// Returns the owned pages in ascending order.
+    pub(crate) fn owned_pages(&self) -> impl Iterator<Item = PageNumber> + use<> {
+        let mut pages = Vec::from_iter(self.owners.pages.keys().copied());
+        pages.sort_unstable();
+        pages.into_iter()
     }
 
     pub(crate) fn owned_count(&self) -> usize {
@@ -64,8 +73,8 @@ impl PageTable {
 
     /// Returns the pages that the member at `slot` owns.
     pub(crate) fn owned_by(&self, slot: Slot) -> impl Iterator<Item = PageNumber> {
-        let pages = self.owners.pages.iter();
-        pages.filter_map(move |(page, owner)| (owner.slot == slot).then_some(*page))
+        let is_own = move |page: &PageNumber| self.owners.pages[page].slot == slot;
+        self.owned_pages().filter(is_own)
     }
 
     /// Returns the earliest commit of the member at `slot` that is not fully written back.
@@ -79,6 +88,10 @@ impl PageTable {
     /// the page's waiters.
     pub(crate) fn abandon_owned_page(&mut self, page: PageNumber) -> Vec<Waiter> {
         self.owners.pages.remove(&page);
+        // Eviction takes a shared frame to be in use.
+        if let Some(frame) = &mut self.entry(page).frame.bytes {
+            Arc::make_mut(frame);
+        }
         self.loading.take_waiters(page)
     }
 
@@ -100,13 +113,23 @@ impl PageTable {
 
     /// Queues a recall for every owned page.
     pub(crate) fn recall_all(&mut self) {
-        self.load(self.owned_pages().collect::<Vec<_>>(), Waiter::Prefetch);
+        self.load(self.owned_pages(), Waiter::Prefetch);
+    }
+
+    /// Recalls those of `pages` that are owned, for a station that will need them.
+    pub(crate) fn recall_ahead(&mut self, pages: impl Iterator<Item = PageNumber>) {
+        for page in pages {
+            if self.owners.contains(page) && self.loading.add_waiter(page, Waiter::Prefetch) {
+                self.recall(page, true);
+            }
+        }
     }
 
     /// Queues a recall of `page` from its owner.
-    pub(super) fn recall(&mut self, page: PageNumber) {
+    pub(super) fn recall(&mut self, page: PageNumber, is_shared: bool) {
         if let Some(owner) = self.owners.pages.get(&page) {
-            self.owners.pending_recalls.push_back((owner.slot, page));
+            let recall = (owner.slot, page, is_shared);
+            self.owners.pending_recalls.push_back(recall);
         }
     }
 
@@ -114,12 +137,23 @@ impl PageTable {
     pub(crate) fn resend_recalls(&mut self, slot: Slot) {
         let mut recalled: Vec<_> = self.owned_by(slot).collect();
         recalled.retain(|page| self.loading.contains(*page));
-        recalled.into_iter().for_each(|page| self.recall(page));
+        recalled
+            .into_iter()
+            .for_each(|page| self.recall(page, false));
     }
 
-    /// Returns the next recall to send.
-    pub(crate) fn next_recall(&mut self) -> Option<(Slot, PageNumber)> {
-        self.owners.pending_recalls.pop_front()
+    /// Returns the next recall to send, and its recipient.
+    pub(crate) fn next_recall(&mut self) -> Option<(Slot, StreamItem)> {
+        let pending = &mut self.owners.pending_recalls;
+        let &(slot, _, is_shared) = pending.front()?;
+        let alike = pending.iter().take(RECALL_PAGES_MAX);
+        let count = alike
+            .take_while(|it| (it.0, it.2) == (slot, is_shared))
+            .count();
+        let mut pages: Vec<_> = pending.drain(..count).map(|it| it.1).collect();
+        pages.sort_unstable();
+        let ranges = PageRange::coalesce(pages);
+        Some((slot, StreamItem::Recall { ranges, is_shared }))
     }
 
     /// Applies a write-back of the changes that the member at `slot` made to one page up to commit

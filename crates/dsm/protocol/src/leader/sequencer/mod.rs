@@ -22,13 +22,13 @@ mod outcomes;
 mod pipeline;
 mod priority_token;
 
-use plurix_wire::CommitId;
 use plurix_wire::message::{
     COMMIT_BYTES_MAX, Commit, CommitRejection, Member, PageCacheLines, StationStatus, StreamItem,
     Violation,
 };
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::wal_record::{Body, Record};
+use plurix_wire::{CommitId, CommitNumber};
 
 use super::context::Context;
 use super::pages::{PageTable, Waiter};
@@ -46,6 +46,8 @@ pub(super) use priority_token::{PriorityToken, commit_size};
 pub(super) struct Sequencer {
     writers: Slots<Writer>,
     pub(super) token: PriorityToken,
+    /// In invalidate mode, the commit that has just been decided, if it carried data.
+    pub(super) written_through: Option<CommitNumber>,
     /// Reusable buffer for the before-image of the commit being applied.
     undo: Unhashed<Vec<u8>>,
     pub(super) conflict_counts: Unhashed<ConflictCounts>,
@@ -194,10 +196,12 @@ impl Sequencer {
 
         let id = CommitId::new(writer.member.incarnation, commit.sequence);
         let acknowledged = commit.acknowledged;
-        cx.append(match commit.dirty.is_empty() {
-            true => Body::commit(id, acknowledged, writes),
-            false => Body::RetainedCommit { id, acknowledged },
-        });
+        if cx.is_invalidate_mode() {
+            self.written_through = (!writes.is_empty()).then_some(number);
+            cx.append(Body::RetainedCommit { id, acknowledged });
+        } else {
+            cx.append(Body::commit(id, acknowledged, writes));
+        }
         Outcome::Committed(number)
     }
 
@@ -216,8 +220,10 @@ pub(super) fn load_dirty_pages(
     waiter: Waiter,
     pages: &mut PageTable,
 ) -> usize {
-    let mut needed: Vec<_> = dirty.map(|changed| changed.page).collect();
-    needed.retain(|page| !pages.is_exclusive_to(*page, writer));
+    let dirty = dirty.map(|changed| changed.page);
+    let needed: Vec<_> = dirty
+        .filter(|it| !pages.is_exclusive_to(*it, writer))
+        .collect();
     pages.load(needed, waiter)
 }
 
@@ -235,7 +241,14 @@ fn check_well_formed(commit: &Commit, cx: &Context) -> Result<(), Violation> {
     let is_noop = commit.is_read_only() && commit.follows.is_none();
     let follows_later_request = commit.follows >= Some(commit.sequence);
     let is_wrong_mode = !commit.dirty.is_empty() && !cx.is_invalidate_mode();
-    if !has_valid_lists || is_noop || follows_later_request || is_wrong_mode {
+    let is_dirty = |page| {
+        commit
+            .dirty
+            .binary_search_by_key(&page, |it| it.page)
+            .is_ok()
+    };
+    let overlaps = commit.sent_writes().pages().any(is_dirty);
+    if !has_valid_lists || overlaps || is_noop || follows_later_request || is_wrong_mode {
         return Err(Violation::MalformedList);
     }
     let last_read = commit.reads.last().copied();

@@ -282,7 +282,7 @@ fn item_size(item: &StreamItem) -> usize {
                 content(&page.content) + page.deltas.iter().map(delta).sum::<usize>()
             }
             StreamItem::CacheLines(lines) => lines.writes.as_bytes().len(),
-            StreamItem::Invalidated(ranges) | StreamItem::Recall(ranges) => {
+            StreamItem::Invalidated(ranges) | StreamItem::Recall { ranges, .. } => {
                 size_of_val(&ranges[..])
             }
             StreamItem::Committed { .. }

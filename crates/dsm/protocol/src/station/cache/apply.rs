@@ -52,12 +52,15 @@ pub(super) fn evict_held(
 ) -> Vec<PageNumber> {
     let pages = ranges.iter().copied().flat_map(PageRange::pages);
     let evicted: Vec<_> = pages.filter(|page| held.remove(*page)).collect();
-    evicted.iter().for_each(|page| memory.evict(*page));
+    for range in PageRange::coalesce(evicted.iter().copied()) {
+        memory.evict_range(range);
+    }
     evicted
 }
 
-/// Applies the writes of the station's own commit `number`. Skips pages that were refreshed to that
-/// commit or a later one after a resume, because they already include the writes.
+/// Applies the writes of the station's own commit `number` to the `refreshed` pages. Skips those
+/// that were refreshed to that commit or a later one after a resume, because they already include
+/// the writes.
 pub(super) fn reapply_own_writes(
     held: &PageSet,
     refreshed: &FxHashMap<PageNumber, CommitNumber>,
@@ -65,9 +68,11 @@ pub(super) fn reapply_own_writes(
     writes: &WriteSet,
     memory: &mut impl PageMemory,
 ) {
-    for section in writes.sections() {
+    for section in writes.sections().take_while(|_| !refreshed.is_empty()) {
         let page = section.page();
-        let is_newer = refreshed.get(&page).is_none_or(|refresh| *refresh < number);
+        let is_newer = refreshed
+            .get(&page)
+            .is_some_and(|refresh| *refresh < number);
         if is_newer && held.contains(page) {
             memory.apply(&section);
         }

@@ -71,7 +71,7 @@ impl Cache {
                 }
                 Entry::Invalidated(ranges) => {
                     let pages = ranges.iter().copied().flat_map(PageRange::pages);
-                    pages.for_each(|page| overlay.remove(page));
+                    pages.for_each(|page| _ = overlay.remove(page));
                     collapsed.push_back(Entry::Invalidated(ranges));
                 }
                 Entry::GroupEnd(through) => end = through,

@@ -239,7 +239,9 @@ impl Cache {
                     continue;
                 }
                 // The session handles these items.
-                StreamItem::Token | StreamItem::Recall(_) | StreamItem::WriteBackAck => continue,
+                StreamItem::Token | StreamItem::Recall { .. } | StreamItem::WriteBackAck => {
+                    continue;
+                }
                 StreamItem::Joined(member) => Entry::Membership(MembershipChange::Joined(member)),
                 StreamItem::Left(left) => Entry::Membership(MembershipChange::Left(left)),
             };
@@ -319,9 +321,9 @@ impl Cache {
 
     /// Applies all complete groups, and returns the result of `own` if they contain it.
     ///
-    /// `own` is the station's in-flight commit. If it committed, its writes are applied or
-    /// reapplied at its position in the commit order. If it was rejected, its writes must not be in
-    /// memory.
+    /// `own` is the station's in-flight commit. If it committed, its writes must be in memory. They
+    /// are reapplied to pages that earlier updates modify. If it was rejected, its writes must not
+    /// be in memory.
     pub(super) fn apply(
         &mut self,
         memory: &mut impl PageMemory,
@@ -331,13 +333,18 @@ impl Cache {
         self.latest.on_applied();
         self.unwatch();
         let mut own_result = None;
-        // The commit to which each page was refreshed. It is tracked only so that the writes of
-        // `own` are not reapplied to a page that already includes them.
+        // The pages that updates have modified, each with the commit to which it was refreshed, if
+        // any. It is tracked only for `own`.
         let mut refreshed: FxHashMap<PageNumber, CommitNumber> = FxHashMap::default();
         let complete_len = std::mem::take(&mut self.complete_len);
         for entry in self.queue.drain(..complete_len) {
             match entry {
-                Entry::Delta(delta) => apply_held(&self.held, &delta.writes, memory),
+                Entry::Delta(delta) => {
+                    for page in delta.writes.pages().take_while(|_| own.is_some()) {
+                        refreshed.entry(page).or_default();
+                    }
+                    apply_held(&self.held, &delta.writes, memory);
+                }
                 Entry::Page(number) => {
                     let arrived = self.arrived.remove(&number).expect("the page has arrived");
                     if own.is_some() {
