@@ -263,9 +263,9 @@ impl Station {
         let mut pages = self.dirty.changes.page_numbers();
         pages.retain(|page| range.contains(*page) && self.dirty.changes.remove(*page));
         // The leader still needs a write-back to end the ownership, for which one byte suffices.
-        let mut writes = WriteSetBuilder::new();
-        pages.iter().for_each(|page| writes.push(*page, 0, &[0]));
-        if !pages.is_empty() {
+        for pages in pages.chunks(WRITE_BACK_PAGES_MAX) {
+            let mut writes = WriteSetBuilder::new();
+            pages.iter().for_each(|page| writes.push(*page, 0, &[0]));
             self.send_write_back(writes.finish());
         }
     }
