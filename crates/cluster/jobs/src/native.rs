@@ -51,7 +51,7 @@ pub struct NativeState {
     pub input: Journal,
     /// The CRC-32 of all input so far.
     pub input_crc: u64,
-    /// Nonzero if the input is a pipe or a socket.
+    /// Nonzero if the input is a pipe or a socket, and 2 if it is part of a shell pipeline.
     pub is_input_piped: u64,
     /// Nonzero once all input is in the journal.
     pub is_input_complete: u64,

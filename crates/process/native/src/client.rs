@@ -23,6 +23,8 @@ pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 /// Time after which a silent pipe is accepted in place of an input that was not a pipe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const ENTRY_BYTES: usize = 1 << 20;
+/// The value of [`NativeState::is_input_piped`] for a pipe that the user has set up for the job.
+const IN_PIPELINE: u64 = 2;
 
 /// An error of a native job's client.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +42,12 @@ pub enum ClientError {
          to resume it, or use a new --dir"
     )]
     Mismatch(String),
+    /// The job reads from a pipeline, but this command does not.
+    #[error(
+        "the job's standard input is a pipe; resume it with the same command before it, as in \
+         'PRODUCER | plurix resume DIR', or with 'true |' if it had no input"
+    )]
+    MissingPipe,
     /// Standard input continues after this many bytes, at which the job has received its end.
     #[error(
         "standard input is longer than the {0} bytes after which it ended in an earlier run; if \
@@ -172,7 +180,11 @@ impl Input {
     /// Records the kind of input in the transaction that creates job `number`.
     pub fn on_create(&self, tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {
         NativeState::update(tx, number, |_, state| {
-            state.is_input_piped = (self.kind == InputKind::Stream).into();
+            state.is_input_piped = match self.kind {
+                InputKind::Stream if is_inherited() => 1,
+                InputKind::Stream => IN_PIPELINE,
+                _ => 0,
+            };
             state.is_input_complete = (!self.is_open()).into();
             Ok(())
         })
@@ -193,8 +205,12 @@ impl Input {
             .as_mut()
             .filter(|_| self.kind == InputKind::Stream)
         else {
-            if was_stream && end > 0 && end != self.position {
-                return Err(mismatch());
+            // A producer that has written nothing yet may have been about to.
+            let is_awaited = state.is_input_piped == IN_PIPELINE && !is_complete;
+            if was_stream
+                && (end > 0 && end != self.position || is_awaited && self.kind != InputKind::Stream)
+            {
+                return Err(ClientError::MissingPipe);
             }
             self.position = end;
             self.stream.take_if(|_| is_complete);
@@ -301,6 +317,24 @@ impl Input {
         }
         Ok(())
     }
+}
+
+/// Returns whether standard input seems to come from whatever has started this process, such as a
+/// remote shell. The shell that creates a pipeline keeps neither end of the pipe.
+fn is_inherited() -> bool {
+    let is_in_pipeline = || {
+        let own = fs::read_link("/proc/self/fd/0").ok()?;
+        let is_own = |link: &Path| link.read_link().is_ok_and(|it| it == own);
+        let mut process = PathBuf::from("/proc/self");
+        while is_own(&process.join("fd/0")) {
+            let status = fs::read_to_string(process.join("status")).ok()?;
+            let parent = status.lines().find_map(|it| it.strip_prefix("PPid:"))?;
+            process = Path::new("/proc").join(parent.trim());
+        }
+        let mut descriptors = fs::read_dir(process.join("fd")).ok()?.flatten();
+        Some(own.to_str()?.starts_with("pipe:") && !descriptors.any(|it| is_own(&it.path())))
+    };
+    is_in_pipeline() != Some(true)
 }
 
 /// Reads `file` from `offset` to its end, or to about `end`. The file's offset does not move,

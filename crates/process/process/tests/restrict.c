@@ -41,7 +41,9 @@ static struct sock_filter DOCKER[] = {
     DENY(unshare, EPERM), DENY(setns, EPERM), DENY(mount, EPERM), DENY(clone3, ENOSYS),
     DENY(kcmp, EPERM), DENY(pidfd_getfd, EPERM), DENY(userfaultfd, EPERM),
     DENY(process_vm_readv, EPERM), DENY(process_vm_writev, EPERM), DENY(name_to_handle_at, EPERM),
-    DENY_WITH(personality, ADDR_NO_RANDOMIZE, EPERM), ALLOW,
+    DENY_WITH(personality, ADDR_NO_RANDOMIZE, EPERM),
+    /* The real profile is an allow list, which also rejects the number of a skipped call. */
+    LOAD(nr), UNLESS(-1, 1), FAIL(ENOSYS), ALLOW,
 };
 
 static void require(int condition, const char *action) {

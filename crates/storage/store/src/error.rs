@@ -64,7 +64,7 @@ pub enum OpenError {
     },
     /// The directory contains files that do not belong to a store.
     #[error(
-        "{} is not a page server data directory: it contains {entry:?}; choose an empty directory",
+        "{} contains {entry:?}, which Plurix has not written; choose an empty directory",
         directory.display()
     )]
     Foreign {

@@ -54,7 +54,7 @@ pub(crate) enum Command {
     Checkpoint(QueryArgs),
     /// Stop a job after a final checkpoint.
     #[command(after_help = "Example:\n  plurix stop job")]
-    Stop(DirArgs),
+    Stop(requests::StopOptions),
     /// Continue a job with the command that started it.
     #[command(after_help = "Example:\n  plurix resume job >> job.out")]
     Resume(resume::ResumeOptions),

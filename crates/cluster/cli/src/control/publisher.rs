@@ -43,6 +43,12 @@ impl OutputTail {
         lock(&self.0).is_new_job = true;
     }
 
+    /// Notes that this run's output starts with entry `first`. A run that was killed may have
+    /// printed earlier entries without copying them.
+    pub(crate) fn on_start(&self, first: u64) {
+        lock(&self.0).dropped = first.checked_sub(1);
+    }
+
     pub(crate) fn push(&self, entry: &Entry) {
         let (tail, start) = (
             &mut *lock(&self.0),
@@ -185,7 +191,7 @@ impl Writer {
         let tail = std::mem::take(&mut *lock(&self.tail.0));
         let mut output = Vec::new();
         if tail.dropped >= Some(self.next_sequence) {
-            output.extend(b"\n[plurix: this copy omits output that came too quickly]\n");
+            output.extend(b"\n[plurix: this copy omits output that came too quickly, or just before a kill]\n");
         }
         // A resumed job prints its output again if the user's file has been truncated.
         for entry in tail.entries.into_iter() {

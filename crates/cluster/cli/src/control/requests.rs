@@ -10,6 +10,7 @@ use super::directory::{Directory, POLL_PERIOD, REQUESTS};
 use super::record::{Method, Record, State, unix_ms};
 use super::status::{Summary, describe_state, describe_transfer};
 use super::{DirArgs, QueryArgs, quote};
+use crate::units::format_span;
 use crate::{Exit, output};
 
 /// Interval between two reports of a long checkpoint.
@@ -93,14 +94,30 @@ pub(super) fn checkpoint(options: &QueryArgs) -> anyhow::Result<Exit> {
     bail!("the job is not running: {}", describe_state(&record))
 }
 
-pub(super) fn stop(options: &DirArgs) -> anyhow::Result<Exit> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct StopOptions {
+    #[command(flatten)]
+    job: DirArgs,
+    /// Stop the job even if it cannot take a checkpoint now.
+    #[arg(long, short)]
+    force: bool,
+}
+
+pub(super) fn stop(options: &StopOptions) -> anyhow::Result<Exit> {
     let (directory, dir) = (
-        Directory(options.dir.clone()),
-        quote(options.dir.as_os_str()),
+        Directory(options.job.dir.clone()),
+        quote(options.job.dir.as_os_str()),
     );
     let mut record = directory.record()?;
     let was_active = record.state.is_active();
     if was_active {
+        if let Some(cause) = record.obstacle.as_ref().filter(|_| !options.force) {
+            bail!(
+                "stopping the job would lose {} of work, because no checkpoint is possible: \
+                 {cause}; try again later, or use --force",
+                format_span(record.at_risk_ms)
+            );
+        }
         record = send(&directory, &record, STOP, |_| false)?;
     }
     ensure!(

@@ -95,6 +95,22 @@ fn input_is_read_exactly_once() {
 }
 
 #[test]
+fn a_job_whose_producer_has_not_written_yet_needs_it_to_resume() {
+    let sandbox = Sandbox::new();
+    let run = "$PLURIX run --dir ../heap sh -c 'touch ../started; wc -l'";
+    sandbox.native(&format!(
+        "(until [ -e ../stopped ]; do sleep 0.1; done) | timeout 600 {run} &
+         until [ -e ../started ] && $PLURIX status ../heap; do sleep 0.1; done
+         $PLURIX stop ../heap; touch ../stopped; wait"
+    ));
+    (sandbox.native("$PLURIX resume ../heap")).assert_fails(1, "standard input is a pipe");
+    assert_eq!(
+        sandbox.native("seq 30 | $PLURIX resume ../heap").text(),
+        "30\n"
+    );
+}
+
+#[test]
 #[ignore = "slow"]
 fn slow_large_output_passes_through_and_a_closed_pipe_ends_the_job() {
     let sandbox = Sandbox::new();

@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use libc::*;
 use plurix_undo::{Operation, Write};
-use rustix::fs::{OFlags, ResolveFlags, openat2};
+use rustix::fs::{OFlags, ResolveFlags, StatFs, fstatfs, openat2};
 use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Result};
@@ -142,8 +143,21 @@ fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option
     if has_offset && (offset as i64) < 0 {
         return Ok(None);
     }
+    let metadata = file.metadata()?;
+    // What a write to a control file does may depend on the caller, so the companion must not make
+    // it for the program. There is nothing to undo either.
+    let control_systems = [
+        PROC_SUPER_MAGIC,
+        SYSFS_MAGIC,
+        CGROUP_SUPER_MAGIC,
+        CGROUP2_SUPER_MAGIC,
+    ];
+    let is_control = |it: StatFs| control_systems.contains(&it.f_type);
+    if metadata.is_file() && metadata.blocks() == 0 && fstatfs(&file).is_ok_and(is_control) {
+        return Ok(None);
+    }
     Ok(Some(Write {
-        metadata: file.metadata()?,
+        metadata,
         file,
         length: length.min(WRITE_BYTES_MAX),
         read: Box::new(move |start, bytes| gather(tracee, &buffers, start, bytes)),

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::LazyLock;
 
 use libc::{c_long, c_uint};
 use serde::{Deserialize, Serialize};
@@ -273,8 +274,43 @@ pub(crate) fn interrupt(tid: Pid) -> io::Result<()> {
 
 /// Resumes a stopped thread, and delivers `signal` unless it is zero.
 pub(crate) fn resume(tid: Pid, signal: i32, stops_at_syscalls: bool) -> io::Result<()> {
+    if *IS_FILTERED && complete_skipped_call(tid)? && stops_at_syscalls {
+        // The caller is about to receive the stop at the call's exit.
+        return Ok(());
+    }
     let request = [libc::PTRACE_CONT, libc::PTRACE_SYSCALL][usize::from(stops_at_syscalls)];
     control(request, tid, 0, signal as u64)
+}
+
+/// Whether the program inherits a seccomp filter, such as that of a container.
+static IS_FILTERED: LazyLock<bool> = LazyLock::new(|| {
+    std::fs::read_to_string("/proc/self/status").is_ok_and(|it| it.contains("\nSeccomp:\t2"))
+});
+
+/// If a thread is at the entry of a call that is to be skipped, advances it to the exit and returns
+/// `true`. That stop is left for the next wait.
+///
+/// Seccomp filters run after the stop at the entry. An allow list would reject the number -1, and
+/// overwrite the result. The thread therefore makes a harmless call instead.
+fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
+    let intended = registers(tid)?;
+    let is_syscall_stop = || signal_info(tid).is_ok_and(|it| Stop::of(&it) == Stop::Syscall);
+    if intended.orig_rax != -1 || !is_syscall_stop() || syscall(tid)?.has_returned() {
+        return Ok(false);
+    }
+    let orig_rax = libc::SYS_sched_yield;
+    set_registers(
+        tid,
+        Registers {
+            orig_rax,
+            ..intended
+        },
+    )?;
+    control(libc::PTRACE_SYSCALL, tid, 0, 0)?;
+    while !has_stopped(tid)? {
+        std::thread::yield_now();
+    }
+    set_registers(tid, intended).map(|()| true)
 }
 
 /// Resumes a stopped thread for one instruction, after which it receives SIGTRAP.

@@ -24,7 +24,8 @@ static void create(void) {
     pthread_mutexattr_t robust;
     pthread_mutexattr_init(&robust);
     pthread_mutexattr_setrobust(&robust, PTHREAD_MUTEX_ROBUST);
-    prctl(PR_SET_NAME, "b) :\xfe");
+    /* Only a thread of the same process may write this file. */
+    CHECK(write(open("/proc/thread-self/comm", O_RDWR | O_CLOEXEC), "b) :\xfe", 5) == 5);
     for (struct worker *it = workers; it < workers + 2; it++) {
         pthread_mutex_init(&it->mutex, &robust);
         it->thread = start_thread(run, it);

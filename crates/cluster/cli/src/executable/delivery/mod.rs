@@ -168,7 +168,9 @@ impl Delivery {
         }
         self.store(station, number, Stage::Attached)?;
         let start = self.destinations.iter().map(|it| it.history.written.entry);
-        self.reader = OutputReader::at(number, start.min().unwrap_or(0));
+        let start = start.min().unwrap_or(0);
+        self.tail.iter().for_each(|it| it.on_start(start));
+        self.reader = OutputReader::at(number, start);
         Ok(())
     }
 
