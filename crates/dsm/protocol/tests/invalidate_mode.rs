@@ -81,6 +81,8 @@ fn failure_loses_only_the_stations_unobserved_commits() {
     for checkpoints in StationCheckpoints::ALL {
         let mut cluster = cluster(*checkpoints);
         commit(&mut cluster, 0, write_two_pages(1));
+        // A recall would make the next commit write through, which reveals it.
+        cluster.stations[0].write_back_all();
         assert_eq!(read_latest(&mut cluster, 1, &[1, 2]), [1, 1]);
         commit(&mut cluster, 0, write_two_pages(2));
         cluster.close(0, true);

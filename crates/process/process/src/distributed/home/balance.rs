@@ -203,7 +203,7 @@ mod tests {
         let (slow, fast) = ((2, 0.0, 2.0), (2, 2.0, 0.0));
         let stays = stays(1.0, 0, &[(10, 0.0, 2.0), fast, slow, slow]);
         let factors = stays.iter().map(|it| it / (2 * WINDOW));
-        // The last attempt has also lost its gain, so its stay is a quarter longer.
-        assert_eq!(Vec::from_iter(factors), [64, 128, 256, 256, 256, 80]);
+        // The gain resets the factor, and is lost again in the first of the two slow phases.
+        assert_eq!(Vec::from_iter(factors), [64, 128, 256, 256, 256, 64, 128]);
     }
 }
