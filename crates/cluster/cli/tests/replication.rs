@@ -204,9 +204,13 @@ fn removal_that_would_lose_quorum_is_rejected() {
 #[test]
 fn cluster_restarts_at_new_addresses() {
     let dir = Scratch::new();
-    let before = Servers::start(&dir);
+    let mut before = Servers::start(&dir);
     drop(Workload::bank(&before.addresses(), None));
     text(&format!("cluster shutdown --join {}", before.addresses()));
+    // The followers hold their directories until they have exited.
+    for server in before.members.iter_mut().filter_map(Option::take) {
+        assert_eq!(server.wait().0, Some(0));
+    }
     let moved = Scratch::new();
     for index in 0..3 {
         fs::rename(before.heap(index), moved.join(index.to_string())).unwrap();
