@@ -13,6 +13,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - run: cargo package --workspace --exclude={xtask,plurix-{bench,chaos,examples,fuzz,sim,skip}}
       - run: cargo xtask dist
       # A maintainer reviews the draft and publishes it.
       - run: gh release create --draft "$GITHUB_REF_NAME" target/dist/plurix[-_]*.{whl,tar.gz,deb}
