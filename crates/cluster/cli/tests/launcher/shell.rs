@@ -46,7 +46,8 @@ impl Hosts {
 
     /// Returns a `plurix` command that uses the fake remote shell.
     pub(super) fn command(&self, arguments: &str) -> Command {
-        let (name, arguments) = arguments.split_once(' ').unwrap();
+        let group = ["", "cluster "][usize::from(arguments.starts_with("cluster "))].len();
+        let (name, arguments) = arguments.split_at(group + arguments[group..].find(' ').unwrap());
         let mut command = plurix(name);
         command.args(["--ssh", "sh shell"]);
         command.args(arguments.split_whitespace());
