@@ -144,7 +144,9 @@ fn slow_job_finished_without_launcher_is_collected_from_other_hosts() {
     assert_eq!(second.summary()["commits"], 0, "{}", second.log());
     assert_contains(&second.log(), "resuming");
     let dir = hosts.dir.join(line.split(' ').nth(1).unwrap());
-    assert_eq!(fs::read_dir(dir).unwrap().count(), 3, "old replicas remain");
+    let entries = fs::read_dir(dir).unwrap().flatten();
+    let replicas = entries.filter(|it| it.path().is_dir());
+    assert_eq!(replicas.count(), 3, "old replicas remain");
     assert_clean(&hosts.tmp);
 }
 
