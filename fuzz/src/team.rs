@@ -14,8 +14,9 @@ use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
     Arrive, Determinant, DiffBatch, DiffCount, FromCoordinator, Grant, GrantContent, Home,
-    PageRequest, Pages, Release, SequentialMessage, Subscription, SyncEvent, ToCoordinator, ToPeer,
-    WeakArrival, WeakMessage, WeakRelease, WriteNotice,
+    LockBatch, LockMessage, Notices, PageRequest, Pages, Release, ReleasedPages, SequentialMessage,
+    Subscription, SyncEvent, ToCoordinator, ToPeer, WeakArrival, WeakMessage, WeakRelease,
+    WriteNotice,
 };
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CACHE_LINE_BYTES, CommitNumber, Interval, PAGE_BYTES, PageNumber, Rank, SyncId};
@@ -238,10 +239,28 @@ impl World<'_> {
         (0..length).map(count).collect()
     }
 
+    fn notices(&mut self) -> Notices {
+        let (writer, release) = (self.rank(), self.input.near(1) as u32);
+        let released = |range| ReleasedPages {
+            writer,
+            release,
+            range,
+        };
+        Notices {
+            interval: self.interval(),
+            clock: vec![(self.rank(), release)],
+            pages: self.ranges().into_iter().map(released).collect(),
+        }
+    }
+
     fn message(&mut self) -> ToPeer {
         let lock = SyncId(self.input.below(2) as u32);
         let (flag, counter, value) = (lock, lock, self.input.below(3) as u64);
-        let (interval, range, write_notices) = (self.interval(), self.range(), self.ranges());
+        let (interval, range, notices) = (self.interval(), self.range(), self.notices());
+        let batch = LockBatch {
+            locks: vec![lock],
+            successor: self.input.rarely(2).then(|| self.rank()),
+        };
         match self.input.below(27) {
             0 => WeakMessage::Claim { interval, range }.into(),
             1 => WeakMessage::Claimed(self.homes()).into(),
@@ -258,20 +277,14 @@ impl World<'_> {
             5 => WeakMessage::DiffAck(value).into(),
             6 => self.arrive(),
             7 => self.release(),
-            8 => ToCoordinator::Acquire(lock).into(),
-            9 => FromCoordinator::Revoke(lock).into(),
-            10 => ToPeer::from(ToCoordinator::ReturnLocks {
-                locks: vec![lock],
-                write_notices,
-            }),
-            11 => ToPeer::from(FromCoordinator::Grant {
-                locks: vec![lock],
-                write_notices,
-            }),
+            8 => ToPeer::Lock(LockMessage::Acquire(lock), notices),
+            9 => ToPeer::Lock(LockMessage::Revoke(lock, self.rank()), notices),
+            10 => ToPeer::Lock(LockMessage::Return(batch), notices),
+            11 => ToPeer::Lock(LockMessage::Grant(batch), notices),
             12 => ToPeer::from(ToCoordinator::SetFlag {
                 flag,
                 value,
-                write_notices,
+                notices,
             }),
             13 => ToPeer::from(ToCoordinator::WaitFlag {
                 flag,
@@ -280,7 +293,7 @@ impl World<'_> {
             14 => ToPeer::from(FromCoordinator::FlagSet {
                 flag,
                 value,
-                write_notices,
+                notices,
             }),
             15 => ToPeer::from(ToCoordinator::FetchAdd {
                 counter,

@@ -181,6 +181,8 @@ mutants! {
         LoseDiff = "lose-diff", one in 20;
         /// A station omits the write notice for the last page that it wrote.
         DropWriteNotice = "drop-write-notice", one in 10;
+        /// A station passes on only its own write notices, and not those that it has received.
+        DropForeignNotices = "drop-foreign-notices", one in 1;
         /// A lock is granted while it is still held.
         GrantTwice = "grant-twice", one in 5;
         /// A barrier is released before all stations have arrived.
@@ -285,9 +287,13 @@ mutants! {
         IgnorePin = "ignore-pin", one in 1;
         /// An owner forgets a copy instead of invalidating it.
         SkipInvalidation = "skip-invalidation", one in 20;
-        /// The home ignores that a node has woken a futex waiter that it has woken itself.
+        /// A futex's manager ignores that a node has woken a waiter that it has woken itself.
         LoseCrossedWake = "lose-crossed-wake", one in 1;
-        /// A node gives up the page of a futex before the home has the waiter.
+        /// A node that stops does not report the futex waits that its requests have ended.
+        LoseWakeAtStop = "lose-wake-at-stop", one in 1;
+        /// Threads wait at a barrier's manager while another one has entered it through memory.
+        MixBarrierPaths = "mix-barrier-paths", one in 1;
+        /// A node gives up the page of a futex before its manager has the waiter.
         LateWaiter = "late-waiter", one in 1;
         /// A cache passes ownership on while a checkpoint is finding the owners.
         ServeWhileFrozen = "serve-while-frozen", one in 1;

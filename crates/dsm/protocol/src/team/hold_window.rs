@@ -55,7 +55,7 @@ pub(super) struct HoldWindow {
     /// When a worker last received a lock that it had waited for.
     pub(super) last_acquired: Time,
     /// Set from the end of a hold window until the tokens of the locks used in it are sent back to
-    /// the coordinator.
+    /// their managers.
     has_ended: bool,
     /// When a worker last started to wait for a lock or a page.
     wait_started: Time,

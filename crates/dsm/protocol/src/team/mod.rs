@@ -5,7 +5,8 @@
 //!   workers                  Peer                                         other stations
 //!   page fault ───────────► pages: one protocol per model ──────────────► the same protocol
 //!                              ▲ release, acquire, checkpoint
-//!   barrier, lock, flag ──► sync ── ToCoordinator ──────────────────────► coordinator (rank 0)
+//!   barrier, flag ────────► sync ── ToCoordinator ──────────────────────► coordinator (rank 0)
+//!   lock ─────────────────► sync ── LockMessage ────────────────────────► the lock's manager
 //!   checkpoint barrier ───► checkpoint ── CheckpointClient ─────────────► page servers
 //! ```
 //!
@@ -55,7 +56,7 @@ pub use snoop_framing::SnoopFraming;
 use sync::Synchronizer;
 pub use sync::{Contributions, Ticket};
 
-/// The rank that coordinates barriers, locks, flags and counters.
+/// The rank that coordinates barriers, flags and counters.
 const COORDINATOR: Rank = Rank(0);
 /// Maximum number of requests that are buffered because they cannot be served yet. Prefetch limits
 /// keep correct peers below this bound, so it only guards against faulty peers.
@@ -126,7 +127,7 @@ pub struct Peer<V> {
     protocols: Protocols,
     /// The regions of all protocols.
     regions: Regions<()>,
-    /// Page messages that belong to the next interval, which has not started on this station yet.
+    /// Messages that belong to the next interval, which has not started on this station yet.
     early_messages: Vec<(Rank, ToPeer)>,
     /// Stations that have finished and will send no more requests.
     departed: RankSet,
@@ -325,8 +326,11 @@ impl<V: View> Peer<V> {
         let violation = |reason| Error::Violation(from, reason);
         let is_valid = self.all_protocols(|it| it.is_valid(&message));
         ensure(is_valid, from, "page or rank out of range")?;
-        let interval = message.interval().unwrap_or(self.context.interval);
-        match interval.0.wrapping_sub(self.context.interval.0) {
+        let current = self.context.interval;
+        // A barrier does not wait for locks that move without a request, so they may arrive late.
+        let notices = message.notices().map(|it| it.interval.max(current));
+        let interval = message.interval().or(notices).unwrap_or(current);
+        match interval.0.wrapping_sub(current.0) {
             0 => {}
             1 if mutant_skips_deferral(&message) => {}
             1 if self.early_messages.len() < MAX_EARLY_MESSAGES => {
@@ -335,7 +339,11 @@ impl<V: View> Peer<V> {
             }
             _ => return Err(violation("request from an unexpected interval")),
         }
+        if let Some(notices) = message.notices() {
+            self.receive_notices(from, notices);
+        }
         match message {
+            ToPeer::Lock(message, notices) => self.on_lock_message(from, message, notices.interval),
             ToPeer::FromCoordinator(message) => self.on_coordinator_message(from, message),
             ToPeer::ToCoordinator(message) => self.on_request(from, message),
             ToPeer::Leave => {

@@ -4,8 +4,8 @@
 use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
-    Arrive, DiffBatch, DiffCount, FromCoordinator, Home, Pages, Release, Subscription,
-    ToCoordinator, ToPeer, WeakArrival, WeakMessage,
+    Arrive, DiffBatch, DiffCount, FromCoordinator, Home, LockBatch, LockMessage, Notices, Pages,
+    Release, Subscription, ToCoordinator, ToPeer, WeakArrival, WeakMessage,
 };
 use plurix_wire::{CACHE_LINE_BYTES, Interval, PageNumber, Rank, SyncId};
 
@@ -27,7 +27,8 @@ pub(super) fn generate(
     interval: Interval,
     size: u16,
 ) -> (ToPeer, &'static str) {
-    let (locks, write_notices) = (vec![UNKNOWN_LOCK], Vec::new());
+    let (locks, successor) = (vec![UNKNOWN_LOCK], None);
+    let batch = LockBatch { locks, successor };
     match random.below(11) {
         0 => (release(), "a release for the wrong interval"),
         1 => (
@@ -44,23 +45,14 @@ pub(super) fn generate(
             let ack = WeakMessage::DiffAck(1 << 60);
             (ack.into(), "an acknowledgment of diffs that were not sent")
         }
-        6 => {
-            let grant = FromCoordinator::Grant {
-                locks,
-                write_notices,
-            };
-            (grant.into(), "a grant of a lock that was not requested")
-        }
-        7 => {
-            let returned = ToCoordinator::ReturnLocks {
-                locks,
-                write_notices,
-            };
-            (
-                returned.into(),
-                "a return of a lock that the sender does not hold",
-            )
-        }
+        6 => (
+            ToPeer::Lock(LockMessage::Grant(batch), Notices::default()),
+            "a grant of a lock that was not requested",
+        ),
+        7 => (
+            ToPeer::Lock(LockMessage::Return(batch), Notices::default()),
+            "a return of a lock that the sender does not hold",
+        ),
         8 => (claimed(), "a home assignment that was not requested"),
         9 => (pages(interval), "pages outside all regions"),
         _ => (diff_batch(interval), "diffs outside all weak regions"),

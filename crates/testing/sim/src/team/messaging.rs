@@ -4,10 +4,11 @@
 use plurix_memory::View;
 use plurix_protocol::team::{Command, Error, Peer};
 use plurix_protocol::{Span, Time};
-use plurix_wire::message::peer::{FromCoordinator, SequentialMessage, ToPeer, WeakMessage};
+use plurix_wire::message::peer::{
+    FromCoordinator, LockMessage, SequentialMessage, ToPeer, WeakMessage,
+};
 use plurix_wire::{Rank, frame};
 
-use super::oracle::coherence;
 use super::oracle::rejections::{ORACLE, expect_accepted};
 use super::worker::State;
 use crate::event_queue::Timer;
@@ -22,17 +23,17 @@ const WAKE_NS: std::ops::Range<u64> = 100..3_000;
 
 /// Returns the coverage point that station `from` reaches by sending `message`, if any.
 fn coverage_of(from: usize, message: &ToPeer) -> Option<CoveragePoint> {
-    use FromCoordinator::{Grant, Release, Revoke};
     Some(match message {
-        ToPeer::FromCoordinator(message) => match message {
-            Release(release) if !release.weak.migrations.is_empty() => CoveragePoint::HomeMigrated,
-            Revoke(_) => CoveragePoint::LockRevoked,
-            Grant { locks, .. } if locks.len() > 1 => CoveragePoint::HoldWindowEnded,
-            Grant { write_notices, .. } if !write_notices.is_empty() => {
-                CoveragePoint::GrantWithWriteNotices
-            }
-            _ => return None,
-        },
+        ToPeer::FromCoordinator(FromCoordinator::Release(it)) if !it.weak.migrations.is_empty() => {
+            CoveragePoint::HomeMigrated
+        }
+        ToPeer::Lock(LockMessage::Revoke(..), _) => CoveragePoint::LockRevoked,
+        ToPeer::Lock(LockMessage::Grant(it), _) if it.successor.is_some() => {
+            CoveragePoint::HoldWindowEnded
+        }
+        ToPeer::Lock(LockMessage::Grant(_), notices) if !notices.pages.is_empty() => {
+            CoveragePoint::GrantWithWriteNotices
+        }
         ToPeer::Weak(WeakMessage::Diffs(_)) => CoveragePoint::DiffsSent,
         ToPeer::Weak(WeakMessage::Fetch { subscription, .. }) if subscription.pushes > 0 => {
             CoveragePoint::PageSubscribed
@@ -73,6 +74,7 @@ impl World {
 
     /// Returns the protocol state machine (`Peer`) of `station`, after advancing its clock.
     pub(super) fn peer(&mut self, station: usize) -> &mut Peer<View> {
+        self.team.epoch.oracles.coherence.touch(station);
         let peer = &mut self.team.epoch.stations[station].peer;
         peer.tick(self.now)
             .expect("a station accepts its own messages");
@@ -130,6 +132,7 @@ impl World {
         }
         self.schedule_peer_timeout(station);
         let epoch = &mut self.team.epoch;
+        epoch.oracles.coherence.touch(station);
         let local = &mut epoch.stations[station];
         if let Some(failure) = local.peer.view_mut().take_failure() {
             let message = format!("the view failed: {failure:?}");
@@ -268,8 +271,9 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn check_coherence(&self) -> Result<()> {
-        let peers = self.team.epoch.stations.iter().map(|station| &station.peer);
-        coherence::check(&self.plan.team.regions, &peers.collect::<Vec<_>>())
+    pub(super) fn check_coherence(&mut self) -> Result<()> {
+        let epoch = &mut self.team.epoch;
+        let peers = Vec::from_iter(epoch.stations.iter().map(|station| &station.peer));
+        (epoch.oracles.coherence).check(&self.plan.team.regions, &peers)
     }
 }

@@ -1,6 +1,6 @@
 //! Messages between the stations of a team.
 //!
-//! Synchronization messages for barriers, locks, flags and counters go through the coordinator.
+//! Barriers, flags and counters go through the coordinator, and each lock through its manager.
 //! Page messages go directly between stations and depend on the consistency model.
 //!
 //! A connection belongs to one team in one generation, so messages identify neither. Messages are
@@ -8,6 +8,7 @@
 //! sender's `Interval`.
 
 mod determinants;
+mod locks;
 mod sequential;
 mod snoop;
 mod sync;
@@ -26,6 +27,7 @@ use crate::ids::{Interval, PAGE_BYTES, PageBytes, PageNumber, Rank};
 pub use determinants::{
     DETERMINANTS_MAX, Determinant, DeterminantLog, PhaseDeterminants, SyncEvent,
 };
+pub use locks::{LockBatch, LockMessage, Notices, ReleasedPages};
 pub use sequential::{Grant, GrantContent, PageRequest, SequentialMessage};
 pub use snoop::SnoopMessage;
 pub use sync::{Arrive, FromCoordinator, Release, ToCoordinator};
@@ -58,7 +60,7 @@ impl Message for PeerHelloAck {}
 /// A message from one station of a team to another.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToPeer {
-    /// A barrier, lock, flag or counter request to the coordinator.
+    /// A barrier, flag or counter request to the coordinator.
     ToCoordinator(ToCoordinator),
     /// A synchronization message from the coordinator.
     FromCoordinator(FromCoordinator),
@@ -75,6 +77,8 @@ pub enum ToPeer {
     Abort,
     /// Shows the receiver's failure detector that the link works.
     Heartbeat,
+    /// A message to or from the manager of a lock.
+    Lock(LockMessage, Notices),
 }
 
 impl From<ToCoordinator> for ToPeer {
@@ -97,6 +101,17 @@ impl ToPeer {
         match self {
             Self::Weak(message) => message.interval(),
             Self::Sequential(message) => message.interval(),
+            _ => None,
+        }
+    }
+
+    /// Returns the write notices and the vector clock of a message for a lock or a flag.
+    #[must_use]
+    pub fn notices(&self) -> Option<&Notices> {
+        match self {
+            Self::Lock(_, notices)
+            | Self::ToCoordinator(ToCoordinator::SetFlag { notices, .. })
+            | Self::FromCoordinator(FromCoordinator::FlagSet { notices, .. }) => Some(notices),
             _ => None,
         }
     }

@@ -1,12 +1,9 @@
-//! Synchronization messages between a team's stations and its coordinator: barriers, locks, flags
-//! and counters.
-//!
-//! Write notices in these messages invalidate the receiver's copies of the listed pages. They are
-//! sent only for consistency models that allow stale copies.
+//! Synchronization messages between a team's stations and its coordinator: barriers, flags and
+//! counters.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Determinant, PageRange, WeakArrival, WeakRelease};
+use super::{Determinant, Notices, WeakArrival, WeakRelease};
 use crate::ids::{Interval, Rank, SyncId};
 use crate::message::team_checkpoint::{BarrierKind, CheckpointBarrier};
 
@@ -18,26 +15,14 @@ pub enum ToCoordinator {
     /// All stations in the sender's subtree have reached that barrier. Goes to the sender's parent,
     /// and omits the stations that have sent [`Arrive`](Self::Arrive).
     Arrivals(Vec<(Rank, Arrive)>),
-    /// Requests a lock.
-    Acquire(SyncId),
-    /// Returns locks to the coordinator, with the write notices accumulated since their last
-    /// transfer.
-    ReturnLocks {
-        /// The lock that another station requested, followed by locks that no station requested.
-        /// The requester is granted the unrequested locks too, because it may need them next.
-        locks: Vec<SyncId>,
-        /// Write notices: the pages written since the locks were last transferred, in ascending
-        /// order.
-        write_notices: Vec<PageRange>,
-    },
     /// Sets a flag and publishes the write notices for earlier writes.
     SetFlag {
         /// The flag to set.
         flag: SyncId,
         /// The new value. It is ignored if the flag's value is already higher.
         value: u64,
-        /// The pages written, in ascending order.
-        write_notices: Vec<PageRange>,
+        /// The writes that precede the change.
+        notices: Notices,
     },
     /// Waits until a flag reaches `min_value`.
     WaitFlag {
@@ -75,25 +60,14 @@ impl ToCoordinator {
 pub enum FromCoordinator {
     /// All stations have reached the barrier, and the next interval begins.
     Release(Release),
-    /// Another station has requested this lock. The receiver must return it as soon as possible.
-    Revoke(SyncId),
-    /// Grants locks to the receiver.
-    Grant {
-        /// The requested lock, and any other locks that were returned with it.
-        locks: Vec<SyncId>,
-        /// Pages that other stations wrote since the receiver's last write notices, in ascending
-        /// order.
-        write_notices: Vec<PageRange>,
-    },
     /// A flag has reached the value that the receiver was waiting for.
     FlagSet {
         /// The flag that was set.
         flag: SyncId,
         /// The flag's current value.
         value: u64,
-        /// Pages that other stations wrote since the receiver's last write notices, in ascending
-        /// order.
-        write_notices: Vec<PageRange>,
+        /// The writes that precede it.
+        notices: Notices,
     },
     /// The counter's value before the receiver's addition. Replies are sent in request order.
     FetchAddResult(u64),

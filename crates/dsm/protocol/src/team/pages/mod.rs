@@ -51,7 +51,7 @@ pub use copyset::Sharing;
 use protocol::{Bound, PageProtocol, ProtocolState, register_protocols};
 pub(super) use regions::Regions;
 pub use view::{Access, View};
-pub(super) use weak::WriteNotices;
+pub(super) use weak::combine_arrivals;
 
 /// Number of pages of a range that are made writable between two checks of the copy-on-write
 /// buffer. It exceeds the default number of requests in flight, so that fetches stay pipelined.
@@ -124,7 +124,7 @@ impl<V: View> Context<V> {
 }
 
 /// Groups ascending pages into the longest contiguous ranges whose pages have equal values.
-fn group_by_value<T: PartialEq>(
+pub(super) fn group_by_value<T: PartialEq>(
     pages: &[(PageNumber, T)],
 ) -> impl Iterator<Item = (PageRange, &T)> {
     let groups = pages.chunk_by(|one, next| one.0.0 + 1 == next.0.0 && one.1 == next.1);

@@ -5,7 +5,7 @@ use plurix_wire::message::peer::{Arrive, Release, ToCoordinator};
 use plurix_wire::message::team_checkpoint::BarrierKind;
 use plurix_wire::mutant::{self, Mutant};
 
-use super::{DeferredMessage, Determinants, Peer, tree};
+use super::{DeferredMessage, Determinants, NoticeLog, Peer, notices, tree};
 use crate::team::{COORDINATOR, Command, Error, View, ensure};
 
 /// The data that each rank contributed to a barrier.
@@ -83,14 +83,19 @@ impl<V: View> Peer<V> {
         if let BarrierState::Draining(mut arrive) = std::mem::replace(state, BarrierState::Arrived)
         {
             self.each_protocol(|it| it.arrive(&mut arrive));
+            let written = &mut arrive.weak.write_notices;
+            self.sync.unreleased.clone_from(written);
+            written.extend(self.sync.notices.written_by(self.context.rank));
+            if written.len() > self.sync.unreleased.len() {
+                *written = notices::union(std::mem::take(written));
+            }
             self.send_arrival(arrive);
         }
     }
 
     fn send_arrival(&mut self, arrive: Arrive) {
         let (rank, mut arrivals) = (self.context.rank, Vec::new());
-        // A lock may have to be returned while the station waits at the barrier.
-        let is_ordered = std::mem::take(&mut self.context.has_requested) || self.sync.has_locks();
+        let is_ordered = std::mem::take(&mut self.context.has_requested);
         if is_ordered && !mutant::triggers(Mutant::OvertakingArrival) {
             (self.context).send(COORDINATOR, ToCoordinator::Arrive(arrive));
         } else {
@@ -144,6 +149,7 @@ impl<V: View> Peer<V> {
         self.try_each_protocol(|it| it.pass(&release))?;
         self.sync.barrier.contributions = std::mem::take(&mut release.contributions);
         self.sync.determinants = Determinants::default();
+        (self.sync.notices, self.sync.unreleased) = (NoticeLog::default(), Vec::new());
         self.log_barrier();
         self.sync.barrier.state = BarrierState::Running;
         self.context.is_at_barrier = false;

@@ -1,22 +1,21 @@
-//! The coordinator, which runs on rank 0. It releases barriers, grants locks, stores flags and
-//! counters, and orders determinants.
+//! The coordinator, which runs on rank 0. It releases barriers, stores flags and counters, and
+//! orders determinants.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
-use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
-    Arrive, DETERMINANTS_MAX, Determinant, FromCoordinator, Release, SyncEvent, ToCoordinator,
+    Arrive, DETERMINANTS_MAX, Determinant, FromCoordinator, Notices, Release, SyncEvent,
+    ToCoordinator,
 };
 use plurix_wire::message::team_checkpoint::{BarrierKind, CheckpointBarrier, SyncState};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Interval, Rank, SyncId};
-use rustc_hash::FxHashMap;
 
 use super::tree;
-use crate::team::pages::WriteNotices;
+use crate::team::pages::combine_arrivals;
 use crate::team::{Error, ensure};
 
-/// The team-wide state of barriers, locks, flags, counters and determinants.
+/// The team-wide state of barriers, flags, counters and determinants.
 #[derive(Debug, Clone, Default)]
 pub(in crate::team) struct Coordinator {
     interval: Interval,
@@ -25,7 +24,6 @@ pub(in crate::team) struct Coordinator {
     pub(super) is_tree_complete: bool,
     /// Whether this interval has had a request other than an arrival.
     has_requests: bool,
-    locks: FxHashMap<SyncId, Lock>,
     flags: BTreeMap<SyncId, Flag>,
     counters: BTreeMap<SyncId, u64>,
     /// The determinants of this interval, in their global order.
@@ -34,19 +32,11 @@ pub(in crate::team) struct Coordinator {
     determinants_sent: Vec<usize>,
     /// Ranks that are waiting for `determinants` to reach the given length.
     determinant_waiters: Vec<(Rank, u32)>,
-    write_notices: WriteNotices,
     /// Number of checkpoint barriers so far.
     checkpoints: u32,
     /// The flags and counters as of the last checkpoint barrier.
     checkpoint_state: SyncState,
     replies: Vec<(Rank, FromCoordinator)>,
-}
-
-/// The holder of a lock and the stations waiting for it.
-#[derive(Debug, Clone, Default)]
-struct Lock {
-    holder: Option<Rank>,
-    queue: VecDeque<Rank>,
 }
 
 /// The value of a flag, and the stations waiting for a higher one.
@@ -61,7 +51,6 @@ impl Coordinator {
         Self {
             arrived: vec![None; usize::from(size)],
             determinants_sent: vec![0; usize::from(size)],
-            write_notices: WriteNotices::new(size),
             ..Self::default()
         }
     }
@@ -90,17 +79,7 @@ impl Coordinator {
         match message {
             ToCoordinator::Arrive(arrive) => self.on_arrivals(from, vec![(from, arrive)])?,
             ToCoordinator::Arrivals(arrivals) => self.on_arrivals(from, arrivals)?,
-            ToCoordinator::Acquire(id) => self.acquire(from, id),
-            ToCoordinator::ReturnLocks {
-                locks,
-                write_notices,
-            } => self.on_locks_returned(from, &locks, &write_notices)?,
-            ToCoordinator::SetFlag {
-                flag,
-                value,
-                write_notices,
-            } => {
-                self.record_write_notices(from, &write_notices);
+            ToCoordinator::SetFlag { flag, value, .. } => {
                 let state = self.flags.entry(flag).or_default();
                 state.value = state.value.max(value);
                 self.notify_flag_waiters(flag);
@@ -157,8 +136,8 @@ impl Coordinator {
             interval: self.interval,
             checkpoint,
             contributions,
-            is_relayed: !std::mem::take(&mut self.has_requests) && self.locks.is_empty(),
-            weak: (self.write_notices).release(arrived.iter().map(|arrive| &arrive.weak)),
+            is_relayed: !std::mem::take(&mut self.has_requests),
+            weak: combine_arrivals(arrived.iter().map(|arrive| &arrive.weak)),
         };
         // The coordinator's own station starts the relay.
         let receivers = if release.is_relayed { 1 } else { arrived.len() };
@@ -192,87 +171,12 @@ impl Coordinator {
         Some(CheckpointBarrier { ordinal, base })
     }
 
-    /// Queues a lock request, and grants the lock or revokes it from its holder.
-    fn acquire(&mut self, from: Rank, id: SyncId) {
-        let lock = self.locks.entry(id).or_default();
-        if lock.holder == Some(from) {
-            // Ignore the request: the lock is already on its way to the requester, because it was
-            // granted together with another lock.
-            return;
-        }
-        lock.queue.push_back(from);
-        match lock.holder {
-            Some(holder) if !mutant::triggers(Mutant::GrantTwice) => {
-                if lock.queue.len() == 1 {
-                    self.replies.push((holder, FromCoordinator::Revoke(id)));
-                }
-            }
-            _ => self.grant(from, vec![id]),
-        }
-    }
-
-    /// Grants returned locks to their next waiters. Locks without a waiter go to the station that
-    /// gets the first lock in `ids`.
-    fn on_locks_returned(
-        &mut self,
-        from: Rank,
-        ids: &[SyncId],
-        written: &[PageRange],
-    ) -> Result<(), Error> {
-        for id in ids {
-            let lock = self.locks.entry(*id).or_default();
-            let is_holder = lock.holder.take_if(|holder| *holder == from).is_some();
-            let violation = "return of a lock that the station does not hold";
-            ensure(is_holder, from, violation)?;
-        }
-        self.record_write_notices(from, written);
-        let first = ids.first().and_then(|id| self.locks[id].queue.front());
-        let Some(first) = first.copied() else {
-            return Ok(());
-        };
-        let next_holder = |id: &SyncId| self.locks[id].queue.front().copied().unwrap_or(first);
-        let mut grants: BTreeMap<Rank, Vec<SyncId>> = BTreeMap::new();
-        for id in ids {
-            grants.entry(next_holder(id)).or_default().push(*id);
-        }
-        for (next_holder, ids) in grants {
-            self.grant(next_holder, ids);
-        }
-        Ok(())
-    }
-
-    /// Grants locks to `to`, which is the first waiter of each lock that has any.
-    fn grant(&mut self, to: Rank, ids: Vec<SyncId>) {
-        let mut revoked = Vec::new();
-        for id in &ids {
-            let lock = self.locks.entry(*id).or_default();
-            lock.queue.pop_front();
-            lock.holder = Some(to);
-            if !lock.queue.is_empty() {
-                revoked.push((to, FromCoordinator::Revoke(*id)));
-            }
-        }
-        let grant = FromCoordinator::Grant {
-            locks: ids,
-            write_notices: self.write_notices.take_new(to),
-        };
-        match mutant::triggers(Mutant::GrantWithoutDeterminants) {
-            true => self.replies.push((to, grant)),
-            false => self.send_with_determinants(to, grant),
-        }
-        self.replies.extend(revoked);
-    }
-
-    /// Records write notices from `from`, whose diffs have been applied at the homes.
-    fn record_write_notices(&mut self, from: Rank, written: &[PageRange]) {
-        // If the station has already arrived at the barrier, the diffs for the write notices in its
-        // arrival have now been applied too, so publish those notices. Publishing them earlier
-        // could have made another station invalidate its copy and fetch the old contents again.
-        if let Some(arrive) = &mut self.arrived[usize::from(from.0)] {
-            let earlier = std::mem::take(&mut arrive.weak.write_notices);
-            self.write_notices.record(from, &earlier);
-        }
-        self.write_notices.record(from, written);
+    /// Returns the message with the determinants that `to` has not received yet, if there are any.
+    pub(super) fn take_determinants(&mut self, to: Rank) -> Option<FromCoordinator> {
+        let sent = &mut self.determinants_sent[usize::from(to.0)];
+        let unsent = self.determinants[*sent..].to_vec();
+        *sent = self.determinants.len();
+        (!unsent.is_empty()).then_some(FromCoordinator::Determinants(unsent))
     }
 
     fn record_determinants(&mut self, determinants: impl IntoIterator<Item = Determinant>) {
@@ -290,15 +194,9 @@ impl Coordinator {
         }
     }
 
-    /// Sends `to` the determinants that it has not received yet.
     fn send_determinants(&mut self, to: Rank) {
-        let sent = &mut self.determinants_sent[usize::from(to.0)];
-        let unsent = self.determinants[*sent..].to_vec();
-        *sent = self.determinants.len();
-        if !unsent.is_empty() {
-            self.replies
-                .push((to, FromCoordinator::Determinants(unsent)));
-        }
+        let unsent = self.take_determinants(to);
+        self.replies.extend(unsent.map(|it| (to, it)));
     }
 
     /// Sends a message that unblocks workers, preceded by all determinants so far. The workers'
@@ -309,7 +207,8 @@ impl Coordinator {
         self.replies.push((to, message));
     }
 
-    /// Replies to the stations whose awaited value the flag has reached.
+    /// Replies to the stations whose awaited value the flag has reached. The station adds its
+    /// write notices.
     fn notify_flag_waiters(&mut self, id: SyncId) {
         let flag = self.flags.entry(id).or_default();
         let value = flag.value;
@@ -318,7 +217,7 @@ impl Coordinator {
             let reply = FromCoordinator::FlagSet {
                 flag: id,
                 value,
-                write_notices: self.write_notices.take_new(rank),
+                notices: Notices::default(),
             };
             self.send_with_determinants(rank, reply);
         }

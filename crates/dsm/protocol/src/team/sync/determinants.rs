@@ -9,8 +9,8 @@
 //!
 //! **Invariants**
 //! 1. The list respects causality, so a replay that follows it cannot deadlock. This holds because
-//!    one station unblocks another only through the coordinator, and sends its determinants first
-//!    on the same connection.
+//!    one station unblocks another only through the coordinator, which then manages all locks too,
+//!    and sends its determinants first on the same connection.
 //! 2. A station has all determinants that its workers' state depends on. This is causal logging
 //!    (Alvisi and Marzullo, "Message logging: pessimistic, optimistic, causal, and optimal", IEEE
 //!    TSE 24(2), 1998).

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
-use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::ToCoordinator;
 
 use super::{DeferredMessage, Peer};
@@ -47,12 +46,7 @@ impl<V: View> Peer<V> {
     }
 
     /// Handles the coordinator's reply that a flag has reached an awaited value.
-    pub(super) fn on_flag_reached(
-        &mut self,
-        flag: SyncId,
-        value: u64,
-        written: &[PageRange],
-    ) -> Result<(), Error> {
+    pub(super) fn on_flag_reached(&mut self, flag: SyncId, value: u64) -> Result<(), Error> {
         let flags = &mut self.sync.flags;
         let is_reached = |awaited: &(SyncId, u64)| awaited.0 == flag && awaited.1 <= value;
         // Remove only one wait request, because the coordinator replies to each separately.
@@ -60,7 +54,7 @@ impl<V: View> Peer<V> {
         let at = at.ok_or(Error::Violation(COORDINATOR, "unexpected flag reply"))?;
         flags.awaited.remove(at);
         flags.known.insert(flag, value);
-        self.each_protocol(|it| it.acquire(written));
+        self.apply_notices();
         Ok(())
     }
 }

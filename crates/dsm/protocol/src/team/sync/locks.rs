@@ -12,14 +12,16 @@
 //! station is entitled to see them.
 //!
 //! During a [hold window](crate::team::hold_window), a station retains its tokens. When the window
-//! ends, all tokens that it used move to the waiting station in one message.
+//! ends, all tokens that it used move to the waiting station, in one message per manager.
 
-use plurix_wire::SyncId;
-use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::ToCoordinator;
+use std::collections::BTreeMap;
+
+use plurix_wire::message::peer::{LockBatch, LockMessage, ToPeer};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{Interval, Rank, SyncId};
 use rustc_hash::FxHashMap;
 
-use super::{DeferredMessage, Peer};
+use super::{DeferredMessage, MISROUTED, Peer};
 use crate::team::hold_window::Resource;
 use crate::team::{COORDINATOR, Error, View, ensure};
 
@@ -37,8 +39,8 @@ pub(super) struct Locks {
 #[derive(Debug, Clone, Copy, Default)]
 struct Lock {
     token: Token,
-    /// Whether another station has requested the lock.
-    is_revoked: bool,
+    /// The station for which the lock has been revoked.
+    waiter: Option<Rank>,
     /// Whether the revocation is deferred until the hold window ends.
     is_deferred: bool,
     /// Whether the lock is in `Locks::used`.
@@ -65,13 +67,6 @@ impl Locks {
 
     fn get(&mut self, id: SyncId) -> &mut Lock {
         self.known.entry(id).or_default()
-    }
-
-    /// Records that these tokens have been sent back to the coordinator.
-    pub(super) fn mark_returned(&mut self, ids: &[SyncId]) {
-        for id in ids {
-            self.get(*id).token = Token::Remote;
-        }
     }
 
     /// Sets the state of a received token, and adds the lock to `used`.
@@ -114,6 +109,63 @@ impl<V: View> Peer<V> {
         self.sync.locks.get(id)
     }
 
+    /// Returns the station that manages a lock. With message logging, that is the coordinator,
+    /// because all acquisitions need [one order](super::determinants).
+    fn manager(&self, id: SyncId) -> Rank {
+        match self.message_logging {
+            Some(_) => COORDINATOR,
+            None => Rank((id.0 % u32::from(self.context.size)) as u16),
+        }
+    }
+
+    fn send_lock_message(&mut self, to: Rank, message: LockMessage) {
+        if let (LockMessage::Grant(_), Some(coordinator)) = (&message, &mut self.sync.coordinator)
+            && self.message_logging.is_some()
+            && !mutant::triggers(Mutant::GrantWithoutDeterminants)
+            && let Some(determinants) = coordinator.take_determinants(to)
+        {
+            self.context.send(to, determinants);
+        }
+        let notices = match message {
+            LockMessage::Acquire(_) | LockMessage::Revoke(..) => self.clock(),
+            LockMessage::Return(_) | LockMessage::Grant(_) => self.notices_for(to),
+        };
+        self.context.send(to, ToPeer::Lock(message, notices));
+    }
+
+    /// Handles a message that `from` has sent in `interval`.
+    pub(in crate::team) fn on_lock_message(
+        &mut self,
+        from: Rank,
+        message: LockMessage,
+        interval: Interval,
+    ) -> Result<(), Error> {
+        let own = self.context.rank;
+        let (ids, manager, other) = match &message {
+            LockMessage::Acquire(id) => (std::slice::from_ref(id), own, None),
+            LockMessage::Revoke(id, waiter) => (std::slice::from_ref(id), from, Some(*waiter)),
+            LockMessage::Return(it) => (&it.locks[..], own, it.successor),
+            LockMessage::Grant(it) => (&it.locks[..], from, it.successor),
+        };
+        let is_valid = ids.iter().all(|it| self.manager(*it) == manager)
+            && other.is_none_or(|it| it.0 < self.context.size);
+        ensure(is_valid, from, MISROUTED)?;
+        let replies = match message {
+            LockMessage::Acquire(id) => self.sync.lock_manager.on_acquire(from, id),
+            LockMessage::Return(batch) => {
+                // After a barrier, the successor may have left the team.
+                let successor = batch
+                    .successor
+                    .filter(|_| interval == self.context.interval);
+                (self.sync.lock_manager).on_return(from, &batch.locks, successor)?
+            }
+            LockMessage::Revoke(id, waiter) => return self.on_revoke(from, id, waiter),
+            LockMessage::Grant(batch) => return self.on_grant(from, &batch),
+        };
+        (replies.into_iter()).for_each(|(to, it)| self.send_lock_message(to, it));
+        Ok(())
+    }
+
     /// Tries to acquire a lock, requesting its token if necessary. If this returns `false`, retry
     /// after a message has been [handled](Self::handle) or another local worker has released the
     /// lock.
@@ -123,7 +175,7 @@ impl<V: View> Peer<V> {
             self.context.hold_window.awaited_locks += 1;
             self.context.hold_window.on_wait(self.context.now);
             self.context.hold_window.on_contention(Resource::Lock(id));
-            self.context.send(COORDINATOR, ToCoordinator::Acquire(id));
+            self.send_lock_message(self.manager(id), LockMessage::Acquire(id));
             self.drain_loopback()?;
         }
         let token = &mut self.lock(id).token;
@@ -147,14 +199,14 @@ impl<V: View> Peer<V> {
     /// window defers the request. Returns whether it succeeded. Sends no messages.
     pub fn try_unlock_local(&mut self, id: SyncId) -> bool {
         let lock = self.lock(id);
-        let stays = lock.token == Token::Held && (!lock.is_revoked || lock.is_deferred);
+        let stays = lock.token == Token::Held && (lock.waiter.is_none() || lock.is_deferred);
         if stays {
             lock.token = Token::Idle;
         }
         stays
     }
 
-    /// Releases a lock, and sends its token back to the coordinator if another station is waiting.
+    /// Releases a lock, and sends its token back to the manager if another station is waiting.
     ///
     /// # Panics
     /// If no local worker holds the lock.
@@ -167,17 +219,17 @@ impl<V: View> Peer<V> {
         self.drain_loopback()
     }
 
-    /// Handles the coordinator's request to return a token.
-    pub(super) fn on_revoke(&mut self, id: SyncId) -> Result<(), Error> {
+    /// Handles the manager's request to return a token.
+    fn on_revoke(&mut self, from: Rank, id: SyncId, waiter: Rank) -> Result<(), Error> {
         let lock = *self.lock(id);
         if let Token::Remote | Token::Requested | Token::Returning = lock.token {
             // Ignore the revocation, because the token was already returned with another lock.
             return Ok(());
         }
-        ensure(!lock.is_revoked, COORDINATOR, "duplicate lock revocation")?;
+        ensure(lock.waiter.is_none(), from, "duplicate lock revocation")?;
         let is_deferred = self.context.should_defer(None);
         let wanted = self.lock(id);
-        (wanted.is_revoked, wanted.is_deferred) = (true, is_deferred);
+        (wanted.waiter, wanted.is_deferred) = (Some(waiter), is_deferred);
         if is_deferred {
             self.sync.locks.deferred.push(id);
         } else if lock.token == Token::Idle {
@@ -186,34 +238,29 @@ impl<V: View> Peer<V> {
         Ok(())
     }
 
-    /// Handles a grant. The first lock was requested, and the others may have been batched with it.
-    pub(super) fn on_grant(&mut self, ids: &[SyncId], written: &[PageRange]) -> Result<(), Error> {
-        let first = ids.first().map(|id| self.lock(*id).token);
-        let is_requested = first == Some(Token::Requested);
-        ensure(is_requested, COORDINATOR, "unrequested lock grant")?;
-        for id in ids {
+    fn on_grant(&mut self, from: Rank, batch: &LockBatch) -> Result<(), Error> {
+        let mut is_awaited = false;
+        for id in &batch.locks {
             let token = match self.lock(*id).token {
                 Token::Requested => {
                     self.context.hold_window.awaited_locks -= 1;
                     self.context.hold_window.last_acquired = self.context.now;
+                    is_awaited = true;
                     Token::Granted
                 }
-                Token::Remote => Token::Idle,
-                _ => {
-                    let violation = "grant of a lock that this station already has";
-                    return Err(Error::Violation(COORDINATOR, violation));
-                }
+                Token::Remote if batch.successor.is_some() => Token::Idle,
+                _ => return Err(Error::Violation(from, "unrequested lock grant")),
             };
             self.sync.locks.mark_used(*id, token);
         }
-        if ids.len() > 1 {
+        if is_awaited && batch.successor.is_some() {
             self.context.hold_window.begin(self.context.now);
         }
-        self.each_protocol(|it| it.acquire(written));
+        self.apply_notices();
         Ok(())
     }
 
-    /// Sends the tokens of deferred locks back to the coordinator if the hold window has ended.
+    /// Sends the tokens of deferred locks back to their managers if the hold window has ended.
     pub(in crate::team) fn poll_hold_window(&mut self) {
         let is_due = self.context.now >= self.context.hold_window.next_check;
         if is_due && !self.context.should_defer(None) {
@@ -221,7 +268,7 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// Ends the hold window and sends the tokens of deferred locks back to the coordinator. Called
+    /// Ends the hold window and sends the tokens of deferred locks back to their managers. Called
     /// when all local workers are waiting for other stations.
     pub(super) fn end_hold_window(&mut self) {
         self.context.hold_window.end(self.context.now);
@@ -246,15 +293,28 @@ impl<V: View> Peer<V> {
     }
 
     fn return_lock(&mut self, id: SyncId) {
-        let mut ids = vec![id];
+        let mut locks = vec![id];
         if self.context.hold_window.take_ended() {
             let used = self.sync.locks.take_used();
-            ids.extend(used.into_iter().filter(|other| *other != id));
+            locks.extend(used.into_iter().filter(|other| *other != id));
         }
-        for id in &ids {
+        let successor = self.lock(id).waiter.filter(|_| locks.len() > 1);
+        for id in &locks {
             let lock = self.lock(*id);
-            (lock.token, lock.is_revoked, lock.is_deferred) = (Token::Returning, false, false);
+            (lock.token, lock.waiter, lock.is_deferred) = (Token::Returning, None, false);
         }
-        self.release_then_send(DeferredMessage::ReturnLocks(ids));
+        self.release_then_send(DeferredMessage::ReturnLocks(LockBatch { locks, successor }));
+    }
+
+    /// Sends tokens to their managers. All released stores must be visible.
+    pub(super) fn send_locks_back(&mut self, LockBatch { locks, successor }: LockBatch) {
+        let mut by_manager: BTreeMap<Rank, Vec<SyncId>> = BTreeMap::new();
+        for id in locks {
+            self.lock(id).token = Token::Remote;
+            by_manager.entry(self.manager(id)).or_default().push(id);
+        }
+        for (manager, locks) in by_manager {
+            self.send_lock_message(manager, LockMessage::Return(LockBatch { locks, successor }));
+        }
     }
 }

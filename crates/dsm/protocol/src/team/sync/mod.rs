@@ -1,10 +1,11 @@
-//! Barriers, locks, flags and counters of a team, independent of the consistency model. The
-//! coordinator, which is rank 0, manages all of them. Barriers reach it along a [`tree`].
+//! Barriers, locks, flags and counters of a team, independent of the consistency model. Each lock
+//! has a station as its manager. The coordinator, which is rank 0, manages the rest, and barriers
+//! reach it along a [`tree`].
 //!
 //! ```text
-//!   set a flag, return a lock ──► release ──► acknowledged ──► message ──► coordinator
-//!                                                                               │
-//!   worker continues ◄── acquire ◄── lock grant or flag value, write notices ◄──┘
+//!   set a flag, return a lock ──► release ──► acknowledged ──► message ──► manager
+//!                                                                             │
+//!   worker continues ◄── acquire ◄── grant or flag value, with write notices ◄┘
 //! ```
 //!
 //! The page protocols are notified of each release and acquire, so that a worker that acquires a
@@ -15,10 +16,13 @@ mod coordinator;
 mod counters;
 mod determinants;
 mod flags;
+mod lock_manager;
 mod locks;
+mod notices;
 mod tree;
 
-use plurix_wire::message::peer::{FromCoordinator, ToCoordinator};
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::{FromCoordinator, LockBatch, ToCoordinator};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Rank, SyncId};
 
@@ -30,10 +34,12 @@ use counters::Counters;
 pub use counters::Ticket;
 use determinants::Determinants;
 use flags::Flags;
+use lock_manager::LockManager;
 use locks::Locks;
+use notices::NoticeLog;
 use tree::Subtree;
 
-const MISROUTED: &str = "misrouted coordinator message";
+const MISROUTED: &str = "misrouted synchronization message";
 
 /// A station's state for barriers, locks, flags and counters.
 #[derive(Debug, Clone, Default)]
@@ -41,10 +47,14 @@ pub(super) struct Synchronizer {
     barrier: Barrier,
     subtree: Subtree,
     locks: Locks,
+    lock_manager: LockManager,
+    notices: NoticeLog,
+    /// The pages that were flushed for the barrier. A lock that is returned later includes them.
+    unreleased: Vec<PageRange>,
     flags: Flags,
     counters: Counters,
     determinants: Determinants,
-    /// Messages for the coordinator that must wait until all released stores are visible.
+    /// Messages that must wait until all released stores are visible.
     deferred: Vec<DeferredMessage>,
     /// `Some` only on rank 0.
     pub(super) coordinator: Option<Coordinator>,
@@ -52,7 +62,7 @@ pub(super) struct Synchronizer {
 
 #[derive(Debug, Clone)]
 enum DeferredMessage {
-    ReturnLocks(Vec<SyncId>),
+    ReturnLocks(LockBatch),
     SetFlag(SyncId, u64),
 }
 
@@ -69,7 +79,7 @@ impl Synchronizer {
         !self.locks.is_empty()
     }
 
-    /// Returns whether messages for the coordinator are waiting for a release to complete.
+    /// Returns whether messages are waiting for a release to complete.
     pub(super) fn has_deferred_messages(&self) -> bool {
         !self.deferred.is_empty()
     }
@@ -101,7 +111,10 @@ impl<V: View> Peer<V> {
         let coordinator = self.sync.coordinator.as_mut();
         let coordinator = coordinator.ok_or(Error::Violation(from, MISROUTED))?;
         coordinator.is_tree_complete |= is_last;
-        for (rank, reply) in coordinator.handle(from, message)? {
+        for (rank, mut reply) in coordinator.handle(from, message)? {
+            if let FromCoordinator::FlagSet { notices, .. } = &mut reply {
+                *notices = self.notices_for(rank);
+            }
             self.context.send(rank, reply);
         }
         Ok(())
@@ -117,16 +130,7 @@ impl<V: View> Peer<V> {
         ensure(from == sender.unwrap_or(COORDINATOR), from, MISROUTED)?;
         match message {
             FromCoordinator::Release(release) => self.on_barrier_release(release),
-            FromCoordinator::Revoke(lock) => self.on_revoke(lock),
-            FromCoordinator::Grant {
-                locks,
-                write_notices,
-            } => self.on_grant(&locks, &write_notices),
-            FromCoordinator::FlagSet {
-                flag,
-                value,
-                write_notices,
-            } => self.on_flag_reached(flag, value, &write_notices),
+            FromCoordinator::FlagSet { flag, value, .. } => self.on_flag_reached(flag, value),
             FromCoordinator::FetchAddResult(previous) => self.on_added(previous),
             FromCoordinator::Determinants(determinants) => self.on_determinants(&determinants),
         }
@@ -139,7 +143,7 @@ impl<V: View> Peer<V> {
         self.try_pass()
     }
 
-    /// Releases the program's stores, and sends a message to the coordinator once they are visible.
+    /// Releases the program's stores, and sends a message once they are visible.
     fn release_then_send(&mut self, deferred: DeferredMessage) {
         self.each_protocol(|it| it.release());
         self.sync.deferred.push(deferred);
@@ -153,24 +157,22 @@ impl<V: View> Peer<V> {
         if !mutant::triggers(Mutant::LateDeterminant) {
             self.send_determinants();
         }
+        let mut written = std::mem::take(&mut self.sync.unreleased);
+        self.each_protocol(|it| written.append(&mut it.take_write_notices()));
+        self.sync.notices.record(self.context.rank, &written);
         for deferred in std::mem::take(&mut self.sync.deferred) {
-            let mut write_notices = Vec::new();
-            self.each_protocol(|it| write_notices.append(&mut it.take_write_notices()));
-            let message = match deferred {
-                DeferredMessage::ReturnLocks(locks) => {
-                    self.sync.locks.mark_returned(&locks);
-                    ToCoordinator::ReturnLocks {
-                        locks,
-                        write_notices,
-                    }
+            match deferred {
+                DeferredMessage::ReturnLocks(batch) => self.send_locks_back(batch),
+                DeferredMessage::SetFlag(flag, value) => {
+                    let notices = self.notices_for(COORDINATOR);
+                    let message = ToCoordinator::SetFlag {
+                        flag,
+                        value,
+                        notices,
+                    };
+                    self.context.send(COORDINATOR, message);
                 }
-                DeferredMessage::SetFlag(flag, value) => ToCoordinator::SetFlag {
-                    flag,
-                    value,
-                    write_notices,
-                },
-            };
-            self.context.send(COORDINATOR, message);
+            }
         }
     }
 }

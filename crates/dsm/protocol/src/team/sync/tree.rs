@@ -14,7 +14,7 @@
 //!    station that may exchange such messages in an interval therefore arrives directly, and
 //!    reports only its descendants to its parent.
 //! 2. A station receives a release in order with the coordinator's other messages. The release of
-//!    an interval with locks, flags, counters or determinants therefore goes to each directly.
+//!    an interval with flags, counters or determinants therefore goes to each directly.
 //! 3. A barrier is released only after every report, so no report outlives its interval.
 
 use std::collections::BTreeSet;

@@ -15,28 +15,55 @@
 //! are due to Censier and Feautrier, "A new solution to coherence problems in multicache systems",
 //! IEEE Transactions on Computers C-27(12), 1978.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use plurix_memory::View;
-use plurix_protocol::team::{Access, Consistency, Peer, Region};
+use plurix_protocol::team::{Access, Consistency, Peer, Region, Sharing};
 use plurix_wire::PageNumber;
 
 use crate::oracle::{Result, Violation, require};
 
 const ORACLE: &str = "coherence";
 
-/// Checks every page of `regions`. `peers` must contain all stations in rank order.
-pub(crate) fn check(regions: &[Region], peers: &[&Peer<View>]) -> Result<()> {
-    let mut intervals = peers.windows(2);
-    let same_interval = intervals.all(|pair| pair[0].interval() == pair[1].interval());
-    for region in regions {
-        for page in region.range.pages() {
-            match region.consistency {
-                Consistency::Sequential => check_owned(page, peers)?,
-                _ if same_interval => check_weak(page, peers)?,
-                _ => {}
-            }
-        }
+/// Checks only the pages whose state has changed, because a large team has many messages.
+#[derive(Debug, Default)]
+pub(crate) struct Coherence {
+    /// The state of all pages of each station at the latest check.
+    states: BTreeMap<usize, Vec<(Access, Option<Sharing>)>>,
+    /// The stations that have run since then.
+    touched: BTreeSet<usize>,
+    unchecked: BTreeSet<PageNumber>,
+}
+
+impl Coherence {
+    /// Notes that the pages of `station` may have changed.
+    pub(crate) fn touch(&mut self, station: usize) {
+        self.touched.insert(station);
     }
-    Ok(())
+
+    /// Checks the pages of `regions`. `peers` must contain all stations in rank order.
+    pub(crate) fn check(&mut self, regions: &[Region], peers: &[&Peer<View>]) -> Result<()> {
+        let pages = || regions.iter().flat_map(|it| it.range.pages());
+        for station in std::mem::take(&mut self.touched) {
+            let peer = peers[station];
+            let new = Vec::from_iter(pages().map(|it| (peer.view().access(it), peer.sharing(it))));
+            let old = self.states.entry(station).or_default();
+            let changed = (pages().enumerate()).filter(|it| old.get(it.0) != new.get(it.0));
+            self.unchecked.extend(changed.map(|it| it.1));
+            *old = new;
+        }
+        let same_interval = peers.iter().all(|it| it.interval() == peers[0].interval());
+        for region in regions {
+            let check = match region.consistency {
+                Consistency::Sequential => check_owned,
+                _ if same_interval => check_weak,
+                _ => continue,
+            };
+            let mut due = region.range.pages().filter(|it| self.unchecked.remove(it));
+            due.try_for_each(|it| check(it, peers))?;
+        }
+        Ok(())
+    }
 }
 
 /// Checks that `page` has at most one owner, and that a writer has the only copy.

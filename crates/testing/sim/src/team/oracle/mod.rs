@@ -23,6 +23,7 @@ use plurix_wire::SyncId;
 use super::script::InjectedRace;
 use barriers::Barriers;
 use checkpoints::{RestorePoint, Snapshot};
+use coherence::Coherence;
 use counters::Counters;
 use injected_race::InjectedRaceOracle;
 use locks::Locks;
@@ -34,6 +35,7 @@ pub(super) struct Oracles {
     pub(super) values: Values,
     pub(super) locks: Locks,
     pub(super) barriers: Barriers,
+    pub(super) coherence: Coherence,
     pub(super) counters: Counters,
     /// The current value of each flag.
     pub(super) flags: BTreeMap<SyncId, u64>,
@@ -47,6 +49,7 @@ impl Oracles {
             values: start.snapshot.values.clone(),
             locks: Locks::default(),
             barriers: Barriers::new(workers, start.phase),
+            coherence: Coherence::default(),
             counters: start.snapshot.counters.clone(),
             flags: start.snapshot.flags.clone(),
             injected_race: InjectedRaceOracle::new(race),

@@ -1,4 +1,4 @@
-//! Locks, barriers, flags and counters through the team protocol and its coordinator.
+//! Locks, barriers, flags and counters through the team protocol.
 
 use plurix_wire::SyncId;
 

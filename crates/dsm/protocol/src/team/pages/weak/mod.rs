@@ -48,7 +48,7 @@ use crate::page_set::PageSet;
 use state::{Entry, State, WeakRegions};
 use twin_diff::{FlushState, HomeAccess};
 use update_push::Pushes;
-pub(in crate::team) use write_notices::WriteNotices;
+pub(in crate::team) use write_notices::combine_arrivals;
 
 /// The weak consistency protocol: its state, borrowed together with the station's context.
 type Weak<'a, V> = Bound<'a, WeakPages, V>;

@@ -17,7 +17,7 @@ use crate::team::ensure;
 pub(super) struct FlushState {
     /// Pages that the program may have written since they were last flushed.
     pub(super) unflushed: Vec<PageNumber>,
-    /// Flushed pages that have not been reported to the coordinator yet.
+    /// Flushed pages that no release has included yet.
     write_notices: Vec<PageNumber>,
     /// Remote-homed pages of which this station was the sole writer in the last interval in which
     /// they were written. That need not be the previous interval, because some programs alternate

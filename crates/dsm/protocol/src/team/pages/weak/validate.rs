@@ -2,9 +2,9 @@
 //! ranks must be in the team.
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::FromCoordinator::{FlagSet, Grant, Release};
-use plurix_wire::message::peer::ToCoordinator::{Arrivals, Arrive, ReturnLocks, SetFlag};
-use plurix_wire::message::peer::{DiffCount, Home, ToPeer, WeakArrival, WeakMessage};
+use plurix_wire::message::peer::FromCoordinator::Release;
+use plurix_wire::message::peer::ToCoordinator::{Arrivals, Arrive};
+use plurix_wire::message::peer::{DiffCount, Home, Notices, ToPeer, WeakArrival, WeakMessage};
 
 use super::WeakPages;
 
@@ -30,14 +30,17 @@ impl WeakPages {
                     && self.are_valid_homes(&release.weak.migrations)
                     && self.are_valid_counts(&release.weak.diffs)
             }
-            ToPeer::ToCoordinator(
-                ReturnLocks { write_notices, .. } | SetFlag { write_notices, .. },
-            )
-            | ToPeer::FromCoordinator(
-                Grant { write_notices, .. } | FlagSet { write_notices, .. },
-            ) => self.are_valid_ranges(write_notices),
-            _ => true,
+            _ => message
+                .notices()
+                .is_none_or(|it| self.are_valid_notices(it)),
         }
+    }
+
+    fn are_valid_notices(&self, Notices { clock, pages, .. }: &Notices) -> bool {
+        let writers = pages.iter().map(|it| it.writer);
+        (writers.chain(clock.iter().map(|it| it.0))).all(|it| it.0 < self.regions.size)
+            && pages.is_sorted_by_key(|it| (it.writer, it.release))
+            && (pages.iter()).all(|it| it.release < u32::MAX && self.regions.contains(it.range))
     }
 
     fn is_valid_arrival(&self, arrival: &WeakArrival) -> bool {

@@ -1,4 +1,4 @@
-//! Write notices for weak pages. The coordinator logs and distributes them, and a station that
+//! Write notices for weak pages. The coordinator combines them at a barrier, and a station that
 //! receives them invalidates its stale copies.
 //!
 //! At a barrier, a write notice invalidates every copy of the page, except that of its sole writer,
@@ -17,54 +17,16 @@ use super::twin_diff::HomeAccess;
 use super::{Access, View, Weak};
 use crate::team::pages::group_by_value;
 
-/// The write notices of the current interval, and how many of them each station has received.
-#[derive(Debug, Clone, Default)]
-pub(in crate::team) struct WriteNotices {
-    /// Write notices that arrived with returned locks and flag updates since the last barrier.
-    /// Their diffs have been applied at the homes.
-    log: Vec<(Rank, PageRange)>,
-    /// For each rank, the length of the prefix of `log` that it has received.
-    delivered: Vec<usize>,
-}
-
-impl WriteNotices {
-    pub(in crate::team) fn new(size: u16) -> Self {
-        Self {
-            log: Vec::new(),
-            delivered: vec![0; usize::from(size)],
-        }
-    }
-
-    /// Records that `from` wrote these pages and that their homes are up to date.
-    pub(in crate::team) fn record(&mut self, from: Rank, written: &[PageRange]) {
-        self.log.extend(written.iter().map(|range| (from, *range)));
-    }
-
-    /// Returns the pages that other stations have written since the previous call for `to`.
-    pub(in crate::team) fn take_new(&mut self, to: Rank) -> Vec<PageRange> {
-        let delivered = std::mem::replace(&mut self.delivered[usize::from(to.0)], self.log.len());
-        let others = self.log[delivered..].iter().filter(|(rank, _)| *rank != to);
-        let mut pages: Vec<PageNumber> = others.flat_map(|(_, range)| range.pages()).collect();
-        pages.sort_unstable();
-        pages.dedup();
-        PageRange::coalesce(pages)
-    }
-
-    /// Combines the barrier arrivals of all stations, and returns the release data.
-    pub(in crate::team) fn release<'a>(
-        &mut self,
-        arrivals: impl Iterator<Item = &'a WeakArrival> + Clone,
-    ) -> WeakRelease {
-        let at_arrival = by_rank(arrivals.clone(), |arrival| &arrival.write_notices);
-        let written = merge(self.log.drain(..).chain(at_arrival));
-        let requests = by_rank(arrivals.clone(), |arrival| &arrival.migration_requests);
-        let moved = home_migrations(&written, requests);
-        self.delivered.fill(0);
-        WeakRelease {
-            write_notices: written,
-            migrations: moved,
-            diffs: arrivals.flat_map(|it| &it.diffs).copied().collect(),
-        }
+/// Combines the barrier arrivals of all stations, and returns the release data.
+pub(in crate::team) fn combine_arrivals<'a>(
+    arrivals: impl Iterator<Item = &'a WeakArrival> + Clone,
+) -> WeakRelease {
+    let written = merge(by_rank(arrivals.clone(), |arrival| &arrival.write_notices));
+    let requests = by_rank(arrivals.clone(), |arrival| &arrival.migration_requests);
+    WeakRelease {
+        migrations: home_migrations(&written, requests),
+        write_notices: written,
+        diffs: arrivals.flat_map(|it| &it.diffs).copied().collect(),
     }
 }
 
