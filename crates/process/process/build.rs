@@ -1,8 +1,8 @@
-//! Compiles the library that replaces libgomp's synchronization.
+//! Compiles the library that replaces the synchronization of distributed threads.
 
 use std::env::var;
 
-const SOURCE: &str = "src/distributed/openmp.c";
+const SOURCE: &str = "src/distributed/preload.c";
 const COMPILE_FLAGS: &str = "-c -O2 -fPIC -fno-stack-protector -U_FORTIFY_SOURCE -o";
 /// The library is not linked with the C library, so that it works with any version of it. Linking
 /// is a separate step, because with `-nostdlib`, `zig cc` also omits the C library's headers.
@@ -14,7 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Ok(());
     }
     let (compiler, out) = (cc::Build::new().try_get_compiler()?, var("OUT_DIR")?);
-    let [object, library] = ["o", "so"].map(|it| format!("{out}/openmp.{it}"));
+    let [object, library] = ["o", "so"].map(|it| format!("{out}/preload.{it}"));
     for (input, flags, output) in [
         (SOURCE, COMPILE_FLAGS, &object),
         (&object, LINK_FLAGS, &library),

@@ -40,7 +40,7 @@ mod pages;
 
 pub use barrier::Barrier;
 pub use cache::{Cache, Fault, Frames, Invalidation, NodeState, Ownership, PinId};
-pub use futex::{Futexes, NodeFutexes, Waiter, Wake};
+pub use futex::{FutexCommand, FutexMessage, Futexes, Outcome, Waiter};
 pub use message::{Access, Claim, MEMORY, Message, NodeId, Request, Supply};
 pub use pages::{BLOCK_BYTES, Contents, PAGE_BYTES, Pages};
 

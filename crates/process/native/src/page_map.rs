@@ -53,6 +53,15 @@ pub(crate) struct PageMap {
     pub(crate) digests: Digests,
 }
 
+/// What another station needs to upload some pages.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Assignment {
+    pub(crate) pages: RangeSet,
+    /// The address of each of their chunks, in units of chunks, with its number.
+    chunks: Vec<(u64, u32)>,
+    digests: Digests,
+}
+
 /// The stored fields of a [`PageMap`].
 type Table = (Vec<Option<u64>>, Option<RangeSet>);
 
@@ -133,20 +142,58 @@ impl PageMap {
             overlay.insert(part.clone());
             layer = OVERLAY;
         }
-        let address = (part.start / CHUNK_BYTES) | layer;
-        if !self.chunks.contains_key(&address) {
-            let chunk = self.free.pop().unwrap_or(self.addresses.len() as u32);
-            if chunk >= capacity / CHUNK_PAGES {
-                let text = "uses more memory than the heap has; raise the page server's \
-                            heap-bytes, as in 'plurix run --server-option heap-bytes=4TiB'";
-                return Err(Error::Unsupported(text.to_owned()));
-            }
-            self.addresses
-                .resize(self.addresses.len().max(chunk as usize + 1), None);
-            self.addresses[chunk as usize] = Some(address);
-            self.chunks.insert(address, chunk);
-        }
+        self.chunk((part.start / CHUNK_BYTES) | layer, capacity)?;
         Ok(self.numbers(part, layer))
+    }
+
+    /// Returns the number of the chunk at `address`, and assigns one if necessary.
+    fn chunk(&mut self, address: u64, capacity: u32) -> Result<u32> {
+        if let Some(chunk) = self.chunks.get(&address) {
+            return Ok(*chunk);
+        }
+        let chunk = self.free.pop().unwrap_or(self.addresses.len() as u32);
+        if chunk >= capacity / CHUNK_PAGES {
+            let text = "uses more memory than the heap has; raise the page server's heap-bytes, as \
+                        in 'plurix run --server-option heap-bytes=4TiB'";
+            return Err(Error::Unsupported(text.to_owned()));
+        }
+        self.insert(address, chunk);
+        Ok(chunk)
+    }
+
+    fn insert(&mut self, address: u64, chunk: u32) {
+        let length = self.addresses.len().max(chunk as usize + 1);
+        self.addresses.resize(length, None);
+        self.addresses[chunk as usize] = Some(address);
+        self.chunks.insert(address, chunk);
+    }
+
+    /// Assigns page numbers to `pages` of the program, so that another station can upload them.
+    /// Pass its result to [`on_delegated`](Self::on_delegated).
+    pub(crate) fn delegate(&mut self, pages: RangeSet, capacity: u32) -> Result<Assignment> {
+        let layer = self.overlay.as_ref().map_or(0, |_| OVERLAY);
+        let parts = pages.iter().flat_map(|it| split(it, CHUNK_BYTES));
+        let mut addresses = Vec::from_iter(parts.map(|it| it.start / CHUNK_BYTES));
+        addresses.dedup();
+        let number = |it| Ok((it, self.chunk(it | layer, capacity)?));
+        Ok(Assignment {
+            chunks: addresses.into_iter().map(number).collect::<Result<_>>()?,
+            digests: self.digests.split_off(&pages),
+            pages,
+        })
+    }
+
+    /// Adds an assignment to the map of the station that uploads it, and returns its pages.
+    pub(crate) fn accept(&mut self, assignment: Assignment) -> RangeSet {
+        (assignment.chunks.iter()).for_each(|it| self.insert(it.0, it.1));
+        self.digests.merge(assignment.digests);
+        assignment.pages
+    }
+
+    /// Records the `digests` of delegated pages, of which the `changed` ones have been uploaded.
+    pub(crate) fn on_delegated(&mut self, changed: &RangeSet, digests: Digests) {
+        (self.overlay.iter_mut()).for_each(|it| *it = it.union(changed));
+        self.digests.merge(digests);
     }
 
     /// Returns the page numbers of addresses within one chunk. `layer` is zero or [`OVERLAY`].
@@ -363,6 +410,22 @@ mod tests {
         );
         map.retain(&RangeSet::default());
         assert_eq!(write(map, store, [1, 4, 5]), 3);
+    }
+
+    #[test]
+    fn another_station_stores_only_the_changed_pages_of_an_assignment() {
+        let (map, store): &mut (PageMap, _) = &mut Default::default();
+        write(map, store, [1, 2, 3]);
+        map.pin();
+        let mut other = PageMap::default();
+        let pages = other.accept(map.delegate((0..3 * PAGE_BYTES).into(), u32::MAX).unwrap());
+        assert_eq!(write(&mut other, store, [1, 4, 3]), 1);
+        let changed = (PAGE_BYTES..2 * PAGE_BYTES).into();
+        map.on_delegated(&changed, other.digests.split_off(&pages));
+        assert_eq!(read(map, store), [1, 4, 3]);
+        assert_eq!(write(map, store, [1, 4, 3]), 0);
+        map.revert();
+        assert_eq!(read(map, store), [1, 2, 3]);
     }
 
     #[test]

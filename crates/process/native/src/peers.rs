@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
+use plurix::checkpoint::CheckpointStore;
 use plurix::platform::until_tick;
 use plurix::team::job::WorkerEndpoint;
 use plurix::{Incarnation, Station};
@@ -21,6 +22,7 @@ use plurix_process::distributed::{Link, Offer, serve};
 use plurix_process::{Error, Namespaces, Result};
 use rustix::net::{Shutdown, shutdown};
 
+use crate::checkpoint::ShardUploader;
 use crate::host_error;
 use crate::worker::{MainThread, Shared, spawn};
 
@@ -83,6 +85,9 @@ pub(crate) fn run_threads(
         }
     };
     let endpoint = open(&mut station, number, slot, Some(&home))?;
+    let state = station.transaction(|tx| NativeState::get(tx, number));
+    let store = state.and_then(|it| CheckpointStore::for_shards(&station, it.team));
+    let uploader = ShardUploader::start(store.map_err(host_error)?)?;
     let failure_timeout = station.failure_timeout();
     let mut is_alive = move || {
         station
@@ -115,7 +120,7 @@ pub(crate) fn run_threads(
         (connection.detect_host_failure(failure_timeout)).map_err(host_error)?;
         Ok(connection)
     };
-    serve(namespaces, connection, &connect)
+    serve(namespaces, connection, &connect, &uploader)
 }
 
 /// Connects worker 0 to the other workers.

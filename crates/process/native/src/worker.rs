@@ -8,7 +8,7 @@ mod host;
 mod startup;
 
 use std::io::Write as _;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -88,24 +88,31 @@ impl Shared {
     }
 }
 
+/// Makes a descriptor readable until it is reset.
 #[derive(Debug)]
-struct Waker(OwnedFd);
+pub(crate) struct Waker(OwnedFd);
 
 impl Waker {
-    fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map(Self)
             .map_err(host_error)
     }
 
-    fn wake(&self) {
+    pub(crate) fn wake(&self) {
         // The write fails only if a wake-up is already pending.
         let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
     }
 
-    fn reset(&self) {
+    pub(crate) fn reset(&self) {
         // The read fails if no wake-up is pending.
         let _ = rustix::io::read(&self.0, &mut [0; 8]);
+    }
+}
+
+impl AsFd for Waker {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }
 
@@ -297,7 +304,7 @@ fn follow(
     links: &Receiver<Option<Link>>,
 ) -> Result<Exit> {
     loop {
-        if let Some(exit) = process.run(host, waker.0.as_fd())? {
+        if let Some(exit) = process.run(host, waker.as_fd())? {
             return Ok(exit);
         }
         waker.reset();

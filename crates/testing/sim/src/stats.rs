@@ -295,6 +295,8 @@ pub enum CoveragePoint {
         PinCancelled = "pin cancelled",
         /// A thread that waited on a futex was woken.
         WaiterWoken = "futex waiter woken",
+        /// A barrier's manager made a thread enter the barrier through memory.
+        ArrivalRefused = "barrier arrival refused",
         /// The threads were gathered at home and distributed again.
         ThreadsGathered = "threads gathered",
         /// The threads rolled back to a checkpoint after the loss of a node.

@@ -214,6 +214,21 @@ fn openmp_constructs_work_with_the_replaced_synchronization() {
 }
 
 #[test]
+fn posix_barriers_are_messages_and_roll_back() {
+    let Some(sandbox) = Sandbox::with_program("barriers.c", "") else {
+        return;
+    };
+    assert_eq!(sandbox.native("../barriers").text(), "bypassed: 0\n");
+    let mut run = sandbox.start(&format!("STEPS_DELAY=5000 exec {RUN} {ON} 2 ../barriers"));
+    run.advance();
+    kill_process(run.shadows(2)[1], Signal::KILL).unwrap();
+    run.wait_for_log(RESTORED);
+    sandbox.release(2);
+    let outcome = run.finish();
+    assert_eq!(outcome.text(), "bypassed: 1\n", "{}", outcome.log);
+}
+
+#[test]
 fn threads_of_a_job_script_are_distributed_and_roll_back() {
     let Some(sandbox) = Sandbox::with_program("large_stencil.c", "-fopenmp") else {
         return;
@@ -222,6 +237,8 @@ fn threads_of_a_job_script_are_distributed_and_roll_back() {
         "sh -c '(unset STEPS_CONTROL; ../large_stencil 1); ../large_stencil 8 20; echo $?'";
     let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 {script}"));
     run.advance();
+    // The second station has uploaded its own pages.
+    assert_ne!(sandbox.native("find ../heap -name '*-1.shard'").text(), "");
     kill_process(run.shadows(2)[1], Signal::KILL).unwrap();
     run.wait_for_log(RESTORED);
     sandbox.release(2);

@@ -18,7 +18,7 @@ use crate::station::Station;
 pub use budget::MemoryBudget;
 pub use request::request_checkpoint;
 #[doc(hidden)]
-pub use store::{CheckpointStore, Extent};
+pub use store::{CheckpointStore, CheckpointTicket, Extent};
 
 impl Station {
     /// Returns a connector for the only station of `team`, or `None` if the page server has no

@@ -1,7 +1,7 @@
 //! Checkpoints of a single process that manages its own pages.
 //!
-//! To the page servers, the process is a team of one station. Its page numbers are private to it,
-//! and do not refer to the heap.
+//! To the page servers, the process is a team with one station for each host that has some of its
+//! pages. Its page numbers are private to it, and do not refer to the heap.
 
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use plurix_checkpoint::{
-    Attempt, CHECK_PERIOD, CheckpointPolicy, ConnectedClient, Event, Mailbox, Scheduler,
-    SessionWatch,
+    Attempt, CHECK_PERIOD, CheckpointConnector, CheckpointPolicy, ConnectedClient, Event, Mailbox,
+    Scheduler, SessionWatch,
 };
 use plurix_protocol::team::{BarrierKind, CheckpointChain, CheckpointRequest};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::introspection::{CheckpointTiming, ProgramStats, TeamHealth, Transfer};
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointState};
-use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, TeamId};
+use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Rank, TeamId};
+use serde::{Deserialize, Serialize};
 
 use super::request;
 use crate::error::{ErrorKind, OrCorrupt as _, Result, TeamError};
@@ -32,12 +33,21 @@ const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// Consecutive pages with their contents, which are empty if the pages are zero.
 pub type Extent = (Range<u32>, Bytes);
 
+/// Identifies a checkpoint in progress, so that other stations can add their shards to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointTicket {
+    epoch: u64,
+    barrier: CheckpointBarrier,
+    shards: u16,
+}
+
 /// Stores and loads the incremental checkpoints of one process, and schedules them. All methods
 /// block.
 pub struct CheckpointStore {
     client: ConnectedClient,
     mailbox: Mailbox,
     chain: CheckpointChain,
+    /// Receives the status. In a store that only adds shards, it belongs to no session.
     session: SessionWatch,
     scheduler: Scheduler,
     capacity: u32,
@@ -75,43 +85,53 @@ impl CheckpointStore {
     /// # Errors
     /// [`TeamError::CheckpointUnavailable`] if a shard of the latest checkpoint cannot be read.
     pub fn open(station: &mut Station, id: u64, policy: Option<CheckpointPolicy>) -> Result<Self> {
-        let connector = station.checkpoint_connector(TeamId(id));
-        let connector = connector.or_corrupt("route")?;
-        let session = connector.session.clone();
-        let (mut chain, mut count) = (CheckpointChain::default(), 0);
+        let (mut store, connector) = Self::new(station, id)?;
         let (epoch, latest) = connector.get_latest()?;
-        chain.begin_epoch(epoch);
+        store.chain.begin_epoch(epoch);
         if let Some(latest) = latest {
             let state = TeamCheckpointState::from_bytes(&latest.state);
-            count = state
+            store.count = state
                 .map_err(|_| TeamError::IncompatibleCheckpoint(latest.number))?
                 .phase;
-            chain.restore(latest.number);
+            store.chain.restore(latest.number);
         }
-        let mut scheduler = Scheduler::new(policy);
-        scheduler.on_request(station.transaction(|tx| request::latest(tx))?);
-        if count == 0 {
-            scheduler.start_early();
+        (store.session, store.scheduler) = (connector.session, Scheduler::new(policy));
+        (store.scheduler).on_request(station.transaction(|tx| request::latest(tx))?);
+        if store.count == 0 {
+            store.scheduler.start_early();
         }
+        Ok(store)
+    }
+
+    /// Creates a store that only [adds shards](Self::begin_shard) to the checkpoints of team `id`,
+    /// which another station has opened.
+    pub fn for_shards(station: &Station, id: u64) -> Result<Self> {
+        Self::new(station, id).map(|it| it.0)
+    }
+
+    fn new(station: &Station, id: u64) -> Result<(Self, CheckpointConnector)> {
+        let connector = station.checkpoint_connector(TeamId(id));
+        let connector = connector.or_corrupt("route")?;
         let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
-        let failure_timeout = Duration::from_nanos(session.failure_timeout().0);
-        Ok(Self {
-            client: ConnectedClient::new(connector, mailbox.clone()),
+        let failure_timeout = Duration::from_nanos(connector.session.failure_timeout().0);
+        let store = Self {
+            client: ConnectedClient::new(connector.clone(), mailbox.clone()),
             mailbox,
-            chain,
+            chain: CheckpointChain::default(),
             failure_timeout,
             stall_timeout: failure_timeout.clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX),
-            session,
-            scheduler,
+            session: SessionWatch::default(),
+            scheduler: Scheduler::new(None),
             capacity: u32::try_from(station.heap_bytes() / PAGE_BYTES as u64).unwrap_or(u32::MAX),
-            count,
+            count: 0,
             ordinal: 0,
             upload: None,
             loaded: Vec::new(),
             rewrite: Vec::new(),
             program: ProgramStats::default(),
             outlook: None,
-        })
+        };
+        Ok((store, connector))
     }
 
     /// Deletes all checkpoints of team `id`.
@@ -205,22 +225,53 @@ impl CheckpointStore {
         self.report(|it| it.transfer.iter_mut().for_each(|it| it.bytes += bytes));
     }
 
-    /// Starts a checkpoint. It must contain the pages that have changed since the last committed
-    /// one, or all pages if the previous checkpoint was abandoned.
-    pub fn begin(&mut self) {
-        self.abandon();
-        let BarrierKind::Checkpoint(base) = self.chain.barrier_kind(self.count + 1, true) else {
-            unreachable!("no checkpoint is in progress");
+    /// Starts a checkpoint that has this many `shards`, of which this station uploads the first.
+    /// They must contain the pages that have changed since the last committed checkpoint, or all
+    /// pages if the previous one was abandoned. No page may be in two shards.
+    ///
+    /// A checkpoint that is in progress starts again without its pages.
+    pub fn begin(&mut self, shards: u16) -> CheckpointTicket {
+        let base = match (&self.upload, self.chain.barrier_kind(self.count + 1, true)) {
+            (Some(upload), _) => upload.barrier.base,
+            (None, BarrierKind::Checkpoint(base)) => base,
+            _ => unreachable!("no checkpoint is in progress"),
         };
         self.ordinal += 1;
-        let (ordinal, attempt) = (self.ordinal, self.scheduler.begin(0));
-        let barrier = CheckpointBarrier { ordinal, base };
-        self.client.machine.submit(self.chain.begin(barrier, None));
-        self.upload = Some(Upload { barrier, attempt });
+        let (epoch, ordinal) = (self.chain.epoch(), self.ordinal);
+        let ticket = CheckpointTicket {
+            epoch,
+            barrier: CheckpointBarrier { ordinal, base },
+            shards,
+        };
+        self.begin_shard(ticket, 0);
         self.program.transfer = Some(Transfer {
             expected_bytes: self.outlook.map_or(0, |it| it.0) * PAGE_BYTES as u64,
             ..Transfer::default()
         });
+        ticket
+    }
+
+    /// Starts the shard with this `index` of a checkpoint that another station has begun.
+    pub fn begin_shard(&mut self, ticket: CheckpointTicket, index: u16) {
+        let barrier = ticket.barrier;
+        self.chain.begin_epoch(ticket.epoch);
+        self.client.machine.set_role(Rank(index), ticket.shards);
+        self.client.machine.submit(self.chain.begin(barrier, None));
+        let attempt = self.upload.take().map(|it| it.attempt);
+        let attempt = attempt.unwrap_or_else(|| self.scheduler.begin(0));
+        self.upload = Some(Upload { barrier, attempt });
+    }
+
+    /// Completes this station's shard. Returns `false` if the checkpoint has been abandoned.
+    /// Otherwise, the rest of the shard is sent while the store [idles](Self::idle).
+    pub fn end_shard(&mut self) -> Result<bool> {
+        self.send_batch(Vec::new(), true)
+    }
+
+    /// Counts `pages` that have been uploaded for the checkpoint, in the status and the schedule.
+    pub fn add_uploaded(&mut self, pages: u64) {
+        (self.upload.iter_mut()).for_each(|it| it.attempt.pages += pages);
+        self.report_transferred(pages);
     }
 
     /// Adds pages to the checkpoint, replacing any earlier version. Returns `false` if the
@@ -255,12 +306,10 @@ impl CheckpointStore {
             self.stall_timeout = (self.stall_timeout * 2).min(STALL_TIMEOUT_MAX);
             self.abandon();
         }
-        let Some(upload) = &mut self.upload else {
+        if self.upload.is_none() {
             return Ok(false);
-        };
-        let pages = batch.iter().map(|it| u64::from(it.range.count)).sum();
-        upload.attempt.pages += pages;
-        self.report_transferred(pages);
+        }
+        self.add_uploaded(batch.iter().map(|it| u64::from(it.range.count)).sum());
         self.client.machine.on_collected(Some((batch, is_last)));
         self.handle_events().map(|()| true)
     }
@@ -269,7 +318,7 @@ impl CheckpointStore {
     /// or `None` if the checkpoint has been abandoned.
     pub fn commit(&mut self) -> Result<Option<Vec<Range<u32>>>> {
         let count = self.count;
-        self.send_batch(Vec::new(), true)?;
+        self.end_shard()?;
         self.wait(&[], Duration::MAX, |store| store.upload.is_none())?;
         Ok((self.count > count).then(|| std::mem::take(&mut self.rewrite)))
     }

@@ -1,5 +1,6 @@
 //! The worker's checkpoint thread, which decides when to take a checkpoint, and commits it.
 
+mod shards;
 mod throttle;
 mod upload;
 
@@ -27,6 +28,7 @@ use crate::output::Output;
 use crate::page_map::{PageMap, STATE, Source, TABLE, encode};
 use crate::worker::{MainThread, Shared};
 use crate::{host_error, lock};
+pub(crate) use shards::ShardUploader;
 
 /// Interval between two checks whether a checkpoint is due, if one can become due quickly.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
@@ -334,25 +336,24 @@ impl Checkpointer {
     fn checkpoint(&mut self, resident: u64) -> Result<(), CheckpointError> {
         let mut tracker = self.tracker.take();
         let (tracker, registered) = self.main.call(move |process, host| {
-            if process.is_distributed() {
-                return Ok((tracker, Ok(true)));
+            if process.node_count() > 1 {
+                return Ok((tracker, Ok(process.node_count())));
             }
             let prepared = process
                 .pause(host)
                 .and_then(|()| Image::prepare(process, &mut tracker));
             Ok((
                 tracker,
-                prepared.and_then(|()| process.resume()).map(|()| false),
+                prepared.and_then(|()| process.resume()).map(|()| 1),
             ))
         })?;
         self.tracker = tracker;
-        let is_distributed = registered?;
+        let nodes = registered?;
         // Abandoned checkpoints must not accumulate descriptors.
         if self.unsynced.is_full() {
             self.unsynced.sync().map_err(Error::from)?;
         }
-        self.store.begin();
-        let uploaded = self.upload(is_distributed);
+        let uploaded = self.upload(nodes);
         self.has_failed = uploaded.is_err();
         if self.has_failed {
             self.map.digests = Default::default();
@@ -369,7 +370,7 @@ impl Checkpointer {
     }
 
     /// Pauses the program, and captures everything but its pages.
-    fn capture(&mut self, flags: Vec<(i32, MappingFlags)>) -> Result<(State, Tracker)> {
+    fn capture(&mut self, flags: Vec<(i32, MappingFlags)>) -> Result<State> {
         let (mut tracker, shared) = (self.tracker.take(), Arc::clone(&self.shared));
         // Only output that is published before the pause is certain to precede the checkpoint.
         let output_position = shared.heap.state()?.output.end;
@@ -393,17 +394,14 @@ impl Checkpointer {
             output: output_position,
         };
         let (index, output) = (PageIndex::default(), lock(&shared.output).clone());
-        Ok((
-            State {
-                image,
-                index,
-                output,
-                positions,
-                number: self.store.count() + 1,
-                fallback: self.fallback,
-            },
-            self.tracker.take().ok_or(Error::Gone)?,
-        ))
+        Ok(State {
+            image,
+            index,
+            output,
+            positions,
+            number: self.store.count() + 1,
+            fallback: self.fallback,
+        })
     }
 
     /// Uploads `state`, commits the checkpoint, and frees what only older checkpoints need.

@@ -17,6 +17,7 @@ use plurix_process::{
 };
 use tracing::debug;
 
+use super::shards::shift_all;
 use super::{BATCH_BYTES, Checkpointer, job_memory, throttle};
 use crate::error::CheckpointError;
 use crate::lock;
@@ -37,13 +38,15 @@ const BYTES_PER_TABLE_BYTE: u64 = 256;
 type Uploaded = Result<u64, CheckpointError>;
 
 impl Checkpointer {
-    /// Uploads and commits a checkpoint.
-    pub(super) fn upload(&mut self, is_distributed: bool) -> Uploaded {
+    /// Uploads and commits a checkpoint of a program that probably runs on this many `nodes`.
+    pub(super) fn upload(&mut self, nodes: usize) -> Uploaded {
+        let mut ticket = self.store.begin(nodes as u16);
         let (start, is_blocking) = (Instant::now(), self.policy.is_blocking());
         self.tracker.iter_mut().for_each(Tracker::survey_files);
-        let precopied = match is_blocking || is_distributed {
+        let mut early = RangeSet::default();
+        let precopied = match is_blocking || nodes > 1 {
             true => 0,
-            false => self.precopy()?,
+            false => self.precopy(&mut early)?,
         };
         let ids = self.main.call(|process, _| Ok(process.ids()))?.into_iter();
         let flags = Vec::from_iter(ids.filter_map(|it| Some((it, MappingFlags::read(it).ok()?))));
@@ -60,18 +63,20 @@ impl Checkpointer {
         let buffer = resident_buffer(expected.min(limit).min(budget.reserve / 2) as usize);
 
         let paused = Instant::now();
-        let (mut state, mut tracker) = self.capture(flags)?;
-        let (index, dirty) = tracker.scan(false)?;
-        tracker.mark_clean(&dirty);
-        let (remote, base) = tracker.remote(&dirty);
-        let dirty = dirty.difference(
-            &remote
-                .iter()
-                .map(|it| it.start + base..it.end + base)
-                .collect(),
-        );
-        let remote_bytes = remote.len();
-        (self.main).call(move |process, _| process.begin_remote_snapshot(&remote))?;
+        let mut state = self.capture(flags)?;
+        let owned = self.main.call(|process, _| Ok(process.pages_by_node()))?;
+        let shards = owned.len().max(1);
+        if shards != nodes {
+            // The threads have been distributed or gathered meanwhile.
+            ticket = self.store.begin(shards as u16);
+            self.store_again(&early);
+        }
+        let (index, dirty) = self.tracker()?.scan(false)?;
+        self.tracker()?.mark_clean(&dirty);
+        let (remote, base) = self.tracker()?.remote(&dirty);
+        let (dirty, remote_bytes) = (dirty.difference(&shift_all(&remote, base)), remote.len());
+        let own_bytes = self.begin_shards(ticket, &owned, (&remote, base))?;
+        let tracker = self.tracker.take().ok_or(Error::Gone)?;
         let can_fork = !self.has_failed && limit > index.pages.len() / BYTES_PER_TABLE_BYTE;
         let (rest, snapshot, tracker) = self.main.call(move |process, _| {
             let snapshot = can_fork.then(|| tracker.snapshot(process, &dirty, FORK_BYTES_MIN));
@@ -83,8 +88,8 @@ impl Checkpointer {
         let pause = paused.elapsed();
 
         let sent = copied.and_then(|(sent, pages, buffer)| {
-            Ok(sent
-                + self.send_copies((&pages, buffer), &snapshot, (base, remote_bytes), budget)?)
+            let own = self.send_copies((&pages, buffer), &snapshot, (base, own_bytes), budget)?;
+            Ok(sent + own + self.await_shards(shards - 1)?)
         });
         let (copied, forked) = (rest.len(), snapshot.pages().len());
         self.main.call(move |process, _| {
@@ -111,7 +116,8 @@ impl Checkpointer {
     }
 
     /// Uploads dirty pages while the program runs, except those for which a snapshot has room.
-    fn precopy(&mut self) -> Uploaded {
+    /// Adds them to `all`.
+    fn precopy(&mut self, all: &mut RangeSet) -> Uploaded {
         let room = u64::from(!self.has_failed) * self.budget().bytes;
         let (mut sent, mut previous) = (0, RangeSet::default());
         for _ in 0..PRECOPY_ROUNDS_MAX {
@@ -138,6 +144,7 @@ impl Checkpointer {
                 copied.extend(pages.difference(&unreadable).iter());
             }
             self.tracker()?.mark_clean(&copied);
+            *all = all.union(&dirty);
             previous = dirty;
         }
         Ok(sent)
@@ -178,7 +185,8 @@ impl Checkpointer {
         Ok((sent, buffered, buffer))
     }
 
-    /// Uploads and frees the `remote` snapshot, the `buffered` pages, and those of `snapshot`.
+    /// Uploads and frees the `remote` pages of node 0, the `buffered` pages, and those of
+    /// `snapshot`.
     fn send_copies(
         &mut self,
         (buffered, buffer): (&RangeSet, Vec<u8>),
@@ -188,7 +196,7 @@ impl Checkpointer {
     ) -> Uploaded {
         let (main, buffer) = (self.main.clone(), Mutex::new(buffer));
         let mut send = || {
-            let sent = self.send_remote(remote)? + self.send_buffer(buffered, &buffer)?;
+            let sent = self.send_own_share(remote)? + self.send_buffer(buffered, &buffer)?;
             Ok(sent + self.send_snapshot(snapshot)?)
         };
         if snapshot.pages().len() + buffered.len() < FORK_BYTES_MIN {
@@ -199,24 +207,6 @@ impl Checkpointer {
             *lock(&buffer) = Vec::new();
         };
         throttle::during(&main, discard, budget, send)?
-    }
-
-    /// Uploads the `remaining` bytes that other hosts have of the process at `base`.
-    fn send_remote(&mut self, (base, mut remaining): (u64, u64)) -> Uploaded {
-        let mut sent = 0;
-        while remaining > 0 {
-            let parts = (self.main).call(|process, host| process.read_remote_snapshot(host))?;
-            if parts.is_empty() {
-                return Err(Error::Gone.into());
-            }
-            for part in parts {
-                remaining -= part.pages.bytes() as u64;
-                for (range, bytes) in part.shared_runs() {
-                    sent += self.send(&(range.start + base..range.end + base).into(), bytes)?;
-                }
-            }
-        }
-        Ok(sent)
     }
 
     fn send_buffer(&mut self, buffered: &RangeSet, buffer: &Mutex<Vec<u8>>) -> Uploaded {

@@ -1,11 +1,12 @@
 //! The connections of a node on another host than the home, and that node's event loop.
 
+use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
-use plurix_coherence::{MEMORY, NodeId};
+use plurix_coherence::{Contents, MEMORY, NodeId};
 use plurix_net::{Connection, NetError};
 use plurix_wire::frame::Message;
-use rustix::event::PollFd;
+use rustix::event::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
 
 use super::affinity::Cpus;
@@ -57,6 +58,40 @@ pub struct Link {
 
 /// Connects to the node at an address, or accepts a connection if there is none.
 pub type Connect<'a> = &'a dyn Fn(Option<&str>) -> Result<Connection>;
+
+/// Uploads the pages of a node's snapshots to the checkpoint stores, in the background.
+pub trait Uploader {
+    /// Passes on an event of the snapshot with this number. A higher number ends that snapshot.
+    fn submit(&self, number: u64, event: UploadEvent);
+
+    /// Returns the next request, with the number of its snapshot.
+    fn poll(&self) -> Option<(u64, UploadRequest)>;
+
+    /// Returns a descriptor that is readable while [`poll`](Self::poll) may have a request.
+    fn waker(&self) -> BorrowedFd<'_>;
+}
+
+/// A message from a node to its [`Uploader`].
+#[derive(Debug)]
+pub enum UploadEvent {
+    /// One of the orders that were passed to [`begin_remote_snapshot`].
+    ///
+    /// [`begin_remote_snapshot`]: crate::Process::begin_remote_snapshot
+    Order(Vec<u8>),
+    /// Some pages of the snapshot, or its end.
+    Pages(Option<Contents>),
+    /// The home has abandoned the checkpoint.
+    Cancel,
+}
+
+/// A message from an [`Uploader`] to its node.
+#[derive(Debug)]
+pub enum UploadRequest {
+    /// Asks for one [`UploadEvent::Pages`].
+    Pages,
+    /// A [report](crate::Process::read_upload_reports) for the home, and whether it is the last.
+    Report(Vec<u8>, bool),
+}
 
 impl Link {
     /// Makes an offer to the node that [serves](serve) `connection`, and waits until it is ready.
@@ -189,7 +224,7 @@ impl Mesh {
     }
 
     /// Sends the messages of `node`, with one write per connection.
-    fn send(&mut self, node: &mut Node) -> Result<()> {
+    fn send(&mut self, node: &mut Node, uploader: &dyn Uploader) -> Result<()> {
         while let Some(mut message) = node.poll() {
             if let ToHome::Peer(envelope) = &mut message {
                 envelope.pack();
@@ -198,6 +233,7 @@ impl Mesh {
                 ToHome::Peer(it) if it.receiver != 0 && it.receiver != MEMORY => {
                     self.with_node(it.receiver.into(), |link| link.queue(&ToNode::Peer(it)))?;
                 }
+                ToHome::Saved(number, pages) => uploader.submit(number, UploadEvent::Pages(pages)),
                 _ => self.home.queue(&message).map_err(lost)?,
             }
         }
@@ -222,6 +258,7 @@ pub fn serve(
     namespaces: &Namespaces,
     mut home: Connection,
     connect: Connect<'_>,
+    uploader: &dyn Uploader,
 ) -> Result<std::convert::Infallible> {
     let offer = accept_offer(&mut home)?;
     let events = &mut Events::default();
@@ -235,29 +272,57 @@ pub fn serve(
         }
         let granted = credit(mesh.connections());
         let deadline = node.advance(granted)?;
-        mesh.send(&mut node)?;
+        mesh.send(&mut node, uploader)?;
         node.resume_released()?;
         let deadline = (credit(mesh.connections()) > granted)
             .then_some(0)
             .or(deadline);
         let mut fds = vec![node.poll_faults(), namespaces.poll_children()];
+        fds.push(PollFd::from_borrowed_fd(uploader.waker(), PollFlags::IN));
         fds.extend(mesh.connections().map(|it| PollFd::new(it, it.interest())));
         let ready = wait(&mut fds, deadline, node.may_poll())?;
         let open = (0..mesh.nodes.len()).filter(|it| mesh.nodes[*it].is_some());
         let mut messages = Vec::new();
-        if ready[2] {
+        if ready[3] {
             messages = receive(&mut mesh.home).map_err(lost)?;
         }
-        for (peer, _) in Vec::from_iter(open.zip(&ready[3..]).filter(|it| *it.1)) {
+        for (peer, _) in Vec::from_iter(open.zip(&ready[4..]).filter(|it| *it.1)) {
             messages.extend(mesh.with_node(peer, receive)?);
         }
         for message in messages {
-            if let ToNode::Prepare(setup) = &message
-                && let Some(addresses) = &setup.addresses
-            {
-                mesh.connect(connect, setup.id, addresses)?;
+            match (message, node.snapshot()) {
+                (ToNode::Upload(number, order), _) => {
+                    uploader.submit(number, UploadEvent::Order(order));
+                }
+                (message @ (ToNode::EndSnapshot | ToNode::Clear(_)), Some(number)) => {
+                    uploader.submit(number, UploadEvent::Cancel);
+                    node.receive(events, message)?;
+                }
+                (message, _) => {
+                    if let ToNode::Prepare(setup) = &message
+                        && let Some(addresses) = &setup.addresses
+                    {
+                        mesh.connect(connect, setup.id, addresses)?;
+                    }
+                    node.receive(events, message)?;
+                }
             }
-            node.receive(events, message)?;
+        }
+        while let Some((number, request)) = ready[2].then(|| uploader.poll()).flatten() {
+            match request {
+                UploadRequest::Pages if node.snapshot() == Some(number) => {
+                    node.receive(events, ToNode::SendSaved)?;
+                }
+                UploadRequest::Pages => {}
+                UploadRequest::Report(report, is_last) => {
+                    // The threads must not wait for pages that a failed upload never takes.
+                    if is_last && node.snapshot() == Some(number) {
+                        node.receive(events, ToNode::EndSnapshot)?;
+                    }
+                    let message = ToHome::Uploaded(number, report, is_last);
+                    mesh.home.queue(&message).map_err(lost)?;
+                }
+            }
         }
         // The handshake may have read more than its own message.
         for connection in mesh.nodes.iter_mut().flatten() {

@@ -1,7 +1,9 @@
 //! The messages between the home and the nodes. Threads are named by the ids of their deputies.
 
 use bytes::Bytes;
-use plurix_coherence::{Contents, Micros, NodeId, Ownership, Pages, Phase, Supply, Waiter, Wake};
+use plurix_coherence::{
+    Contents, FutexMessage, Micros, NodeId, Outcome, Ownership, Pages, Phase, Supply, Waiter,
+};
 use plurix_wire::Error;
 use plurix_wire::frame::Message;
 use serde::{Deserialize, Serialize};
@@ -30,12 +32,15 @@ pub(super) enum Body {
     Pages(plurix_coherence::Message),
     /// A parent adds the [description of the current region](super::team::REGION).
     Barrier(Phase, Vec<u64>),
+    Futex(FutexMessage),
 }
 
 /// What a node needs before it runs the threads of a process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Setup {
     pub(super) id: NodeId,
+    /// Number of nodes.
+    pub(super) nodes: NodeId,
     /// The addresses of all nodes, unless they are the same as before.
     pub(super) addresses: Option<Vec<String>>,
     /// The CPUs to which the node is restricted.
@@ -58,14 +63,12 @@ pub(super) enum ToNode {
     /// Changes the permissions of address ranges. The node answers with [`ToHome::Mapped`].
     Map(Vec<Region>),
     /// Runs a thread. If its registers are [restarting](Registers::is_restarting) a system call,
-    /// the thread begins with that call.
-    Start(Pid, Box<Context>),
+    /// the thread begins with that call. That may be a futex wait with this much time left.
+    Start(Pid, Box<Context>, Option<Micros>),
     /// Completes a thread's system call with a result.
     Return(Pid, i64),
-    /// Confirms the oldest unconfirmed [`ToHome::Wait`].
-    Registered,
-    /// Completes a futex wait with a result, unless the node has already done so.
-    Woken(Waiter, i64),
+    /// Wakes the waiters of a futex that the node manages, because the kernel has changed its word.
+    WakeAll(u64),
     /// Removes a thread that has exited.
     Exit(Pid),
     /// Removes all threads. The node answers with [`ToHome::Stopped`].
@@ -79,6 +82,8 @@ pub(super) enum ToNode {
     /// Asks for one [`ToHome::Saved`].
     SendSaved,
     EndSnapshot,
+    /// A message of the snapshot with this number, for the node's [`Uploader`](super::Uploader).
+    Upload(u64, Vec<u8>),
     /// The available memory of each node, in bytes.
     Available(Vec<u64>),
     /// Sets the interval between two [reports](ToHome::Report).
@@ -94,15 +99,6 @@ pub(super) enum ToHome {
     Mapped,
     /// A thread waits for its deputy to execute a system call.
     Call(Pid, Box<Call>),
-    /// A thread waits on a futex whose word has the expected value.
-    Wait {
-        waiter: Waiter,
-        timeout: Option<Micros>,
-        /// Whether the thread was already in this call when it was started.
-        is_repeated: bool,
-    },
-    /// A thread wakes waiters. If the node had too few, the thread waits for their total number.
-    Wake(Pid, Wake),
     /// A thread can continue only at home. The text is phrased to follow "the program".
     Gather(String),
     /// An instruction of a thread has raised a signal.
@@ -110,10 +106,14 @@ pub(super) enum ToHome {
     /// A thread has changed the members of the OpenMP team, and waits for the next round.
     TeamChanged,
     SerialCost(SerialCost),
-    Stopped(Vec<StoppedThread>, Team),
+    /// The node's threads, its team, and the futex waits that it has ended on any node.
+    Stopped(Vec<StoppedThread>, Team, Vec<(Waiter, Outcome)>),
     Owned(Ownership),
     /// Some pages of the snapshot with this number, or its end.
     Saved(u64, Option<Contents>),
+    /// A message from the node's [`Uploader`](super::Uploader), and whether it is its last one for
+    /// the snapshot with this number.
+    Uploaded(u64, Vec<u8>, bool),
     Report(Box<Report>),
     /// The connection to another node has failed.
     Unreachable(String),
@@ -164,6 +164,9 @@ pub(super) struct StoppedThread {
     pub(super) context: Context,
     /// Whether the thread waits for a [`ToNode::Return`].
     pub(super) awaits_result: bool,
+    /// Its futex wait, and the time that is left if that has a timeout.
+    pub(super) waiter: Option<Waiter>,
+    pub(super) timeout: Option<Micros>,
 }
 
 /// Implements [`Message`] for a type whose values have contents if they match a pattern.

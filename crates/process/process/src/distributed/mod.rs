@@ -16,7 +16,7 @@
 //! ```
 //!
 //! [`plurix_coherence`] keeps the nodes' memories coherent and emulates futexes, so the program's
-//! own libraries work unchanged. Only the synchronization of an OpenMP team is replaced. For a
+//! own libraries work unchanged. Only barriers and OpenMP's fork and join are replaced. For a
 //! checkpoint, the registers are copied home, and the nodes take a snapshot of their pages.
 //! Anything that a deputy cannot do, such as `fork`, *gathers* the threads: they continue at home
 //! with all pages, and are distributed again later.
@@ -49,7 +49,7 @@ use serde::de::DeserializeOwned;
 use crate::error::{Context as _, Result};
 pub use home::{Home, HomeOptions};
 pub(crate) use home::{RemotePages, Unloaded};
-pub use link::{Connect, Link, Offer, check_host, serve};
+pub use link::{Connect, Link, Offer, UploadEvent, UploadRequest, Uploader, check_host, serve};
 pub use node::{RECORDING_VARIABLE, Record};
 pub use plurix_coherence::{Contents, Invalidation};
 pub use profile::{NodeProfile, PageProfile, Profile, Usage};

@@ -26,8 +26,11 @@ pub struct Usage {
     pub locking: Micros,
     /// Time in other futex calls, which implement barriers, condition variables and joins.
     pub synchronizing: Micros,
-    /// The part of that time which is due to the latency of an OpenMP team's barriers.
-    pub barrier_latency: Micros,
+    /// The part of that time which is due to the latency of barriers and wake-ups.
+    pub wake_latency: Micros,
+    /// The part of `synchronizing` that a wake-up of one thread has ended. In a [`Profile`], it has
+    /// been moved to `locking`.
+    pub lock_waits: Micros,
     /// Time in other system calls.
     pub calling: Micros,
     /// Number of times that a running thread has been sampled.

@@ -1,5 +1,5 @@
 //! The memory through which the threads of an OpenMP team synchronize (`struct team` in
-//! `openmp.c`).
+//! `preload.c`).
 //!
 //! It is not kept coherent. Each node has its own copy, in which its threads store the phase that
 //! they have arrived at. Once all of them have, the node takes part in a
@@ -56,7 +56,7 @@ pub(super) fn slot(id: usize, field: usize) -> usize {
     REGION.end + id * SLOT_WORDS + field
 }
 
-/// A copy of the structure. It has no threads unless the program uses `openmp.c`.
+/// A copy of the structure. It has no threads unless the program uses `preload.c`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Team(Vec<u64>);
 
@@ -139,7 +139,7 @@ impl Team {
 /// Call this once in each companion, also before a restore.
 pub fn preload_library(environment: &mut Vec<OsString>) -> Result<()> {
     const ACTION: &str = "provide the OpenMP library";
-    const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openmp.so"));
+    const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/preload.so"));
     let file = memfd_create("plurix-openmp.so", MemfdFlags::CLOEXEC).context(ACTION)?;
     let file = rustix::io::fcntl_dupfd_cloexec(file, LIBRARY_DESCRIPTOR).context(ACTION)?;
     let mut file = File::from(file);

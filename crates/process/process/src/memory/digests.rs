@@ -8,18 +8,23 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroU128;
 
+use plurix_coherence::{BLOCK_BYTES, Pages};
+use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_128;
 
 use super::PAGE_BYTES;
 use crate::RangeSet;
 
-const BLOCK_PAGES: u64 = 64;
-const BLOCK_BYTES: u64 = BLOCK_PAGES * PAGE_BYTES;
+type Block = Box<[Option<NonZeroU128>]>;
+
+fn empty_block() -> Block {
+    [None; (BLOCK_BYTES / PAGE_BYTES) as usize].into()
+}
 
 /// A keyed 128-bit hash of each known page, by address.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Digests {
-    blocks: BTreeMap<u64, Box<[Option<NonZeroU128>]>>,
+    blocks: BTreeMap<u64, Block>,
     key: u64,
 }
 
@@ -51,8 +56,7 @@ impl Digests {
     /// Records the contents of the page at `address`. Returns whether they are new.
     pub fn update(&mut self, address: u64, page: &[u8]) -> bool {
         let ((block, index), digest) = (position(address), self.digest(page));
-        let block = self.blocks.entry(block);
-        let block = block.or_insert_with(|| [None; BLOCK_PAGES as usize].into());
+        let block = self.blocks.entry(block).or_insert_with(empty_block);
         std::mem::replace(&mut block[index], digest) != digest
     }
 
@@ -61,6 +65,35 @@ impl Digests {
         for address in pages.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize)) {
             let (block, index) = position(address);
             self.blocks.entry(block).and_modify(|it| it[index] = None);
+        }
+    }
+
+    /// Moves the digests of `pages` to a new set with the same key.
+    #[must_use]
+    pub fn split_off(&mut self, pages: &RangeSet) -> Self {
+        let mut part = BTreeMap::new();
+        for pages in pages.iter().flat_map(Pages::covering) {
+            if let Some(digests) = self.blocks.get_mut(&pages.block) {
+                let moved = part.entry(pages.block).or_insert_with(empty_block);
+                for (_, index) in pages.addresses().map(position) {
+                    moved[index] = digests[index].take();
+                }
+            }
+        }
+        let (blocks, key) = (part, self.key);
+        Self { blocks, key }
+    }
+
+    /// Adds the digests of a set that was [split off](Self::split_off) this one. An empty set
+    /// takes the key of `other`.
+    pub fn merge(&mut self, other: Self) {
+        if self.blocks.is_empty() {
+            self.key = other.key;
+        }
+        assert_eq!(self.key, other.key, "the sets have the same origin");
+        for (block, digests) in other.blocks {
+            let own = self.blocks.entry(block).or_insert_with(empty_block);
+            (own.iter_mut().zip(digests)).for_each(|(own, other)| *own = other.or(*own));
         }
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use plurix_coherence::{
-    Access, Cache, Claim, Contents, Frames, Futexes, Invalidation, MEMORY, Micros, NodeId,
-    NodeState, Ownership, PAGE_BYTES, Pages, PinId,
+    Access, Cache, Claim, Contents, Frames, Invalidation, MEMORY, Micros, NodeId, NodeState,
+    Outcome, Ownership, PAGE_BYTES, Pages, PinId, Waiter,
 };
 
 use super::history::History;
@@ -41,8 +41,8 @@ pub(super) struct Call {
 pub(super) struct Checkpoint {
     pub(super) memory: BTreeMap<u64, Page>,
     pub(super) history: History,
-    /// The position and the phase of each thread.
-    pub(super) positions: Vec<(usize, plurix_coherence::Phase)>,
+    /// The position, the phase and the barrier's target of each thread.
+    pub(super) positions: Vec<(usize, plurix_coherence::Phase, u64)>,
 }
 
 /// The process's own address space. It frees the pages that it gives away.
@@ -96,7 +96,8 @@ pub(super) struct Home {
     /// When the cache has more work.
     pub(super) due: Option<Micros>,
     cache: Cache,
-    futexes: Futexes,
+    /// The futex waits of the stopped threads, and the waits that the stopped nodes have ended.
+    waits: (Vec<Waiter>, Vec<(Waiter, Outcome)>),
     /// The first round of the caches, and the current one.
     rounds: (u64, u64),
     owners: Vec<Ownership>,
@@ -165,19 +166,6 @@ impl World {
             (Message::Pages(round, message), _) if round >= home.rounds.0 => {
                 home.cache.receive(&mut home.memory, (node, message), now)?;
             }
-            (Message::Wait(waiter), _) => {
-                home.futexes.wait(waiter, None);
-                self.send(MEMORY, node, Message::Registered);
-            }
-            (Message::Wake(id, wake), _) => {
-                for waiter in home.futexes.wake(&wake) {
-                    self.machine.cover(CoveragePoint::WaiterWoken, true);
-                    self.reply(waiter.thread as usize, Message::Woken(waiter));
-                }
-                if wake.remaining > 0 {
-                    self.reply(id, Message::Return(id, 1));
-                }
-            }
             (Message::Call(id, address, pages, claim), _) => {
                 let (pin, is_pinned, due) = (None, false, Some(now));
                 let call = Call {
@@ -190,16 +178,16 @@ impl World {
                 };
                 home.calls.insert(id, call);
             }
-            (Message::Stopped, Phase::Stopping(_, nodes)) => *nodes -= 1,
+            (Message::Stopped(waiters, ended), Phase::Stopping(_, nodes)) => {
+                *nodes -= 1;
+                home.waits.0.extend(waiters);
+                home.waits.1.extend(ended);
+            }
             (Message::Owned(owned), _) => home.owners.push(owned),
             (Message::Saved(pages), _) => return self.on_saved(node, pages),
             _ => {}
         }
         Ok(())
-    }
-
-    fn reply(&mut self, id: usize, message: Message) {
-        self.send(MEMORY, self.machine.threads[id].node as NodeId, message);
     }
 
     /// Starts, cancels or completes the system call of a thread.
@@ -233,7 +221,8 @@ impl World {
                 cache.unpin(pin);
                 self.home.calls.remove(&id);
                 self.home.memory.replaced.retain(|it| *it != call.range());
-                self.reply(id, Message::Return(id, 1));
+                let node = self.machine.threads[id].node as NodeId;
+                self.send(MEMORY, node, Message::Return(id));
                 let claim = Some(call.claim).filter(|_| !is_discard);
                 return claim.map_or(Ok(()), |it| self.execute(call.address, call.pages, it));
             }
@@ -267,7 +256,11 @@ impl World {
             Phase::Stopping(is_gathering, 0) if !home.calls.values().any(Call::is_updating) => {
                 let pins = std::mem::take(&mut home.calls).into_values();
                 (pins.filter_map(|it| it.pin)).for_each(|it| home.cache.unpin(it));
-                home.futexes = Futexes::default();
+                let (waiters, ended) = std::mem::take(&mut home.waits);
+                for (waiter, outcome) in ended.iter().filter(|it| waiters.contains(&it.0)) {
+                    let id = waiter.thread as usize;
+                    self.machine.threads[id].position += self.machine.progress(id, *outcome)?;
+                }
                 home.cache.freeze();
                 if is_gathering {
                     let pages = home.cache.shared(0..u64::MAX).map(|it| (it, Claim::Write));
@@ -321,7 +314,7 @@ impl World {
             .machine
             .threads
             .iter()
-            .map(|it| (it.position, it.phase));
+            .map(|it| (it.position, it.phase, it.target));
         let checkpoint = Checkpoint {
             memory,
             history: self.machine.history.clone(),

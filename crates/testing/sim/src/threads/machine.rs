@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use plurix_coherence::{Access, Contents, Frames, Micros, PAGE_BYTES, Pages, Phase};
+use plurix_coherence::{Access, Contents, Frames, Micros, Outcome, PAGE_BYTES, Pages, Phase};
 
 use super::history::History;
 use super::program::{BARRIER, DATA, Operation};
@@ -40,6 +40,8 @@ pub(super) struct Thread {
     pub(super) position: usize,
     /// The phase at which it has arrived.
     pub(super) phase: Phase,
+    /// The value of the barrier's counter that it waits for.
+    pub(super) target: u64,
     /// The address and the expected value of its latest futex wait.
     pub(super) futex: (u64, u64),
     /// Whether a sample has found the thread in a spin loop since its latest fault or call.
@@ -99,8 +101,8 @@ impl Machine {
             Some(Operation::Lock(address, _) | Operation::Unlock(address)) => {
                 (address, 1, Access::Write)
             }
-            Some(Operation::Arrive(_)) => (BARRIER, 1, Access::Write),
-            Some(Operation::Await(..)) => (BARRIER, 1, Access::Read),
+            Some(Operation::Arrive) => (BARRIER, 1, Access::Write),
+            Some(Operation::Await(_) | Operation::Meet(_)) => (BARRIER, 1, Access::Read),
             Some(Operation::Compute(time)) => return self.complete(id, 1, time),
             Some(Operation::Wake(..) | Operation::Call(..)) => {
                 return self.trap(id, State::Trapped);
@@ -124,10 +126,15 @@ impl Machine {
         };
         let change = (access == Access::Write).then_some(change);
         let old = words.try_fold(0, |_, it| self.access(node, it, change))?;
+        let count = self.threads.len() as u64;
         let spins = match operation {
             Some(Operation::Lock(_, spins)) if old != 0 => spins,
-            Some(Operation::Await(target, spins)) if old < target => spins,
-            Some(Operation::Arrive(target)) if old + 1 != target => return self.complete(id, 2, 0),
+            Some(Operation::Await(spins)) if old < self.threads[id].target => spins,
+            Some(Operation::Meet(false)) if old % count == 0 => false,
+            Some(Operation::Arrive) => {
+                self.threads[id].target = (old + 1).next_multiple_of(count);
+                return self.complete(id, 1 + usize::from((old + 1) % count != 0), 0);
+            }
             _ => return self.complete(id, 1, 0),
         };
         self.threads[id].futex = (address, old);
@@ -178,6 +185,31 @@ impl Machine {
             self.progressed_at = self.now;
         }
         Ok(())
+    }
+
+    /// Returns how many operations the `outcome` of a futex call completes. Checks that all threads
+    /// have reached a barrier that has opened.
+    pub(super) fn progress(&mut self, id: usize, outcome: Outcome) -> Result<usize, Violation> {
+        let meetings = |it: &Thread| {
+            let reached = it.program.iter().take(it.position + 1);
+            reached
+                .filter(|it| matches!(it, Operation::Meet(_)))
+                .count()
+        };
+        let is_managed = matches!(outcome, Outcome::Woken { is_managed, .. } if is_managed);
+        self.cover(CoveragePoint::WaiterWoken, is_managed);
+        self.cover(CoveragePoint::ArrivalRefused, outcome == Outcome::Refused);
+        Ok(match outcome {
+            Outcome::Passed(_) => {
+                let own = meetings(&self.threads[id]);
+                if self.threads.iter().any(|it| meetings(it) < own) {
+                    return Err(Violation::new("barrier", format_args!("{id} passes early")));
+                }
+                4
+            }
+            Outcome::Woke(_) => 1,
+            _ => 0,
+        })
     }
 
     /// Changes the state of a thread, and schedules its node's event loop.

@@ -16,7 +16,9 @@ mod program;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use plurix_coherence::{Claim, Contents, MEMORY, Micros, NodeId, Ownership, Pages, Waiter, Wake};
+use plurix_coherence::{
+    Claim, Contents, FutexMessage, MEMORY, Micros, NodeId, Outcome, Ownership, Pages, Waiter,
+};
 use plurix_protocol::Time;
 
 use crate::oracle::{Violation, require};
@@ -36,23 +38,19 @@ const STALL_MAX: Micros = 1_000_000;
 /// by their indices.
 #[derive(Debug, Clone)]
 enum Message {
-    /// These two have the sender's round.
+    /// These three have the sender's round.
     Pages(u64, plurix_coherence::Message),
     Barrier(u64, plurix_coherence::Phase),
+    Futex(u64, FutexMessage),
     /// Starts a round with this number and phase. The flag is set if the caches are new.
     Start(u64, plurix_coherence::Phase, bool),
     Stop,
-    /// Lets a thread continue this many operations further on.
-    Return(usize, usize),
-    Registered,
-    Woken(Waiter),
+    Return(usize),
     Freeze,
     Save(Vec<Pages>),
     SendSaved,
-    Wait(Waiter),
-    Wake(usize, Wake),
     Call(usize, u64, u64, Claim),
-    Stopped,
+    Stopped(Vec<Waiter>, Vec<(Waiter, Outcome)>),
     Owned(Ownership),
     Saved(Option<Contents>),
 }
@@ -140,6 +138,7 @@ impl World {
                 ),
                 position: 0,
                 phase: 0,
+                target: 0,
                 futex: (0, 0),
                 is_spinning: false,
             }
@@ -176,7 +175,7 @@ impl World {
             arrivals: BTreeMap::new(),
             latency_max: plan.pick(&[10, 40, 40, 300]),
             checkpoint: Checkpoint {
-                positions: vec![(0, 0); count as usize],
+                positions: vec![(0, 0, 0); count as usize],
                 ..Checkpoint::default()
             },
             faults,
@@ -200,7 +199,7 @@ impl World {
         self.machine.hosts = Vec::from_iter((0..nodes).map(|_| Host::default()));
         for (id, it) in self.machine.threads.iter_mut().enumerate() {
             (it.node, it.state) = (id % nodes, State::Stopped);
-            (it.position, it.phase) = positions[id];
+            (it.position, it.phase, it.target) = positions[id];
         }
         self.start_round(true);
     }

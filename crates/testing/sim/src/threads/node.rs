@@ -1,11 +1,9 @@
 //! Drives the caches in the same way as `distributed/node` in `plurix-process`.
 
-use std::collections::VecDeque;
-
 use plurix_coherence::Message::{Invalidated, Request, Supply};
 use plurix_coherence::{
-    Access, Barrier, Cache, Claim, Fault, Invalidation, MEMORY, NodeFutexes, NodeId, NodeState,
-    Pages, Phase, PinId, ThreadId,
+    Access, Barrier, Cache, Claim, Fault, FutexCommand, Futexes, Invalidation, MEMORY, Micros,
+    NodeId, NodeState, Pages, Phase, ThreadId,
 };
 use plurix_wire::mutant::{self, Mutant};
 
@@ -20,14 +18,14 @@ const ORACLE: &str = "single writer and barrier";
 #[derive(Debug, Default)]
 pub(super) struct Node {
     pub(super) cache: Cache,
-    futexes: NodeFutexes,
-    unconfirmed_waits: VecDeque<PinId>,
+    futexes: Futexes,
     /// The first round of the cache, and the current one.
     rounds: (u64, u64),
     early: Vec<(NodeId, Message)>,
     /// Set while the threads run. It comes with the arrived and the released phase.
     barrier: Option<(Barrier, Phase, Phase)>,
     is_saving: bool,
+    is_stopping: bool,
 }
 
 impl World {
@@ -41,11 +39,11 @@ impl World {
         (self.machine.node, self.machine.hosts[node].due) = (node, None);
         let mut threads = Vec::from_iter(0..self.machine.threads.len());
         threads.retain(|it| self.machine.threads[*it].node == node);
-        let is_stopping = matches!(message, Some((_, Message::Stop)));
         message.map_or(Ok(()), |it| self.receive_at_node(id, it, &threads))?;
         for &thread in &threads {
             self.serve_thread(id, thread)?;
         }
+        let futex_deadline = self.run_futexes(id)?;
         self.observe_barrier(node, &threads)?;
         let (now, node_state) = (self.machine.now, self.node_state(node, &threads));
         let credit = self.machine.random.pick(&[1, usize::MAX]);
@@ -57,21 +55,45 @@ impl World {
         };
         let deadline = threads.iter().any(is_fetched).then_some(now).or(deadline);
         let due = &mut self.machine.hosts[node].due;
-        *due = deadline.into_iter().chain(*due).min();
+        *due = deadline.into_iter().chain(futex_deadline).chain(*due).min();
         self.send_home(id, None);
         self.complete_barrier(id, &threads)?;
-        // Serve all threads first, because a futex wake-up would resume one that has stopped.
-        if is_stopping {
-            for &thread in &threads {
-                self.machine.threads[thread].state = State::Stopped;
+        let it = &mut self.nodes[node];
+        let is_done = it.is_stopping && !it.futexes.is_busy();
+        for &thread in threads.iter().filter(|_| it.is_stopping) {
+            let state = &mut self.machine.threads[thread].state;
+            if is_done || *state != State::Calling {
+                *state = State::Stopped;
             }
-            let it = &mut self.nodes[node];
+        }
+        if is_done {
             it.cache.forget_threads();
-            it.futexes.clear();
-            (it.barrier, self.machine.hosts[node].due) = (None, Some(now));
-            self.send_home(id, Some(Message::Stopped));
+            let (waiters, ended) = it.futexes.stop();
+            (it.barrier, it.is_stopping) = (None, false);
+            self.machine.hosts[node].due = Some(now);
+            self.send_home(id, Some(Message::Stopped(waiters, ended)));
         }
         Ok(())
+    }
+
+    /// Executes the commands of a node's wait queues, and returns their deadline.
+    fn run_futexes(&mut self, id: NodeId) -> Result<Option<Micros>, Violation> {
+        let node = usize::from(id);
+        let deadline = self.nodes[node].futexes.advance(self.machine.now);
+        while let Some(command) = self.nodes[node].futexes.poll() {
+            match command {
+                FutexCommand::Send(to, message) => {
+                    self.send_home(id, None);
+                    self.send(id, to, Message::Futex(self.nodes[node].rounds.1, message));
+                }
+                FutexCommand::Unpin(pin) => self.nodes[node].cache.unpin(pin),
+                FutexCommand::Resume(thread, outcome) => {
+                    let count = self.machine.progress(thread as usize, outcome)?;
+                    self.machine.complete(thread as usize, count, 0)?;
+                }
+            }
+        }
+        Ok(deadline)
     }
 
     fn receive_at_node(
@@ -86,7 +108,9 @@ impl World {
         );
         let it = &mut self.nodes[node];
         match message {
-            Message::Pages(round, _) | Message::Barrier(round, _) if round > it.rounds.1 => {
+            Message::Pages(round, _) | Message::Barrier(round, _) | Message::Futex(round, _)
+                if round > it.rounds.1 =>
+            {
                 it.early.push((sender, message));
                 return Ok(());
             }
@@ -98,6 +122,7 @@ impl World {
                 return Ok(());
             }
             Message::Pages(..) | Message::Barrier(..) => return Ok(()),
+            Message::Futex(round, _) if round < it.rounds.1 => return Ok(()),
             _ => {}
         }
         let machine = &mut self.machine;
@@ -112,6 +137,7 @@ impl World {
                 }
                 it.rounds.1 = round;
                 it.barrier = Some((Barrier::new(&members, node, phase), phase, phase));
+                it.futexes = Futexes::new(id, members.len() as NodeId);
                 it.cache.thaw();
                 it.cache.on_release(machine, phase)?;
                 it.cache.set_arrived(Some(phase));
@@ -121,15 +147,11 @@ impl World {
                 }
             }
             // The thread has stopped if this message has crossed `Message::Stopped`.
-            Message::Return(id, count) if machine.threads[id].state == State::Calling => {
-                machine.complete(id, count, 0)?;
+            Message::Return(id) if machine.threads[id].state == State::Calling => {
+                machine.complete(id, 1, 0)?;
             }
-            Message::Registered => {
-                (it.unconfirmed_waits.pop_front().into_iter()).for_each(|pin| it.cache.unpin(pin));
-            }
-            Message::Woken(waiter) if it.futexes.on_woken(waiter) => {
-                machine.complete(waiter.thread as usize, 0, 0)?;
-            }
+            Message::Futex(_, message) => it.futexes.receive(sender, message),
+            Message::Stop => it.is_stopping = true,
             Message::Freeze => reply = Some(Message::Owned(it.cache.freeze())),
             Message::Save(pages) => {
                 let capacity = machine.random.pick(&[0, usize::MAX]);
@@ -228,12 +250,7 @@ impl World {
 
     /// Handles a thread's new fault or system call.
     fn serve_thread(&mut self, node: NodeId, id: usize) -> Result<(), Violation> {
-        let Node {
-            cache,
-            futexes,
-            unconfirmed_waits,
-            ..
-        } = &mut self.nodes[usize::from(node)];
+        let Node { cache, futexes, .. } = &mut self.nodes[usize::from(node)];
         let (thread, now, it) = (
             id as ThreadId,
             self.machine.now,
@@ -268,36 +285,33 @@ impl World {
         (it.state, it.is_spinning) = (State::Calling, false);
         let (address, expected) = it.futex;
         let (operation, host) = (it.program[it.position], it.node);
-        let message = match operation {
-            Operation::Call(address, pages, claim) => Message::Call(id, address, pages, claim),
+        match operation {
+            Operation::Call(address, pages, claim) => {
+                self.send_home(node, Some(Message::Call(id, address, pages, claim)));
+            }
             Operation::Wake(address, count) => {
                 if count > 1 {
                     cache.on_barrier();
                 }
-                let wake = futexes.wake(address, !0, count);
-                for waiter in &wake.woken {
-                    self.machine.complete(waiter.thread as usize, 0, 0)?;
-                }
-                if wake.remaining == 0 {
-                    self.machine.complete(id, 1, 0)?;
-                }
-                Message::Wake(id, wake)
+                futexes.wake(thread, (address, !0), count);
             }
+            Operation::Meet(_) => futexes.arrive(thread, address, self.machine.threads.len(), now),
             _ if !cache.permits(address, Access::Read) => {
                 self.machine.threads[id].state = State::Fetching;
-                return cache.on_fault(&mut self.machine, fault(address, Access::Read), now);
+                cache.on_fault(&mut self.machine, fault(address, Access::Read), now)?;
             }
             _ if self.machine.access(host, address, None::<fn(_) -> _>)? != expected => {
-                return self.machine.complete(id, 0, 0);
+                self.machine.complete(id, 0, 0)?;
             }
             _ => {
                 let pages = Some((Pages::at(address), Claim::Read));
                 let pin = cache.pin(pages.filter(|_| !mutant::triggers(Mutant::LateWaiter)));
-                unconfirmed_waits.push_back(pin);
-                Message::Wait(futexes.wait(thread, address, !0))
+                // A timeout would hide a lost wake-up, so only some waits have one.
+                let random = &mut self.machine.random;
+                let deadline = random.chance(10).then(|| now + random.log_uniform(1..2000));
+                futexes.wait(thread, (address, !0), deadline, pin);
             }
-        };
-        self.send_home(node, Some(message));
+        }
         Ok(())
     }
 

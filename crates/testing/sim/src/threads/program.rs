@@ -18,10 +18,14 @@ pub(super) enum Operation {
     /// Acquires the mutex at an address. Spins if the flag is set, and otherwise uses a futex.
     Lock(u64, bool),
     Unlock(u64),
-    /// Increments the barrier's counter, and skips an operation unless it reaches this value.
-    Arrive(u64),
-    /// Waits until the barrier's counter has this value. Spins if the flag is set.
-    Await(u64, bool),
+    /// Waits at the barrier's manager and skips three operations, unless a thread has entered the
+    /// barrier through its counter. The flag makes this thread do so, as it would at home.
+    Meet(bool),
+    /// Increments the barrier's counter, and skips an operation unless it reaches a multiple of the
+    /// number of threads.
+    Arrive,
+    /// Waits until the barrier's counter has reached that multiple. Spins if the flag is set.
+    Await(bool),
     /// Waits at the barrier among the nodes until all threads have arrived at this phase. Threads
     /// may skip an odd phase, as the workers of an OpenMP team do at a join.
     Synchronize(Phase),
@@ -41,16 +45,18 @@ pub(super) fn generate(
     let (pages, length) = (plan.pick(&[3, 8, 40, 200, 1500]), plan.within(2..25));
     let weights = [8, 8, 2, 4, 4, 2, 3, 1].map(|it| it * plan.below(3));
     let mut program = Vec::new();
-    let phases = plan.within(2..6);
-    for phase in 1..phases {
-        for _ in 0..length * u64::from(is_active) {
+    for _ in 1..plan.within(2..12) {
+        for _ in 0..plan.pick(&[0, length]) * u64::from(is_active) {
             let kind = random.weighted(&weights);
             extend(&mut program, random, kind, pages, pages + 2 * thread);
         }
+        // A thread that spins on the counter would not make the manager refuse the others.
+        let is_managed = plan.chance(50);
+        program.extend(is_managed.then(|| Operation::Meet(random.below(3 * threads) == 0)));
         program.extend([
-            Operation::Arrive(phase * threads),
+            Operation::Arrive,
             Operation::Wake(BARRIER, usize::MAX),
-            Operation::Await(phase * threads, random.chance(30)),
+            Operation::Await(!is_managed && random.chance(30)),
         ]);
     }
     // An iterative part, whose transfers repeat.
@@ -73,9 +79,9 @@ pub(super) fn generate(
     // later wake-up makes up for a lost one.
     let is_waker = thread < threads.div_ceil(2);
     program.extend([
-        Operation::Arrive(phases * threads),
+        Operation::Arrive,
         Operation::Compute(1),
-        Operation::Await(phases * threads, is_waker),
+        Operation::Await(is_waker),
     ]);
     program.extend(is_waker.then_some(Operation::Wake(BARRIER, 1)));
     program

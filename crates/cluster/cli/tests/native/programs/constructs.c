@@ -92,7 +92,7 @@ static void regions(int size) {
     }
 }
 
-/* Returns whether Plurix has the threads. See `struct team` in openmp.c. */
+/* Returns whether Plurix has the threads. See `struct team` in preload.c. */
 static bool has_team(void) {
     long *team = (long *)0x554001000000;
     return msync(team, 1, MS_ASYNC) == 0 && team[4] > 0;

@@ -55,6 +55,12 @@ impl CheckpointChain {
         self.epoch = epoch;
     }
 
+    /// Returns the team's membership epoch.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
     /// Sets the checkpoint that the team resumes from. Zero means that there is none.
     pub fn restore(&mut self, restored_from: CommitNumber) {
         self.restored_from = restored_from;

@@ -8,7 +8,7 @@
 //!      └────────────────────────┘
 //! ```
 
-use plurix_coherence::{Claim, Micros, NodeId, Pages, PinId};
+use plurix_coherence::{Claim, Futexes, Micros, NodeId, Pages, PinId};
 
 use super::signals::Disposition;
 use super::syscalls::{self, Plan};
@@ -377,24 +377,13 @@ impl Home {
             .calls
             .remove(&tid)
             .is_some_and(|it| it.call.is_from_vdso);
-        self.reply(tid, result, is_from_vdso)
-    }
-
-    /// Sends the result of a call. While the threads are being gathered, it is only recorded unless
-    /// it `is_urgent`, so that the thread handles its signals before it continues.
-    pub(super) fn reply(&mut self, tid: Pid, result: i64, is_urgent: bool) -> Result<()> {
-        let node = self.set_result(tid, result)?;
-        match self.recall.is_none() || is_urgent {
-            true => self.send(node, ToNode::Return(tid, result)),
-            false => Ok(()),
-        }
-    }
-
-    /// Records the result of a thread's call, and returns the thread's node.
-    pub(super) fn set_result(&mut self, tid: Pid, result: i64) -> Result<NodeId> {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-        (thread.result, thread.wait, thread.timed_wait) = (Some(result), None, None);
-        Ok(thread.node)
+        (thread.result, thread.timed_wait) = (Some(result), None);
+        // While the threads are being gathered, each handles its signals before it continues.
+        match (self.recall.is_none() || is_from_vdso).then_some(thread.node) {
+            Some(node) => self.send(node, ToNode::Return(tid, result)),
+            None => Ok(()),
+        }
     }
 
     /// Starts the thread that the deputy `parent` has just created.
@@ -416,7 +405,7 @@ impl Home {
         (registers.rax, registers.orig_rax) = (0, -1);
         let mut thread = Thread::new(self.place(tid));
         if self.phase == Phase::Distributed {
-            self.send(thread.node, ToNode::Start(tid, Box::new(context)))?;
+            self.send(thread.node, ToNode::Start(tid, Box::new(context), None))?;
         } else {
             thread.context = Some(context);
         }
@@ -436,8 +425,9 @@ impl Home {
         self.ranks.remove(&tid);
         let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
         self.send(thread.node, ToNode::Exit(tid))?;
-        let joiners = self.futexes.wake_all(cleared);
-        joiners.into_iter().try_for_each(|it| self.end_wait(it, 0))
+        // A thread that stops before this arrives repeats its wait, and finds the word changed.
+        let manager = Futexes::manager(cleared, self.peers.len() as NodeId);
+        self.send(manager, ToNode::WakeAll(cleared))
     }
 
     /// Ends the call of a stopped deputy. If it was interrupted, returns how the kernel restarts

@@ -18,7 +18,7 @@ use super::{Home, Phase, Recall, Thread, signals};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Setup, ToHome, ToNode};
-use crate::distributed::node::{RESERVE_BYTES, measurement_period};
+use crate::distributed::node::{RESERVE_BYTES, measurement_period, result_of};
 use crate::distributed::team::Team;
 use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now, receive};
 use crate::error::{Context as _, Error, Result};
@@ -189,6 +189,7 @@ impl Home {
             let nodes = Vec::from_iter(self.peers.iter().map(|it| &it.cpus));
             let setup = Setup {
                 id: node as NodeId,
+                nodes: self.peers.len() as NodeId,
                 addresses: is_new.then(|| self.addresses.clone()),
                 cpus: Cpus::share(&nodes, node),
                 vdso: vdso.clone(),
@@ -245,8 +246,10 @@ impl Home {
                 Some(0) => self.primary.node,
                 id => id.map_or(node, node_of),
             };
-            self.threads.entry(tid).or_insert(Thread::new(node)).node = node;
-            self.send(node, ToNode::Start(tid, Box::new(context)))?;
+            let thread = self.threads.entry(tid).or_insert(Thread::new(node));
+            let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
+            thread.node = node;
+            self.send(node, ToNode::Start(tid, Box::new(context), timeout))?;
             self.park(process, tid)?;
         }
         Ok(())
@@ -284,7 +287,12 @@ impl Home {
             }
             Ok(is_done)
         })?;
-        self.futexes = Default::default();
+        for (waiter, outcome) in std::mem::take(&mut self.ended_waits) {
+            let thread = self.threads.get_mut(&waiter.thread);
+            if let Some(thread) = thread.filter(|it| it.waiter == Some(waiter)) {
+                thread.result = Some(result_of(outcome));
+            }
+        }
         for tid in Vec::from_iter(self.threads.keys().copied()) {
             let restart = self.cancel_call(tid)?;
             let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
@@ -292,9 +300,7 @@ impl Home {
             let registers = &mut context.registers;
             match thread.result.take() {
                 Some(result) => (registers.rax, registers.orig_rax) = (result, -1),
-                None if thread.wait.is_some() && registers.is_restarting() => {
-                    registers.rax = -ERESTARTSYS
-                }
+                None if thread.waiter.is_some() => registers.rax = -ERESTARTSYS,
                 None => registers.rax = restart.unwrap_or(registers.rax),
             }
             process.tasks.get(tid).note_interruption(*registers);
@@ -372,8 +378,10 @@ impl Home {
 
     /// Makes the nodes forget the process.
     pub(super) fn clear(&mut self, process: &mut Process) -> Result<()> {
-        self.end_snapshot()?;
-        (self.threads, self.calls, self.futexes, self.cache) = Default::default();
+        if self.snapshot.is_active() {
+            self.end_snapshot()?;
+        }
+        (self.threads, self.calls, self.ended_waits, self.cache) = Default::default();
         (self.interrupted, self.newborn, self.inbox) = Default::default();
         (self.recall, self.exiting, self.unconfirmed_maps) = Default::default();
         (self.options.modified_pages).store(0, Ordering::Relaxed);

@@ -3,7 +3,6 @@
 mod attachment;
 mod balance;
 mod deputy;
-mod futex;
 mod memory;
 mod migration;
 mod primary;
@@ -21,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use plurix_coherence::{Cache, Futexes, MEMORY, Micros, NodeId, NodeState};
+use plurix_coherence::{Cache, MEMORY, Micros, NodeId, NodeState, Outcome, Waiter};
 use plurix_net::{Connection, NetError};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -104,8 +103,6 @@ struct Peer {
     unconfirmed_clears: usize,
     /// Its copy of the OpenMP team, once it has stopped.
     team: Team,
-    /// The time in futex waits that a wake-up of one thread has ended.
-    lock_waits: Micros,
     pages: Vec<PageProfile>,
 }
 
@@ -119,7 +116,6 @@ impl Peer {
             report: Report::default(),
             unconfirmed_clears: 0,
             team: Team::default(),
-            lock_waits: 0,
             pages: Vec::new(),
         }
     }
@@ -131,8 +127,9 @@ struct Thread {
     node: NodeId,
     /// The result of its latest system call, unless the node is known to have received it.
     result: Option<i64>,
-    /// Set while it waits on a futex, to the deadline if there is one.
-    wait: Option<Option<Micros>>,
+    /// The futex wait in which it has last stopped, and the deadline of that wait.
+    waiter: Option<Waiter>,
+    deadline: Option<Micros>,
     /// The state of an interrupted call with a timeout, while the deputy is parked.
     timed_wait: Option<TimedWait>,
     /// Its registers, once its node has stopped it.
@@ -148,7 +145,8 @@ impl Thread {
         Self {
             node,
             result: None,
-            wait: None,
+            waiter: None,
+            deadline: None,
             timed_wait: None,
             context: None,
             signals: Vec::new(),
@@ -207,7 +205,8 @@ pub struct Home {
     memory: Memory,
     cache: Cache,
     snapshot: Snapshot,
-    futexes: Futexes,
+    /// The futex waits that the stopped nodes have ended.
+    ended_waits: Vec<(Waiter, Outcome)>,
     /// Numbers of outstanding answers to [`ToNode::Map`], and to the messages that stop a node.
     unconfirmed_maps: usize,
     unconfirmed_stops: usize,
@@ -267,7 +266,7 @@ impl Home {
             memory: Memory::default(),
             cache: Cache::default(),
             snapshot: Snapshot::default(),
-            futexes: Futexes::default(),
+            ended_waits: Vec::new(),
             unconfirmed_maps: 0,
             unconfirmed_stops: 0,
             has_work: false,
@@ -394,21 +393,19 @@ impl Home {
             while let Some(message) = self.node.as_mut().and_then(Node::poll) {
                 self.receive(process, 0, message)?;
             }
-            for waiter in self.futexes.expire(now()) {
-                self.end_wait(waiter, -i64::from(libc::ETIMEDOUT))?;
-            }
             deadline = earliest(deadline, self.advance_memory(credit_left)?);
             deadline = earliest(deadline, self.advance_calls(process)?);
             if matches!(self.phase, Phase::Stopping | Phase::Pausing) {
-                self.drain_senders()?;
+                self.request_saved()?;
             }
+            self.send_orders()?;
             if !self.has_work && !process.events.has_deferred() {
                 let is_congested = granted == 0 || credit_left == 0;
                 self.flush()?;
                 self.with_node(Node::resume_released)?;
                 process.files.settle_expired(host)?;
+                let is_congested = is_congested || self.snapshot.has_orders();
                 let has_room = is_congested && credit(self.connections()) > 0;
-                let deadline = earliest(deadline, self.futexes.deadline());
                 return Ok(has_room.then_some(0).or(deadline));
             }
         }
@@ -529,21 +526,16 @@ impl Home {
                     self.send(node, ToNode::Unlearn)?;
                 }
             }
-            ToHome::Owned(owned) => self.snapshot.owners.push(owned),
-            ToHome::Saved(number, pages) => self.on_saved(node, number, pages),
+            ToHome::Owned(owned) => _ = self.snapshot.owners.insert(node, owned),
+            ToHome::Saved(number, pages) => self.snapshot.on_saved(number, pages),
+            ToHome::Uploaded(number, message, is_last) => {
+                self.snapshot.on_uploaded(number, message, is_last);
+            }
             ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),
             ToHome::Call(tid, call) => {
-                self.threads
-                    .entry(tid)
-                    .and_modify(|it| (it.result, it.wait) = (None, None));
+                self.threads.entry(tid).and_modify(|it| it.result = None);
                 self.on_call(tid, *call);
             }
-            ToHome::Wait {
-                waiter,
-                timeout,
-                is_repeated,
-            } => self.on_wait(waiter, timeout, is_repeated)?,
-            ToHome::Wake(caller, wake) => self.on_wake(caller, &wake)?,
             ToHome::Gather(reason) => self.gather(Some(reason)),
             ToHome::Fault(tid, info) => {
                 // A node has moved the thread back to its breakpoint.
@@ -551,14 +543,15 @@ impl Home {
                 self.threads.entry(tid).and_modify(|it| it.fault = fault);
                 self.schedule(fault.map_or(Recall::Gather(None), |_| Recall::Signal));
             }
-            ToHome::Stopped(threads, team) => {
+            ToHome::Stopped(threads, team, mut ended) => {
                 peer.team = team;
+                self.ended_waits.append(&mut ended);
                 for stopped in threads {
                     if let Some(thread) = self.threads.get_mut(&stopped.id) {
-                        thread.result.take_if(|_| !stopped.awaits_result);
-                        thread
-                            .wait
-                            .take_if(|_| !stopped.context.registers.is_restarting());
+                        let is_delegated = stopped.awaits_result && stopped.waiter.is_none();
+                        thread.result.take_if(|_| !is_delegated);
+                        thread.waiter = stopped.waiter;
+                        thread.deadline = stopped.timeout.map(|it| now().saturating_add(it));
                         thread.context = Some(stopped.context);
                     }
                 }

@@ -1,6 +1,5 @@
 //! Collects the measurements of the nodes, and reacts if the threads mostly communicate.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use plurix_coherence::Micros;
@@ -14,25 +13,18 @@ use crate::distributed::node::RESERVE_BYTES;
 use crate::distributed::{NodeProfile, Profile, REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now};
 use crate::error::Result;
 use crate::procfs::{self, Vma};
-use crate::sys::Pid;
 use crate::tracer::{Allocations, Host, Process};
 
 /// Length of the intervals in which the share of communication is measured.
 const WINDOW: Micros = 3_000_000;
 /// A window is ignored if the nodes' pages have grown by this much.
 const GROWTH_BYTES: u64 = 64 << 20;
-/// This much of a futex wait counts as communication. A thread that waits longer is idle.
-const LATENCY_MAX: Micros = 1000;
 /// A node's threads wait by spinning if more than one in this many samples is in a spin loop that
 /// cannot yield.
 const SPINNING_ONE_IN: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    /// When each thread that waits on a futex has started to wait.
-    waits: BTreeMap<Pid, Micros>,
-    /// The sum of the futex waits, each limited to [`LATENCY_MAX`].
-    latency: Micros,
     /// The start of the current window, and the total running and communication time by then.
     window: (Micros, [Micros; 2]),
     /// The size of the nodes' pages at the start of that window.
@@ -43,17 +35,6 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub(super) fn on_wait(&mut self, tid: Pid, is_repeated: bool) {
-        if !is_repeated || !self.waits.contains_key(&tid) {
-            self.waits.insert(tid, now());
-        }
-    }
-
-    /// Accounts for a futex wait of length `time` that the home has ended.
-    pub(super) fn add_latency(&mut self, time: Micros) {
-        self.latency += time.min(LATENCY_MAX);
-    }
-
     /// Ends the current window, given the total running and communication time. Returns the
     /// percentage of communication if it is the first one to deserve a warning.
     fn end_window(&mut self, now: Micros, totals: [Micros; 2]) -> Option<u64> {
@@ -67,15 +48,6 @@ impl Recorder {
 }
 
 impl Home {
-    /// Accounts for the futex wait of a thread that another one wakes, and returns its length.
-    pub(super) fn account_wait(&mut self, tid: Pid, is_lock: bool) -> Micros {
-        let time = self.recorder.waits.remove(&tid).map_or(0, |it| now() - it);
-        if let Some(thread) = self.threads.get(&tid).filter(|_| is_lock) {
-            self.peers[usize::from(thread.node)].lock_waits += time;
-        }
-        time
-    }
-
     /// Publishes the number of modified pages, and sends the available memory to nodes that lack
     /// it.
     pub(super) fn share_reports(&mut self) -> Result<()> {
@@ -95,11 +67,11 @@ impl Home {
     pub(super) fn totals(&self) -> Totals {
         let usages = || self.peers.iter().map(|it| it.report.usage);
         let waiting = usages()
-            .map(|it| it.faulting + it.locking + it.barrier_latency)
+            .map(|it| it.faulting + it.locking + it.wake_latency)
             .sum::<Micros>();
         Totals {
             computing: usages().map(|it| it.computing).sum(),
-            communicating: waiting + self.recorder.latency,
+            communicating: waiting,
             pushed_pages: usages().map(|it| it.pushed_pages).sum(),
             cold_misses: usages().map(|it| it.cold_misses).sum(),
         }
@@ -188,8 +160,7 @@ impl Home {
 impl Peer {
     fn take_profile(&mut self) -> NodeProfile {
         let mut usage = self.report.usage;
-        // Only the home knows how a wait has ended.
-        let lock_waits = self.lock_waits.min(usage.synchronizing);
+        let lock_waits = usage.lock_waits.min(usage.synchronizing);
         usage.synchronizing -= lock_waits;
         usage.locking += lock_waits;
         NodeProfile {

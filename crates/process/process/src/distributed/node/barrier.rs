@@ -126,7 +126,7 @@ impl Node {
         for (tid, thread) in &mut self.threads {
             if matches!(thread.state, State::Synchronizing(it) if it != released as u32) {
                 let waited = self.accounted_at.saturating_sub(thread.stopped_at);
-                self.usage.barrier_latency += waited.min(LATENCY_MAX);
+                self.usage.wake_latency += waited.min(LATENCY_MAX);
                 thread.state = State::Running;
                 self.released.push(*tid);
             }

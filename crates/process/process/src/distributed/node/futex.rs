@@ -1,20 +1,26 @@
-//! Executes `futex(2)` calls with the wait queues of the node and of the home.
+//! Executes `futex(2)` calls with the wait queues of the nodes.
 
 use libc::*;
-use plurix_coherence::{Access, Claim, Fault, Pages};
+use plurix_coherence::{Access, Claim, Fault, FutexCommand, Micros, Outcome, Pages};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Node;
-use crate::distributed::message::ToHome;
-use crate::distributed::team;
-use crate::error::Result;
+use crate::distributed::message::{Body, ToHome};
+use crate::distributed::{now, team};
+use crate::error::{Error, Result};
 use crate::sys::Pid;
 
 const SECOND: i128 = 1_000_000_000;
+/// The operation of `preload.c` that waits at a barrier. The kernel rejects it.
+const FUTEX_BARRIER: i32 = 64;
+/// This much of a futex wait counts as communication. A thread that waits longer is idle.
+const LATENCY_MAX: Micros = 1000;
 
 /// What a futex call does on the node.
 pub(super) enum Step {
     Return(i64),
+    /// The call ends when the wait queues resume the thread.
+    Wait,
     Send(ToHome),
     /// The call must be evaluated again once this page is cached.
     Fetch(Fault),
@@ -36,6 +42,17 @@ pub(super) fn describe(operation: u64) -> String {
     }
 }
 
+/// Returns the result of a futex call.
+pub(in crate::distributed) fn result_of(outcome: Outcome) -> i64 {
+    match outcome {
+        Outcome::Woken { .. } => 0,
+        Outcome::TimedOut => -i64::from(ETIMEDOUT),
+        Outcome::Woke(count) => count as i64,
+        Outcome::Passed(is_serial) => is_serial.into(),
+        Outcome::Refused => -i64::from(EAGAIN),
+    }
+}
+
 impl Node {
     /// Evaluates a futex call of the program's `thread`, which runs as `tid`.
     pub(super) fn futex(&mut self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
@@ -44,6 +61,10 @@ impl Node {
         let bitset = match command {
             FUTEX_WAIT | FUTEX_WAKE => u32::MAX,
             FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset as u32,
+            FUTEX_BARRIER => {
+                (self.futexes).arrive(thread, address, value as u32 as usize, now());
+                return Ok(Step::Wait);
+            }
             _ => return Ok(Step::Unsupported),
         };
         if team::RANGE.contains(&address) {
@@ -61,7 +82,8 @@ impl Node {
                 self.cache.on_barrier();
                 (self.shadow.recorder.iter()).try_for_each(|it| it.on_barrier())?;
             }
-            return self.wake(thread, address, bitset, (value as i32).max(1) as usize);
+            (self.futexes).wake(thread, (address, bitset), (value as i32).max(1) as usize);
+            return Ok(Step::Wait);
         }
         let timespec = [timeout, timeout.wrapping_add(15)]
             .into_iter()
@@ -96,24 +118,49 @@ impl Node {
             let remaining = seconds * SECOND + rest - self.timeout_origin(operation as i32);
             u64::try_from((remaining.max(0) + 999) / 1000).unwrap_or(u64::MAX)
         });
-        let is_repeated = self.threads[&tid].is_in_first_call;
+        // A relative timeout must not start again after every checkpoint.
+        let deadline = &mut self.threads.get_mut(&tid).ok_or(Error::Gone)?.deadline;
+        *deadline = timeout.map(|it| deadline.unwrap_or(now().saturating_add(it)));
         let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
-        self.unconfirmed_waits.push_back(pin);
-        Ok(Step::Send(ToHome::Wait {
-            waiter: self.futexes.wait(thread, address, bitset),
-            timeout,
-            is_repeated,
-        }))
+        (self.futexes).wait(thread, (address, bitset), *deadline, pin);
+        Ok(Step::Wait)
     }
 
-    fn wake(&mut self, thread: Pid, address: u64, bitset: u32, count: usize) -> Result<Step> {
-        let wake = self.futexes.wake(address, bitset, count);
-        (wake.woken.iter()).try_for_each(|it| self.finish_by_id(it.thread, 0))?;
-        if wake.remaining > 0 {
-            return Ok(Step::Send(ToHome::Wake(thread, wake)));
+    /// Sends the messages of the wait queues, and resumes the threads whose calls have ended.
+    pub(super) fn run_futex_commands(&mut self) -> Result<()> {
+        while let Some(command) = self.futexes.poll() {
+            match command {
+                FutexCommand::Send(node, message) => {
+                    self.send(None);
+                    self.send_to_peer(node, Body::Futex(message));
+                }
+                FutexCommand::Unpin(pin) => self.cache.unpin(pin),
+                FutexCommand::Resume(thread, outcome) => self.end_futex_call(thread, outcome)?,
+            }
         }
-        self.send(Some(ToHome::Wake(thread, wake)));
-        Ok(Step::Return(count as i64))
+        Ok(())
+    }
+
+    fn end_futex_call(&mut self, thread: Pid, outcome: Outcome) -> Result<()> {
+        let tid = self.find(thread).ok_or(Error::Gone)?;
+        let waited = (self.accounted_at).saturating_sub(self.threads[&tid].stopped_at);
+        match outcome {
+            Outcome::Woken {
+                is_lock,
+                is_managed,
+            } => {
+                self.usage.lock_waits += waited * Micros::from(is_lock);
+                self.usage.wake_latency += waited.min(LATENCY_MAX) * Micros::from(is_managed);
+            }
+            Outcome::Passed(is_serial) => {
+                self.usage.wake_latency += waited.min(LATENCY_MAX);
+                self.cache.on_barrier();
+                let mut recorder = self.shadow.recorder.iter().filter(|_| is_serial);
+                recorder.try_for_each(|it| it.on_barrier())?;
+            }
+            _ => {}
+        }
+        self.finish(tid, result_of(outcome))
     }
 
     /// Returns the present time on the scale of a wait's timeout, in nanoseconds.

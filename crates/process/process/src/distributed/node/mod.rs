@@ -14,9 +14,7 @@ mod stop;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use plurix_coherence::{
-    Access, Cache, Fault, Invalidation, Message, Micros, NodeFutexes, NodeId, PinId,
-};
+use plurix_coherence::{Access, Cache, Fault, Futexes, Invalidation, Message, Micros, NodeId};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::setpriority_process;
 
@@ -33,6 +31,7 @@ use barrier::Member;
 use capacity::Capacity;
 pub(super) use capacity::{RESERVE_BYTES, measurement_period, too_small};
 use futex::Step;
+pub(super) use futex::result_of;
 use profiler::Profiler;
 use recorder::Recorder;
 pub use recorder::{RECORDING_VARIABLE, Record};
@@ -48,7 +47,7 @@ const ACTION: &str = "control a thread";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Running,
-    /// Stopped until the home sends the result of a system call.
+    /// Stopped until the home or the futex queues have the result of a system call.
     Calling,
     /// Stopped in a futex call until a page arrives.
     Fetching,
@@ -68,8 +67,8 @@ struct Thread {
     registers: Registers,
     /// The CPU time of the shadow thread at the last report, in nanoseconds.
     cpu_time: u64,
-    /// Whether the thread is still in the system call with which it was started.
-    is_in_first_call: bool,
+    /// The end of the futex wait that the thread is in, which may have begun before it was started.
+    deadline: Option<Micros>,
     /// Whether the latest sample has found the thread in a spin loop, and it has not faulted since.
     is_spinning: bool,
     /// The CPU time since which all samples have had the same registers.
@@ -85,6 +84,7 @@ struct Thread {
 #[derive(Debug)]
 pub(super) struct Node {
     id: NodeId,
+    nodes: NodeId,
     shadow: Shadow,
     cache: Cache,
     invalidation: Invalidation,
@@ -99,9 +99,7 @@ pub(super) struct Node {
     released: Vec<Pid>,
     /// The number of the snapshot that is being sent.
     snapshot: Option<u64>,
-    futexes: NodeFutexes,
-    /// The pins for the futex waits that the home has not confirmed.
-    unconfirmed_waits: VecDeque<PinId>,
+    futexes: Futexes,
     threads: BTreeMap<Pid, Thread>,
     /// Stopped threads of the shadow process that can be used again.
     spare: BTreeSet<Pid>,
@@ -135,6 +133,7 @@ impl Node {
         shadow.evicted = offer.is_profiling.then(BTreeMap::new);
         Ok(Self {
             id: 0,
+            nodes: 0,
             shadow,
             cache: Cache::default(),
             invalidation: offer.invalidation,
@@ -145,8 +144,7 @@ impl Node {
             serial: Serial::default(),
             released: Vec::new(),
             snapshot: None,
-            unconfirmed_waits: VecDeque::new(),
-            futexes: NodeFutexes::default(),
+            futexes: Futexes::default(),
             threads: BTreeMap::new(),
             spare: BTreeSet::new(),
             is_stopping: false,
@@ -176,6 +174,11 @@ impl Node {
         let is_running =
             |it: &(&Pid, &Thread)| it.1.state == State::Running && !self.cache.is_waiting(*it.0);
         !self.threads.is_empty() && self.threads.iter().filter(is_running).count() < self.cpus
+    }
+
+    /// Returns the number of the snapshot that still has pages.
+    pub(super) fn snapshot(&self) -> Option<u64> {
+        self.snapshot
     }
 
     /// Returns the next message for the home or for another node.
@@ -212,6 +215,8 @@ impl Node {
         let now = self.account();
         let is_in_use = self.rounds.1 > self.rounds.0;
         let mut deadline = is_in_use.then(|| self.check_capacity(now)).transpose()?;
+        deadline = earliest(deadline, self.futexes.advance(now));
+        self.run_futex_commands()?;
         self.observe_barrier()?;
         let node_state = self.node_state();
         let of_cache = (self.cache).advance(&mut self.shadow, now, node_state, credit)?;
@@ -252,6 +257,7 @@ impl Node {
             ToNode::Clear(round) => self.clear(events, round)?,
             ToNode::Prepare(setup) => {
                 (self.id, self.cache) = (setup.id, Cache::new(setup.id, self.invalidation));
+                self.nodes = setup.nodes;
                 self.shadow.reset(events, &setup.vdso, &setup.code)?;
                 self.shadow.recorder = Recorder::new(setup.id)?.map(Box::new);
                 self.bind(&setup.cpus);
@@ -259,14 +265,12 @@ impl Node {
             ToNode::Round(round, team, nodes) => {
                 (self.rounds.1, self.serial.usage) = (round, self.usage);
                 self.cache.thaw();
+                self.futexes = Futexes::new(self.id, self.nodes);
                 self.set_team(&team, &nodes)?;
                 (std::mem::take(&mut self.early).into_iter())
                     .try_for_each(|it| self.on_envelope(it))?;
             }
-            ToNode::Registered => {
-                let pin = self.unconfirmed_waits.pop_front();
-                pin.into_iter().for_each(|it| self.cache.unpin(it));
-            }
+            ToNode::WakeAll(address) => self.futexes.wake_all(address),
             ToNode::Unlearn => self.cache.unlearn_phase(),
             ToNode::Freeze => {
                 let owned = self.cache.freeze();
@@ -288,19 +292,15 @@ impl Node {
                 self.cache.end_snapshot();
                 self.snapshot = None;
             }
+            ToNode::Upload(..) => {}
             ToNode::Available(bytes) => self.capacity.of_nodes = bytes,
             ToNode::ReportEvery(period) => self.report_period = period,
             ToNode::Map(regions) => {
                 self.shadow.map(events, regions)?;
                 self.send(Some(ToHome::Mapped));
             }
-            ToNode::Start(id, context) => self.start(events, id, *context)?,
+            ToNode::Start(id, context, timeout) => self.start(events, id, *context, timeout)?,
             ToNode::Return(id, result) => self.finish_by_id(id, result)?,
-            ToNode::Woken(waiter, result) => {
-                if self.futexes.on_woken(waiter) {
-                    self.finish_by_id(waiter.thread, result)?;
-                }
-            }
             ToNode::Exit(id) => {
                 if let Some(tid) = self.find(id) {
                     self.report();
@@ -314,7 +314,7 @@ impl Node {
                 self.send(Some(ToHome::Profile(pages.unwrap_or_default())));
             }
         }
-        Ok(())
+        self.run_futex_commands()
     }
 
     /// Sets the CPUs and the priorities of the companion and of the threads.
@@ -340,7 +340,7 @@ impl Node {
             self.spare.insert(tid);
         }
         self.shadow.clear()?;
-        (self.cache, self.futexes, self.unconfirmed_waits) = Default::default();
+        (self.cache, self.futexes) = Default::default();
         (self.member, self.snapshot, self.capacity) = Default::default();
         (self.rounds, self.is_stopping) = ((round, round), false);
         self.early.retain(|it| it.round > round);
@@ -356,6 +356,10 @@ impl Node {
             }
             Body::Barrier(phase, region) if envelope.round == self.rounds.1 => {
                 self.on_barrier_message(envelope.sender, phase, &region);
+            }
+            Body::Futex(message) if envelope.round == self.rounds.1 => {
+                self.cache.synchronize(&mut self.shadow)?;
+                self.futexes.receive(envelope.sender, message);
             }
             _ => {}
         }
@@ -466,7 +470,13 @@ impl Node {
         Ok(())
     }
 
-    fn start(&mut self, events: &mut Events, id: Pid, mut context: Context) -> Result<()> {
+    fn start(
+        &mut self,
+        events: &mut Events,
+        id: Pid,
+        mut context: Context,
+        timeout: Option<Micros>,
+    ) -> Result<()> {
         let tid = match self.spare.pop_first() {
             Some(tid) => tid,
             None => self.shadow.create_thread(events)?,
@@ -474,12 +484,14 @@ impl Node {
         let is_calling = context.registers.is_restarting();
         let thread = Thread {
             id,
-            is_in_first_call: is_calling,
+            deadline: timeout
+                .filter(|_| is_calling)
+                .map(|it| now().saturating_add(it)),
             is_spinning: false,
             unchanged_since: None,
             vdso_backoff: Backoff::default(),
             runs_until: 0,
-            stopped_at: 0,
+            stopped_at: self.accounted_at,
             state: State::Running,
             registers: context.registers,
             cpu_time: cpu_time(tid),
@@ -520,6 +532,7 @@ impl Node {
         };
         let (state, message) = match step {
             Step::Return(result) => return self.finish(tid, result),
+            Step::Wait => (State::Calling, None),
             Step::Send(message) => (State::Calling, Some(message)),
             Step::Fetch(fault) => {
                 self.cache.on_fault(&mut self.shadow, fault, now())?;
@@ -540,7 +553,7 @@ impl Node {
         };
         self.threads.entry(tid).and_modify(|it| it.state = state);
         self.send(message);
-        Ok(())
+        self.run_futex_commands()
     }
 
     /// Returns the shadow thread that runs the program's thread `id`.
@@ -559,7 +572,7 @@ impl Node {
         self.update_recorded_phase()?;
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         (thread.registers.rax, thread.registers.orig_rax) = (result, -1);
-        (thread.state, thread.is_in_first_call) = (State::Running, false);
+        (thread.state, thread.deadline) = (State::Running, None);
         ptrace::set_registers(tid, thread.registers).context(ACTION)?;
         ptrace::resume_emulating(tid).context(ACTION)
     }

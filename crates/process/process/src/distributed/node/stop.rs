@@ -1,5 +1,7 @@
 //! Stops a node's threads, so that their registers can return to the home.
 
+use std::collections::BTreeMap;
+
 use super::{ACTION, Node, State};
 use crate::distributed::message::{StoppedThread, ToHome};
 use crate::distributed::now;
@@ -10,7 +12,7 @@ use crate::sys::ptrace;
 impl Node {
     /// Interrupts the running threads. Once all are stopped, sends them home and returns `true`.
     pub(super) fn try_to_stop(&mut self) -> Result<bool> {
-        let mut is_done = true;
+        let mut is_done = !self.futexes.is_busy();
         for (tid, thread) in &self.threads {
             match thread.state {
                 State::Running if now() < thread.runs_until => {}
@@ -22,7 +24,8 @@ impl Node {
         }
         if is_done {
             self.report();
-            let mut stopped = Vec::new();
+            let (mut stopped, (waiters, ended)) = (Vec::new(), self.futexes.stop());
+            let waiters = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
             for (tid, mut thread) in std::mem::take(&mut self.threads) {
                 if let State::Synchronizing(_) = thread.state {
                     // This is a spurious wake-up.
@@ -33,14 +36,15 @@ impl Node {
                     id: thread.id,
                     context: Context::read(tid, thread.registers)?,
                     awaits_result: thread.state == State::Calling,
+                    waiter: waiters.get(&thread.id).copied(),
+                    timeout: thread.deadline.map(|it| it.saturating_sub(now())),
                 });
                 self.spare.insert(tid);
             }
             self.cache.forget_threads();
-            self.futexes.clear();
             self.is_stopping = false;
             let team = self.take_team();
-            self.send(Some(ToHome::Stopped(stopped, team)));
+            self.send(Some(ToHome::Stopped(stopped, team, ended)));
         }
         Ok(is_done)
     }

@@ -165,6 +165,11 @@ impl CheckpointClient {
         }
     }
 
+    /// Changes the station's rank and the size of its team, for the uploads that follow.
+    pub fn set_role(&mut self, rank: Rank, size: u16) {
+        (self.settings.rank, self.settings.size) = (rank, size);
+    }
+
     /// Returns whether the client has no connection to the leader and needs none.
     #[must_use]
     pub fn is_idle(&self) -> bool {

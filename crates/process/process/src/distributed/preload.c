@@ -1,7 +1,9 @@
-/* Replaces libgomp's fork, join, barrier and loop scheduling with versions that share no pages.
+/* Replaces libgomp's fork, join, barrier and loop scheduling, and `pthread_barrier_wait`, with
+ * versions that share no pages.
  *
- * The library is preloaded, exports nothing, and redirects the imports of the other objects. It
- * does so only if it replaces, or knows to be harmless, every OpenMP function that they import.
+ * The library is preloaded, exports nothing, and redirects the imports of the other objects. For
+ * libgomp, it does so only if it replaces, or knows to be harmless, every OpenMP function that they
+ * import.
  *
  * The threads remain libgomp's. They stay in one region of libgomp, in which they run all regions
  * of the program. Thread numbers, locks, thread-private data and nested regions therefore need no
@@ -14,9 +16,11 @@
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <link.h>
 #include <linux/futex.h>
 #include <malloc.h>
+#include <pthread.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -25,10 +29,12 @@
 #include <sys/mman.h>
 #include <sys/syscall.h>
 
-/* Before glibc 2.34, these exist only if libgomp has loaded their libraries. */
+/* Before glibc 2.34, these exist only if the program has loaded their libraries. */
 #pragma weak dlerror
 #pragma weak dlopen
 #pragma weak dlsym
+#pragma weak pthread_barrier_init
+#pragma weak pthread_barrier_wait
 
 enum {
     PAGE_BYTES = 4096,
@@ -526,6 +532,39 @@ static void GOMP_parallel_sections(void (*body)(void *), void *data, unsigned si
     }
 LOOPS(PARALLEL_LOOP, GOMP_parallel_loop_, )
 
+/* POSIX barriers
+ *
+ * A distributed thread waits at the node that manages the barrier's futex, and does not write the
+ * barrier. That node counts only the threads that are blocked there, so it has no lasting state.
+ * At home the call fails, and the thread enters glibc's barrier. The others then have to follow it,
+ * so the manager refuses them once such a thread sleeps.
+ */
+
+enum { FUTEX_BARRIER = 64 };
+
+/* The beginning of `struct pthread_barrier` since glibc 2.23. Threads sleep on `round`. */
+struct barrier {
+    _Atomic uint32_t entered, round, count, is_shared;
+};
+
+static int wait_at_barrier(pthread_barrier_t *opaque) {
+    struct barrier *it = (struct barrier *)opaque;
+    long result = -EAGAIN;
+    while ((result == -EAGAIN || result == -EINTR) && !it->is_shared && it->entered % it->count == 0)
+        result = system_call(SYS_futex, &it->round, FUTEX_BARRIER, it->count, 0);
+    return result < 0 ? pthread_barrier_wait(opaque) : result * PTHREAD_BARRIER_SERIAL_THREAD;
+}
+
+static bool has_known_barriers(void) {
+    union {
+        pthread_barrier_t opaque;
+        uint32_t words[4];
+    } probe;
+    memset(&probe, -1, sizeof probe);
+    return pthread_barrier_init && pthread_barrier_init(&probe.opaque, NULL, 7) == 0 &&
+           memcmp(probe.words, (uint32_t[]){0, 0, 7, 0}, sizeof probe.words) == 0;
+}
+
 /* Redirection */
 
 static __attribute__((used)) void before_task(void) {
@@ -573,7 +612,7 @@ static bool starts_with(const char *name, const char *prefix) {
 }
 
 /* Returns whether an import is acceptable, and sets its `replacement` if there is one. */
-static bool examine(const char *name, void **replacement) {
+static bool examine_openmp(const char *name, void **replacement) {
     EACH(it, REPLACEMENTS)
         if (*name == *it->name && strcmp(name, it->name) == 0)
             return *replacement = it->function, true;
@@ -582,9 +621,20 @@ static bool examine(const char *name, void **replacement) {
            !starts_with(name, "__kmpc_");
 }
 
-/* Returns nonzero if an object has an unacceptable import. If `redirects` is set, also changes the
- * relocations of its imports. */
-static int visit(struct dl_phdr_info *object, size_t size, void *redirects) {
+static bool examine_pthreads(const char *name, void **replacement) {
+    if (*name == 'p' && strcmp(name, "pthread_barrier_wait") == 0) *replacement = wait_at_barrier;
+    return true;
+}
+
+/* A pass over the imports of all objects. It changes their relocations if `redirects` is set. */
+struct pass {
+    bool (*examine)(const char *name, void **replacement);
+    bool redirects;
+};
+
+/* Returns nonzero if an object has an unacceptable import. */
+static int visit(struct dl_phdr_info *object, size_t size, void *argument) {
+    const struct pass *pass = argument;
     uintptr_t base = object->dlpi_addr, tags[DT_NUM] = {0}, read_only = 0, read_only_end = 0;
     const Elf64_Phdr *headers = object->dlpi_phdr;
     for (const Elf64_Phdr *it = headers; it < headers + object->dlpi_phnum; it++) {
@@ -609,9 +659,9 @@ static int visit(struct dl_phdr_info *object, size_t size, void *redirects) {
             const Elf64_Sym *symbol = &symbols[ELF64_R_SYM(it->r_info)];
             void *replacement = NULL, **target = (void **)(base + it->r_offset);
             if (symbol == symbols || symbol->st_shndx != SHN_UNDEF) continue;
-            if (!examine((char *)ADDRESS(DT_STRTAB) + symbol->st_name, &replacement)) return 1;
+            if (!pass->examine((char *)ADDRESS(DT_STRTAB) + symbol->st_name, &replacement)) return 1;
             if (replacement && tags[DT_TEXTREL]) return 1;
-            if (!replacement || !redirects || *target == replacement) continue;
+            if (!replacement || !pass->redirects || *target == replacement) continue;
             void *page = (void *)((uintptr_t)target & -PAGE_BYTES);
             bool is_read_only = (uintptr_t)page - read_only < read_only_end - read_only;
             int access = PROT_READ | PROT_WRITE;
@@ -638,10 +688,12 @@ static int find_context(struct dl_phdr_info *object, size_t size, void *unused) 
 }
 
 static bool redirect_imports(void) {
-    return !dl_iterate_phdr(visit, NULL) && !dl_iterate_phdr(visit, &libgomp);
+    return !dl_iterate_phdr(visit, &(struct pass){examine_openmp, false}) &&
+           !dl_iterate_phdr(visit, &(struct pass){examine_openmp, true});
 }
 
 static __attribute__((constructor)) void initialize(void) {
+    if (has_known_barriers()) dl_iterate_phdr(visit, &(struct pass){examine_pthreads, true});
     if (!dlopen || !dlsym) return;
     void *handle = dlopen("libgomp.so.1", RTLD_LAZY | RTLD_NOLOAD);
     /* Other runtimes, such as LLVM's, can be installed or loaded in the place of libgomp. */
