@@ -410,6 +410,9 @@ impl Home {
             thread.context = Some(context);
         }
         self.threads.insert(tid, thread);
+        if self.is_oversubscribed(self.threads.len()) && self.fits_at_home() {
+            self.gather(None);
+        }
         self.park(process, tid)
     }
 

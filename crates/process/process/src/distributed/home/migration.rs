@@ -43,6 +43,9 @@ const OBSTACLE_PERIOD: Micros = 500_000;
 /// as long as moving a page there and back takes.
 const DELAY_PER_PAGE: Micros = 250;
 const DELAY_MAX: Micros = 600_000_000;
+/// Threads stay at home if there are more than the first number, plus the second for each CPU. Such
+/// threads mostly wait, and the cost of every event grows with their number.
+const THREADS_MAX: [usize; 2] = [256, 8];
 /// The usual size of a thread's stack, which is mostly unused.
 const STACK_BYTES: u64 = 8 << 20;
 const ACTION: &str = "move a thread";
@@ -60,6 +63,12 @@ impl Home {
         }
         let most = counts.into_iter().max_by_key(|it| (it.1, -it.0));
         most.filter(|it| it.1 > 1).map(|it| it.0)
+    }
+
+    /// Returns whether `count` threads are too many to gain from the CPUs of all nodes.
+    pub(super) fn is_oversubscribed(&self, count: usize) -> bool {
+        let nodes = self.peers.iter().chain(&self.joining);
+        count > THREADS_MAX[0] + THREADS_MAX[1] * Cpus::total(nodes.map(|it| &it.cpus))
     }
 
     /// Distributes the threads that run at home, or schedules another attempt.
@@ -87,7 +96,13 @@ impl Home {
             return Ok(());
         }
         self.check_at = 0;
-        match self.prepare_nodes(process, host, pid) {
+        let prepared = match self.is_oversubscribed(process.tasks.threads(pid).len()) {
+            true if !self.is_short => Err(Error::Unsupported(
+                "has far more threads than its stations have cores".to_owned(),
+            )),
+            _ => self.prepare_nodes(process, host, pid),
+        };
+        match prepared {
             Ok(true) => self.resume(process),
             Err(Error::Unsupported(reason)) => {
                 self.warn(
