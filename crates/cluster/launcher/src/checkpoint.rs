@@ -60,10 +60,8 @@ fn started_jobs(station: &mut Station) -> plurix::Result<usize> {
     let is_started = |job: &&Job| {
         job.checkpoint_policy.is_some() && job.live_workers > 0 && job.waiting.is_none()
     };
-    Ok(plurix_jobs::list(station)?
-        .iter()
-        .filter(is_started)
-        .count())
+    let jobs = plurix_jobs::list(station)?;
+    Ok(jobs.iter().filter(is_started).count())
 }
 
 pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
@@ -79,10 +77,8 @@ pub(crate) fn take(
     start_timeout: Duration,
     earlier: Option<&Status>,
 ) -> Result<(), CheckpointError> {
-    let (start, mut options) = (
-        Instant::now(),
-        observer_options(cluster.credentials.clone()),
-    );
+    let start = Instant::now();
+    let mut options = observer_options(cluster.credentials.clone());
     options.connect_timeout = START_TIMEOUT;
     let mut station = Station::join(&cluster.address(), options)?;
     let request = station.transaction(request_checkpoint)?;

@@ -11,6 +11,7 @@ const ROOT: &str = "run/launcher";
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[plain]
+#[derive(Default)]
 struct Record {
     /// The number of launchers that the job has had.
     generation: u64,
@@ -67,10 +68,7 @@ fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
 fn update<T>(station: &mut Station, change: impl Fn(&mut Record) -> T) -> plurix::Result<T> {
     station.transaction(|tx| {
         if tx.find_root::<Record>(ROOT)?.is_none() {
-            let record = tx.alloc(Record {
-                generation: 0,
-                challenge: 0,
-            })?;
+            let record = tx.alloc(Record::default())?;
             tx.set_root(ROOT, record)?;
         }
         let record = tx.root::<Record>(ROOT)?;

@@ -129,23 +129,19 @@ impl Probe {
             loop {
                 // Frequent requests would slow down a long, uneventful run.
                 let quiet = (changed_at.elapsed() / 8).min(SLOW_PERIOD / 2);
-                let delay = if period == FAST_PERIOD {
-                    period
-                } else {
-                    period.max(quiet)
-                };
+                let is_fast = period == FAST_PERIOD;
+                let delay = if is_fast { period } else { period.max(quiet) };
                 match periods.recv_timeout(delay.saturating_sub(pause)) {
                     Ok(new) => {
-                        (period, changed_at) =
-                            (periods.try_iter().last().unwrap_or(new), Instant::now())
+                        period = periods.try_iter().last().unwrap_or(new);
+                        changed_at = Instant::now();
                     }
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
                 let (requested_at, status) = (Instant::now(), cluster.status());
-                outage_start = status
-                    .is_err()
-                    .then(|| outage_start.unwrap_or(requested_at));
+                let since = outage_start.unwrap_or(requested_at);
+                outage_start = status.is_err().then_some(since);
                 pause = match outage_start {
                     _ if period == FAST_PERIOD => Duration::ZERO,
                     Some(since) => backoff(since),

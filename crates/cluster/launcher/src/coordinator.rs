@@ -39,7 +39,6 @@ pub(crate) enum CoordinatorEvent {
     Finished(Result<Report, AppError>),
 }
 
-/// State of the coordinator thread.
 pub(crate) struct Coordinator {
     pub(crate) app: Box<dyn App>,
     pub(crate) cluster: Cluster,
@@ -134,20 +133,14 @@ impl Coordinator {
                 std::thread::sleep(until_tick(period));
             }
         }
-        (self.inputs)(Input::Status(
-            Instant::now(),
-            self.cluster.status().map(Box::new),
-        ));
+        (self.inputs)(Input::status_of(&self.cluster));
         station.latest()?;
         self.app.finish(&mut station)
     }
 
     fn hold_claim(&mut self, station: &mut Station) -> Result<(), AppError> {
-        if self
-            .claim
-            .as_mut()
-            .map_or(Ok(true), |it| it.hold(station))?
-        {
+        let claim = self.claim.as_mut();
+        if claim.map_or(Ok(true), |it| it.hold(station))? {
             return Ok(());
         }
         self.send(CoordinatorEvent::Displaced);

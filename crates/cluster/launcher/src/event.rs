@@ -8,6 +8,7 @@ use plurix::Status;
 use plurix_jobs::app::Progress;
 
 use crate::checkpoint::CheckpointError;
+use crate::cluster::Cluster;
 use crate::coordinator::CoordinatorEvent;
 use crate::hosts::link::LinkEvent;
 use crate::machine::preemption::StopCause;
@@ -22,9 +23,7 @@ pub trait Observer {
     fn poll(&mut self) -> Injection;
 
     /// Returns the next request of the user. Called as often as [`poll`](Self::poll).
-    fn poll_request(&mut self) -> Option<UserRequest> {
-        None
-    }
+    fn poll_request(&mut self) -> Option<UserRequest>;
 }
 
 /// What an [`Observer`] can ask a run to do.
@@ -94,6 +93,13 @@ pub(crate) enum Input {
     Status(Instant, plurix::Result<Box<Status>>),
     Coordinator(CoordinatorEvent),
     FinalCheckpoint(Result<(), CheckpointError>),
+}
+
+impl Input {
+    /// Requests the leader's status.
+    pub(crate) fn status_of(cluster: &Cluster) -> Self {
+        Self::Status(Instant::now(), cluster.status().map(Box::new))
+    }
 }
 
 /// Shared access to the observer of a run.

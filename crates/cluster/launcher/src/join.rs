@@ -92,8 +92,6 @@ pub fn is_lost_session(error: &Error) -> bool {
 
 /// Returns whether the page server has shut down gracefully.
 pub fn is_shutdown(error: &Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::Refused(SessionRejection::ShuttingDown)
-    )
+    let kind = error.kind();
+    matches!(kind, ErrorKind::Refused(SessionRejection::ShuttingDown))
 }

@@ -30,7 +30,7 @@ use signal_hook::consts::{SIGCONT, SIGTSTP};
 
 use crate::error::{Context, Result, ensure};
 use crate::threads::{lock, spawn};
-use crate::{random, version};
+use crate::{file_names, random, version};
 
 const RENEW_PERIOD: Duration = Duration::from_secs(1);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -214,29 +214,21 @@ pub fn remove_job(dir: &Path, report: impl Fn(String)) -> Result<()> {
     // A directory without a page server of its own may have files of the user under such names.
     let is_heap = dir.join("cluster").exists();
     let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    let mut names = Vec::from_iter(
-        entries
-            .flatten()
-            .flat_map(|it| it.file_name().into_string()),
-    );
+    let names = entries.flatten().map(|it| it.file_name().into_string());
+    let mut names = Vec::from_iter(names.flatten());
     let is_server = |name: &str| dir.join(name).join(LOCK_FILE).exists();
     names.retain(|it| {
         is_own(it) && (is_heap || is_server(it) || it == "peers" || it.contains(".spool"))
     });
     // The record goes last, so that a failed removal can be repeated.
-    for path in names
-        .iter()
-        .map(|it| dir.join(it))
-        .chain([dir.join(CONTROL_DIRECTORY)])
-    {
+    names.push(CONTROL_DIRECTORY.to_owned());
+    for path in names.iter().map(|it| dir.join(it)) {
         remove_entry(&path).with_context(|| format!("cannot delete {}", path.display()))?;
     }
     drop(lease);
     if fs::remove_dir(dir).is_err_and(|it| it.kind() == io::ErrorKind::DirectoryNotEmpty) {
-        report(format!(
-            "{} remains, because it has other files",
-            dir.display()
-        ));
+        let dir = dir.display();
+        report(format!("{dir} remains, because it has other files"));
     }
     Ok(())
 }
@@ -315,14 +307,10 @@ fn has_local_locks(path: &Path) -> io::Result<bool> {
 fn prepare(dir: &Path) -> io::Result<()> {
     let dir = dir.components().as_path();
     if let Some(parent) = dir.parent() {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o755)
-            .create(parent)?;
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o755).create(parent)?;
     }
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let names = entries.flat_map(|it| it.file_name().into_string());
-    let (servers, others): (Vec<String>, Vec<String>) = names
+    let (servers, others): (Vec<String>, Vec<String>) = file_names(dir)
         .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
     let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
@@ -330,25 +318,19 @@ fn prepare(dir: &Path) -> io::Result<()> {
     if others.is_empty() || is_heap || !dir.symlink_metadata().is_ok_and(is_own) {
         return private::secure_dir(dir);
     }
-    let servers = servers.iter().map(|it| dir.join(it));
-    servers
-        .filter(|it| it.is_dir())
-        .try_for_each(|it| private::secure_dir(&it))
+    let paths = servers.iter().map(|it| dir.join(it));
+    let mut directories = paths.filter(|it| it.is_dir());
+    directories.try_for_each(|it| private::secure_dir(&it))
 }
 
 /// Ends this process after the loss of its lease. Its members are killed, because a page server
 /// that shuts down gracefully would write to the directory.
 fn abort_run(dir: &Path) -> ! {
-    let threads = fs::read_dir("/proc/self/task")
-        .into_iter()
-        .flatten()
-        .flatten();
-    let children =
-        String::from_iter(threads.flat_map(|it| fs::read_to_string(it.path().join("children"))));
-    for child in children
-        .split(' ')
-        .filter_map(|it| Pid::from_raw(it.parse().ok()?))
-    {
+    let tasks = Path::new("/proc/self/task");
+    let read = |thread| fs::read_to_string(tasks.join(thread).join("children"));
+    let children = String::from_iter(file_names(tasks).flat_map(read));
+    let pid = |text: &str| Pid::from_raw(text.parse().ok()?);
+    for child in children.split(' ').filter_map(pid) {
         // The member may already have exited.
         let _ = kill_process(child, Signal::KILL);
     }

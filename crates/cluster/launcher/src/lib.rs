@@ -54,3 +54,9 @@ pub fn random() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(())
 }
+
+/// Iterates over the UTF-8 names in `dir`. A directory that cannot be read has none.
+fn file_names(dir: &std::path::Path) -> impl Iterator<Item = String> + use<> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.flat_map(|entry| entry.file_name().into_string())
+}

@@ -17,7 +17,6 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// Creates a pacer for pauses from `min` to `max`.
     pub(crate) fn new(min: Duration, max: Duration) -> Self {
         let previous = Duration::ZERO;
         Self { min, max, previous }

@@ -56,17 +56,13 @@ pub enum Outcome {
 pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -> Result<Outcome> {
     let (started_at, view) = (Instant::now(), View(RefCell::new(observer)));
     // This precedes the signal handlers, so that a signal ends the wait for the data directory.
-    let local = config
-        .hosts
-        .is_none()
-        .then(|| Local::prepare(&config, &view));
-    let local = local.transpose()?;
+    let local = match config.hosts {
+        None => Some(Local::prepare(&config, &view)?),
+        Some(_) => None,
+    };
     let hosts = config.hosts.take().unwrap_or_default();
-    let mut remote = Connections::new(
-        hosts,
-        config.dir.as_deref(),
-        config.settings.failure_timeout,
-    )?;
+    let timeout = config.settings.failure_timeout;
+    let mut remote = Connections::new(hosts, config.dir.as_deref(), timeout)?;
     let inputs = remote.inputs.clone();
     signals::on_signals(signals::stop_signals(), move |signal| {
         // The run's thread may be blocked on standard error.
@@ -226,16 +222,12 @@ impl Run<'_> {
             Input::Alert(member, Alert::Blocked(obstacle, reason)) => {
                 let job = self.remote.job.as_ref();
                 let stations = job.map_or(self.config.stations as usize, |it| it.homes.len());
-                match self.obstacles.on_report(member, obstacle, stations) {
-                    Some(it) => {
-                        _ = self
-                            .program
-                            .result
-                            .get_or_insert(Err(Error::Blocked(it, reason)))
-                    }
-                    None => self
-                        .view
-                        .warning(format!("{member}: {}", obstacle.describe(&reason))),
+                if let Some(fatal) = self.obstacles.on_report(member, obstacle, stations) {
+                    let error = Error::Blocked(fatal, reason);
+                    self.program.result.get_or_insert(Err(error));
+                } else {
+                    let text = obstacle.describe(&reason);
+                    self.view.warning(format!("{member}: {text}"));
                 }
             }
             Input::Alert(member, Alert::Signaled) => {
@@ -337,17 +329,12 @@ impl Run<'_> {
         if let Some(waited) = self.preemption.take_request(self.remote.clock.now()) {
             self.remote.hold();
             let (cluster, inputs) = (cluster.clone(), self.remote.inputs.clone());
-            let (earlier, timeout) = (
-                self.program.status.take(),
-                START_TIMEOUT.saturating_sub(waited),
-            );
+            let earlier = self.program.status.take();
+            let timeout = START_TIMEOUT.saturating_sub(waited);
             spawn("plurix-preempt", move || {
                 let result = checkpoint::take(&cluster, timeout, earlier.as_deref());
                 if result.is_ok() {
-                    inputs(Input::Status(
-                        Instant::now(),
-                        cluster.status().map(Box::new),
-                    ));
+                    inputs(Input::status_of(&cluster));
                 }
                 inputs(Input::FinalCheckpoint(result));
             })?;

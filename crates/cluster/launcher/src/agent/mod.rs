@@ -175,10 +175,8 @@ impl Driver {
                 if status.stations.iter().any(|it| !it.observer) {
                     self.liveness.has_stations.store(true, Ordering::Relaxed);
                 }
-                return Some(Event::Status(
-                    now.saturating_sub(requested_at.elapsed()),
-                    status,
-                ));
+                let requested_at = now.saturating_sub(requested_at.elapsed());
+                return Some(Event::Status(requested_at, status));
             }
             Input::Request(Request::Start { job, .. }) => {
                 return job.is_committed.then_some(Event::Committed);
@@ -229,11 +227,9 @@ impl Driver {
             && let Some(server) = self.supervisor.job().server(member)
         {
             let dir = self.site.dir_of(server);
-            self.reply(Reply::Notice(match std::fs::remove_dir_all(&dir) {
-                Ok(()) => format!(
-                    "simulating disk loss of {member}: deleted {}",
-                    dir.display()
-                ),
+            let (removed, dir) = (std::fs::remove_dir_all(&dir), dir.display());
+            self.reply(Reply::Notice(match removed {
+                Ok(()) => format!("simulating disk loss of {member}: deleted {dir}"),
                 Err(error) => format!("cannot simulate disk loss of {member}: {error}"),
             }));
         }
@@ -252,11 +248,8 @@ impl Driver {
             }
             Err(error) => {
                 let cause = ExitCause::Code(EXIT_FATAL.into());
-                (self.inputs)(Input::Event(Event::Exited(
-                    member,
-                    cause,
-                    error.to_string(),
-                )));
+                let event = Event::Exited(member, cause, error.to_string());
+                (self.inputs)(Input::Event(event));
             }
         }
     }
@@ -282,12 +275,8 @@ impl Driver {
     fn join(&mut self, number: Option<u32>) -> Result<()> {
         self.presence = None;
         let (cluster, liveness) = (self.site.cluster.clone(), Arc::clone(&self.liveness));
-        self.presence = Some(Presence::spawn(
-            cluster,
-            number,
-            liveness,
-            self.inputs.clone(),
-        )?);
+        let presence = Presence::spawn(cluster, number, liveness, self.inputs.clone())?;
+        self.presence = Some(presence);
         Ok(())
     }
 
@@ -318,10 +307,8 @@ impl Driver {
                 replicas::remove_drained(&self.site.dir, server);
             } else if let Some(Err(error)) = self.final_commit.map(|it| replicas::shrink(&dir, it))
             {
-                let text = format!(
-                    "cannot delete the old checkpoints in {}: {error}",
-                    dir.display()
-                );
+                let dir = dir.display();
+                let text = format!("cannot delete the old checkpoints in {dir}: {error}");
                 (self.replies)(Reply::Warning(text));
             }
         }

@@ -14,6 +14,7 @@ use plurix::checkpoints::inspect;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::error::{Context, Result};
+use crate::file_names;
 use crate::job::Server;
 use crate::protocol::Replica;
 use crate::threads::spawn;
@@ -143,9 +144,7 @@ fn lock(path: &Path) -> Option<File> {
 }
 
 fn names(dir: &Path) -> impl Iterator<Item = String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| name.starts_with("server-") || name.starts_with("store-"))
+    file_names(dir).filter(|name| name.starts_with("server-") || name.starts_with("store-"))
 }
 
 #[cfg(test)]

@@ -70,7 +70,6 @@ impl Site {
         }
     }
 
-    /// Returns the command that starts `member`.
     pub(super) fn command(&self, job: &Job, member: MemberId, is_seeding: bool) -> Result<Command> {
         let (mut command, mut join) = (Command::new(&self.executable), self.cluster.address());
         if let Some(wrapper) = self.emulated.get(member.number() as usize) {
@@ -79,9 +78,8 @@ impl Site {
         }
         if let Some(server) = job.server(member) {
             replicas::inherit_shards(&self.dir, server)?;
-            command
-                .args(["page-server", "--dir"])
-                .arg(self.dir_of(server));
+            command.arg("page-server");
+            command.arg("--dir").arg(self.dir_of(server));
             // A standalone server rejects the replicated levels of durability.
             let is_durability = |it: &OsString| it.as_encoded_bytes().starts_with(b"--durability=");
             let arguments = job.settings.server_arguments.iter();
@@ -93,9 +91,8 @@ impl Site {
                 self.add_voter_arguments(&mut command, job, server, is_seeding);
             }
         } else {
-            command
-                .arg("station")
-                .arg(format!("--station={}", member.number()));
+            command.arg("station");
+            command.arg(format!("--station={}", member.number()));
             command.arg(format!("--join={join}"));
             command.args(&job.settings.station_arguments);
             command.args(job.resumption().map(|it| format!("--resume-id={}", it.id)));

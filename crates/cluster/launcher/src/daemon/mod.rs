@@ -152,22 +152,16 @@ pub fn serve(in_step: bool) -> Result<()> {
 impl Daemon {
     fn serve(&mut self, inbox: &Receiver<Input>) -> Result<()> {
         loop {
-            for input in inbox
-                .recv_timeout(WAIT_MAX)
-                .into_iter()
-                .chain(inbox.try_iter())
-            {
+            let first = inbox.recv_timeout(WAIT_MAX);
+            for input in first.into_iter().chain(inbox.try_iter()) {
                 if !self.handle(input)? {
                     return Ok(());
                 }
             }
             let now = self.clock.now();
             if let Some(members) = &mut self.members
-                && members
-                    .agent
-                    .liveness
-                    .has_stations
-                    .swap(false, Ordering::Relaxed)
+                && let liveness = &members.agent.liveness
+                && liveness.has_stations.swap(false, Ordering::Relaxed)
             {
                 members.status_at = now;
             }
@@ -189,10 +183,8 @@ impl Daemon {
                 self.broadcast(&Reply::Signaled { is_leaving })
             }
             (Some(Reaction::Checkpoint), Some(members)) => {
-                let (cluster, done) = (
-                    members.cluster.clone(),
-                    sink(&self.inputs, Input::Checkpointed),
-                );
+                let cluster = members.cluster.clone();
+                let done = sink(&self.inputs, Input::Checkpointed);
                 spawn("plurix-preempt", move || {
                     done(checkpoint::take_if_running(&cluster))
                 })?;
@@ -327,9 +319,9 @@ impl Daemon {
             Request::Kill | Request::Inject(..) => {}
             Request::Signal => return self.handle(Input::Terminate),
             Request::Hold => {
-                self.launchers
-                    .entry(number)
-                    .and_modify(|it| it.is_holding = true);
+                if let Some(launcher) = self.launchers.get_mut(&number) {
+                    launcher.is_holding = true;
+                }
             }
             Request::Stop => {
                 self.broadcast(&Reply::Stopping);
@@ -413,10 +405,8 @@ impl Daemon {
 
     /// Whether the launcher that uses the lease is connected and responsive.
     fn is_lease_attended(&self, now: Duration) -> bool {
-        let launcher = self
-            .lease
-            .as_ref()
-            .and_then(|(_, it)| self.launchers.get(it));
+        let lease = self.lease.as_ref();
+        let launcher = lease.and_then(|(_, it)| self.launchers.get(it));
         launcher.is_some_and(|it| now - it.last_seen < SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT)
     }
 
@@ -473,9 +463,8 @@ impl Daemon {
             None => self.launchers.is_empty() && (self.connections > 0 || unattended > short),
             Some(members) if outlives_launcher => {
                 let liveness = &members.agent.liveness;
-                liveness
-                    .wants_idle
-                    .store(unattended > timeout, Ordering::Relaxed);
+                let wants_idle = unattended > timeout;
+                liveness.wants_idle.store(wants_idle, Ordering::Relaxed);
                 if !liveness.is_idle.load(Ordering::Relaxed) {
                     members.busy_at = now;
                 }

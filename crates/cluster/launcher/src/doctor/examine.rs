@@ -73,14 +73,10 @@ pub(crate) fn check_resume(origin: &str, checkpoint: &[u8]) -> Check {
 fn platform() -> String {
     let [release, cpus] = ["/proc/sys/kernel/osrelease", "/proc/cpuinfo"]
         .map(|it| std::fs::read_to_string(it).unwrap_or_default());
-    let model = cpus
-        .lines()
-        .find_map(|it| it.strip_prefix("model name\t: "));
-    format!(
-        "Linux {}, {}",
-        release.trim(),
-        model.unwrap_or("unknown CPU")
-    )
+    let mut lines = cpus.lines();
+    let model = lines.find_map(|it| it.strip_prefix("model name\t: "));
+    let model = model.unwrap_or("unknown CPU");
+    format!("Linux {}, {model}", release.trim())
 }
 
 /// Tries the kernel's features in this process, which must exit afterwards.

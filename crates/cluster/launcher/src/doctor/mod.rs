@@ -178,16 +178,13 @@ fn resume_between_kinds(
     }));
     let mut checks = vec![Vec::new(); all.len()];
     for &(origin, cpu, checkpoint) in &kinds {
-        for &(target, ..) in kinds
-            .iter()
-            .filter(|it| it.0 != origin && it.1.is_superset(cpu))
-        {
+        let targets = kinds.iter().filter(|it| it.1.is_superset(cpu));
+        for &(target, ..) in targets.filter(|it| it.0 != origin) {
             let [origin, name] = [origin, target].map(|it| remote.hosts[it].name.clone());
             let checkpoint = checkpoint.clone();
             remote.hosts[target].send(Request::Resume { origin, checkpoint });
-            wait(remote, JOBS_TIMEOUT, |it| {
-                it.name == name && it.answer.is_none()
-            })?;
+            let is_pending = |it: &Host| it.name == name && it.answer.is_none();
+            wait(remote, JOBS_TIMEOUT, is_pending)?;
             checks[target].extend(match remote.hosts[target].answer.take() {
                 Some(Reply::Resumed(check)) => vec![check],
                 _ => unreachable_host(&remote.hosts[target]).checks,

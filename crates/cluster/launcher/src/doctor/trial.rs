@@ -41,9 +41,8 @@ impl Workspace {
     fn new_in(parent: &Path) -> std::io::Result<Self> {
         let private = fs::Permissions::from_mode(0o700);
         let mut builder = tempfile::Builder::new();
-        builder
-            .prefix("plurix-doctor-")
-            .permissions(private.clone());
+        builder.prefix("plurix-doctor-");
+        builder.permissions(private.clone());
         let workspace = Self(builder.tempdir_in(parent)?);
         let program = workspace.path("test-program");
         fs::create_dir(workspace.path(""))?;
@@ -66,10 +65,8 @@ impl Workspace {
         // Without Slurm's variables, the job stays on this host.
         command.env_clear().env("TMPDIR", std::env::temp_dir());
         command.current_dir(self.path("")).stdin(Stdio::null());
-        let mut child = command
-            .stdout(Stdio::null())
-            .stderr(log.try_clone()?)
-            .spawn()?;
+        command.stdout(Stdio::null()).stderr(log.try_clone()?);
+        let mut child = command.spawn()?;
         let (start, mut should_stop) = (Instant::now(), code == EXIT_PREEMPTED);
         let outcome = loop {
             match child.try_wait()? {
@@ -126,10 +123,8 @@ pub(super) fn checkpoint() -> Result<Vec<u8>> {
                 pending.push(entry?.path());
             }
         } else {
-            objects.push((
-                path.strip_prefix(&backup).unwrap_or(&path).to_owned(),
-                fs::read(&path)?.into(),
-            ));
+            let name = path.strip_prefix(&backup).unwrap_or(&path);
+            objects.push((name.to_owned(), fs::read(&path)?.into()));
         }
     }
     let packed = postcard::to_extend(&objects, Vec::new()).context("cannot pack a backup")?;

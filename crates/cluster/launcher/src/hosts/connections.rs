@@ -98,6 +98,11 @@ impl Host {
         }
     }
 
+    /// Whether the host is up, and has not answered the latest request.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.state == State::Up && self.answer.is_none()
+    }
+
     /// Stops using this host, and stops its agent if that is reachable.
     pub(crate) fn exclude(&mut self, problem: String) {
         self.send(Request::Stop);
@@ -133,10 +138,8 @@ pub(crate) struct Connections {
 }
 
 fn notice(text: String) -> (Instant, Input) {
-    (
-        Instant::now(),
-        Input::Event(Event::Message(Level::Failures, text)),
-    )
+    let message = Event::Message(Level::Failures, text);
+    (Instant::now(), Input::Event(message))
 }
 
 fn warning(text: String) -> (Instant, Input) {
@@ -232,11 +235,8 @@ impl Connections {
         let host = &mut self.hosts[index];
         host.link.take().into_iter().for_each(Link::close);
         host.last_seen = self.clock.now();
-        let in_step = if self.config.is_slurm() {
-            " --in-step"
-        } else {
-            ""
-        };
+        let is_slurm = self.config.is_slurm();
+        let in_step = if is_slurm { " --in-step" } else { "" };
         let (inputs, hash) = (self.inputs.clone(), crc32fast::hash(host.name.as_bytes()));
         let arguments = format!("--name={:x}-{hash:x}{in_step}", self.run);
         let events = move |event| inputs(Input::Link(index, event));
@@ -281,7 +281,7 @@ impl Connections {
                 host.send(Request::Stop);
             }
             _ if host.state == State::Excluded => {}
-            LinkEvent::Copying | LinkEvent::Heartbeat => {}
+            LinkEvent::Heartbeat => {}
             LinkEvent::Reply(reply) => self.handle_reply(index, at, reply)?,
         }
         let host = &mut self.hosts[index];
@@ -296,9 +296,7 @@ impl Connections {
     /// Returns the observer's event for a reply that is only presented.
     fn present(&self, index: usize, reply: &Reply) -> Option<Event> {
         let host = (!self.is_local()).then(|| self.hosts[index].name.clone());
-        let prefix = host
-            .as_ref()
-            .map_or(String::new(), |it| format!("host {it}: "));
+        let prefix = String::from_iter(host.iter().map(|it| format!("host {it}: ")));
         Some(match reply {
             Reply::Member(member, report) => Event::Member(*member, host, report.clone()),
             Reply::Memory(member, bytes) => Event::Memory(*member, *bytes),

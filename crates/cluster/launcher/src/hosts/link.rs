@@ -102,12 +102,10 @@ pub(crate) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Ve
     Ok(script)
 }
 
-/// What happens on a link.
 pub(crate) enum LinkEvent {
-    /// A part of the executable has been sent.
-    Copying,
     /// The agent is running, and accepts requests through this queue.
     Opened(Sink<Request>),
+    /// The link is alive: the agent has sent a heartbeat, or a part of the executable was copied.
     Heartbeat,
     Reply(Reply),
     /// The remote shell has ended, for this reason. Always the last event.
@@ -229,7 +227,7 @@ fn copy_executable(
     let mut file = File::open(OWN_EXECUTABLE)?;
     let mut chunk = vec![0; 1 << 18];
     while let length @ 1.. = file.read(&mut chunk)? {
-        emit(LinkEvent::Copying);
+        emit(LinkEvent::Heartbeat);
         input.write_all(&chunk[..length])?;
     }
     Ok(())

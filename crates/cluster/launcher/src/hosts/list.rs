@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::link::Shell;
-use crate::error::{Context, Error, Result, ensure};
+use crate::error::{Context, Error, Result, bail, ensure};
 
 /// Maximum number of stations, as for `--stations`.
 const STATIONS_MAX: usize = 1000;
@@ -42,23 +42,39 @@ impl Hosts {
         } else {
             return Ok(None);
         };
-        let (names, slots) = distinct(listed)?;
-        Ok(Some(Self {
-            names,
-            slots,
-            shell,
-        }))
+        Self::new(listed, shell).map(Some)
     }
 
     /// Returns the hosts through which a command reaches a running job.
     pub(super) fn of_running_job(names: &[&str], ssh: Option<String>) -> Result<Self> {
-        let (names, slots) = distinct(names.iter().map(ToString::to_string).collect())?;
-        let shell = match ssh {
-            None if slurm_nodes()?.is_some_and(|it| names.iter().all(|name| it.contains(name))) => {
-                Shell::Slurm
+        let listed = Vec::from_iter(names.iter().map(ToString::to_string));
+        let mut hosts = Self::new(listed, Shell::Ssh(ssh))?;
+        let is_allocated = |nodes: Vec<String>| hosts.names.iter().all(|it| nodes.contains(it));
+        if hosts.shell == Shell::Ssh(None) && slurm_nodes()?.is_some_and(is_allocated) {
+            hosts.shell = Shell::Slurm;
+        }
+        Ok(hosts)
+    }
+
+    /// Validates `listed`, which names a host once for each of its station slots.
+    fn new(listed: Vec<String>, shell: Shell) -> Result<Self> {
+        let count = listed.len();
+        ensure!(
+            (1..=STATIONS_MAX).contains(&count),
+            Usage: "{count} hosts are listed; expected 1 to {STATIONS_MAX}"
+        );
+        let (mut names, mut slots) = (Vec::new(), Vec::new());
+        for name in listed {
+            // A leading hyphen would make the name an option of the remote shell.
+            if name.is_empty() || name.starts_with('-') || name.contains(char::is_whitespace) {
+                bail!(Usage: "invalid host '{name}': expected a name like node1 or user@node1");
             }
-            ssh => Shell::Ssh(ssh),
-        };
+            let known = names.iter().position(|other| *other == name);
+            slots.push(known.unwrap_or(names.len()));
+            if known.is_none() {
+                names.push(name);
+            }
+        }
         Ok(Self {
             names,
             slots,
@@ -71,29 +87,6 @@ impl Hosts {
 /// and otherwise one, because two would tolerate no loss either.
 pub fn default_page_servers(hosts: usize) -> u32 {
     if hosts >= 3 { 3 } else { 1 }
-}
-
-/// The distinct names in `listed`, and the index of each entry among them.
-fn distinct(listed: Vec<String>) -> Result<(Vec<String>, Vec<usize>)> {
-    if !(1..=STATIONS_MAX).contains(&listed.len()) {
-        let count = listed.len();
-        let text = format!("{count} hosts are listed; expected 1 to {STATIONS_MAX}");
-        return Err(Error::Usage(text));
-    }
-    let (mut names, mut slots) = (Vec::new(), Vec::new());
-    for name in listed {
-        // A leading hyphen would make the name an option of the remote shell.
-        if name.is_empty() || name.starts_with('-') || name.contains(char::is_whitespace) {
-            let text = format!("invalid host '{name}': expected a name like node1 or user@node1");
-            return Err(Error::Usage(text));
-        }
-        let known = names.iter().position(|other| *other == name);
-        slots.push(known.unwrap_or(names.len()));
-        if known.is_none() {
-            names.push(name);
-        }
-    }
-    Ok((names, slots))
 }
 
 fn read_hostfile(file: &Path) -> Result<Vec<String>> {
@@ -109,13 +102,11 @@ fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
         let invalid = || format!("line {number} is '{line}'; expected HOST or HOST slots=N");
         let (host, slots) = match entry.split_whitespace().collect::<Vec<_>>()[..] {
             [] => continue,
-            [host] => (host, Some(1)),
-            [host, slots] => (
-                host,
-                slots.strip_prefix("slots=").and_then(|n| n.parse().ok()),
-            ),
+            [host] => (host, Some("1")),
+            [host, slots] => (host, slots.strip_prefix("slots=")),
             _ => return Err(invalid()),
         };
+        let slots = slots.and_then(|slots| slots.parse().ok());
         let slots = slots.filter(|slots| (1..=STATIONS_MAX).contains(slots));
         hosts.extend(vec![host.to_owned(); slots.ok_or_else(invalid)?]);
     }
@@ -145,14 +136,14 @@ mod tests {
     #[test]
     fn a_hostfile_has_comments_and_slots() {
         let listed = parse_hostfile("# rack 1\na slots=2\n\nme@b # slow\na\n").unwrap();
-        let (names, slots) = distinct(listed).unwrap();
+        let Hosts { names, slots, .. } = Hosts::new(listed, Shell::None).unwrap();
         assert_eq!(names, ["a", "me@b"]);
         assert_eq!(slots, [0, 0, 1, 0]);
         for text in ["a b", "a slots=0", "a slots=x", "a slots=1 b"] {
             assert!(parse_hostfile(text).is_err(), "{text}");
         }
         for listed in [vec![], vec![""], vec!["-oProxyCommand=x"]] {
-            assert!(distinct(listed.into_iter().map(str::to_owned).collect()).is_err());
+            assert!(Hosts::of_running_job(&listed, None).is_err());
         }
     }
 }

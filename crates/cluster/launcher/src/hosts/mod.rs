@@ -8,7 +8,6 @@ pub(crate) mod connections;
 pub(crate) mod link;
 mod list;
 pub(crate) mod network;
-mod reserve;
 pub mod resize;
 pub(crate) mod startup;
 

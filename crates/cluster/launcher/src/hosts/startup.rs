@@ -29,6 +29,7 @@ use crate::event::{Event, Level};
 use crate::job::keys::JobKeys;
 use crate::job::stores::Candidate;
 use crate::job::{Job, Server, agent_number};
+use crate::lease::WAIT_MAX;
 use crate::protocol::{HostInfo, Reply, Request};
 use crate::random;
 use crate::run::Run;
@@ -37,7 +38,7 @@ use crate::run::Run;
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Deadline for a host to connect while most hosts have not answered yet, and for an agent's answer
 /// to a request.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Deadline for a cluster to form, unless a heap of unknown size has to be copied.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 /// A cluster with a long failure timeout gets this many of them instead of [`FORM_TIMEOUT`].
@@ -73,10 +74,10 @@ pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
     }
 }
 
-pub(super) struct Startup<'a, 'b> {
-    pub(super) run: &'a mut Run<'b>,
+struct Startup<'a, 'b> {
+    run: &'a mut Run<'b>,
     /// The id of this run in its leases on the data directory.
-    pub(super) lease: u64,
+    lease: u64,
 }
 
 impl Startup<'_, '_> {
@@ -160,12 +161,42 @@ impl Startup<'_, '_> {
         }
 
         self.run.remote.job = Some(job.clone());
-        self.up()
-            .into_iter()
-            .for_each(|it| self.run.remote.send_job(it));
+        for index in self.up() {
+            self.run.remote.send_job(index);
+        }
         self.run.remote.follow_layout();
         let connection = self.await_cluster(&job, &[], |_| true)?;
         Ok(connection.expect("no host is required"))
+    }
+
+    /// Reserves the data directory on all hosts that are up, and excludes the others. Each agent
+    /// acquires a [`Lease`](crate::lease::Lease), because the launcher may not see the directory.
+    fn reserve(&mut self) -> Result<()> {
+        let Some(dir) = self.run.remote.dir.clone() else {
+            return Ok(());
+        };
+        let (dir, run) = (dir.into(), self.lease);
+        let recipients = self.send_all(&Request::Reserve { dir, run });
+        let (started_at, mut reported) = (self.run.remote.clock.now(), BTreeSet::new());
+        let mut is_complete = false;
+        while !is_complete {
+            let waited = self.run.poll(Duration::MAX)? - started_at;
+            for index in &recipients {
+                let answer = &mut self.run.remote.hosts[*index].answer;
+                match answer.take_if(|it| !matches!(it, Reply::Reserved)) {
+                    Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
+                    Some(Reply::Waiting(text)) if reported.insert(text.clone()) => {
+                        self.run.view.print(Level::Warnings, text);
+                    }
+                    _ => {}
+                }
+            }
+            let is_awaited = |index: &usize| self.run.remote.hosts[*index].is_awaited();
+            is_complete = !recipients.iter().any(is_awaited)
+                || waited > ANSWER_TIMEOUT + WAIT_MAX * u32::from(!reported.is_empty());
+        }
+        self.exclude_awaited("its agent could not reserve --dir in time");
+        Ok(())
     }
 
     /// Tries to start a new cluster on the hosts that are up. Returns `None` if one was lost.
@@ -226,15 +257,11 @@ impl Startup<'_, '_> {
     /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a majority
     /// keeps a partitioned launcher from starting a second copy of a running job.
     fn exclude_lost(&mut self) -> Result<()> {
-        let lost = self
-            .run
-            .remote
-            .hosts
-            .iter()
-            .filter(|it| it.state != State::Up);
+        let hosts = &self.run.remote.hosts;
+        let lost = hosts.iter().filter(|it| it.state != State::Up);
         let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));
         let lost: Vec<_> = lost.collect();
-        let (up, all) = (self.up().len(), self.run.remote.hosts.len());
+        let (up, all) = (self.up().len(), hosts.len());
         ensure!(
             self.has_majority(),
             Hosts: "only {up} of {all} hosts are usable, but more than half are needed: {}",
@@ -259,7 +286,7 @@ impl Startup<'_, '_> {
     }
 
     /// Sends a request to all hosts that are up, and returns those hosts.
-    pub(super) fn send_all(&mut self, request: &Request) -> Vec<usize> {
+    fn send_all(&mut self, request: &Request) -> Vec<usize> {
         let up = self.up();
         for index in &up {
             let host = &mut self.run.remote.hosts[*index];
@@ -283,16 +310,20 @@ impl Startup<'_, '_> {
     /// Waits until each host that is up has answered, and excludes those that do not.
     fn await_answers(&mut self) -> Result<()> {
         let deadline = self.run.remote.clock.now() + ANSWER_TIMEOUT;
-        let is_awaited = |host: &Host| host.state == State::Up && host.answer.is_none();
-        while self.run.remote.hosts.iter().any(is_awaited) {
+        while self.run.remote.hosts.iter().any(Host::is_awaited) {
             if self.run.poll(Duration::MAX)? > deadline {
                 let timeout = format_duration(ANSWER_TIMEOUT);
-                for host in self.run.remote.hosts.iter_mut().filter(|it| is_awaited(it)) {
-                    host.exclude(format!("its agent did not answer within {timeout}"));
-                }
+                self.exclude_awaited(&format!("its agent did not answer within {timeout}"));
             }
         }
         Ok(())
+    }
+
+    fn exclude_awaited(&mut self, problem: &str) {
+        let hosts = self.run.remote.hosts.iter_mut();
+        for host in hosts.filter(|it| it.is_awaited()) {
+            host.exclude(problem.to_owned());
+        }
     }
 
     /// Tests the connections between the hosts, and chooses the voting page servers.
@@ -352,14 +383,9 @@ impl Startup<'_, '_> {
         Ok(None)
     }
 
-    /// Builds the job for the hosts `up`, with page servers at `addresses`.
-    fn plan(
-        &self,
-        up: &[usize],
-        infos: &[(usize, HostInfo)],
-        addresses: &Addresses,
-    ) -> Result<Job> {
-        let (id, chosen) = (random(), &addresses.voters);
+    /// Builds the job for the hosts `up`, with page servers at the addresses that were `found`.
+    fn plan(&self, up: &[usize], infos: &[(usize, HostInfo)], found: &Addresses) -> Result<Job> {
+        let (id, chosen) = (random(), &found.voters);
         let position = |index: &usize| up.iter().position(|it| it == index);
         let replica = |at: usize| infos[at].1.replica.as_ref();
         let seed = chosen.iter().map(|(at, _)| *at).min();
@@ -401,7 +427,7 @@ impl Startup<'_, '_> {
         }
         let slots = self.run.remote.config.slots.iter().filter_map(position);
         job.homes = slots.cycle().take(config.stations as usize).collect();
-        let candidates = addresses.all.iter().filter_map(|(at, address)| {
+        let candidates = found.all.iter().filter_map(|(at, address)| {
             let (index, info) = &infos[*at];
             Some(Candidate {
                 host: position(index)?,

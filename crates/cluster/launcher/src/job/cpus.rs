@@ -21,9 +21,8 @@ pub(crate) fn of_host() -> Cpu {
 /// Returns the index of the first CPU from which a program can move to the most others.
 pub(crate) fn most_portable(cpus: &[&Cpu]) -> usize {
     let targets = |index: usize| cpus.iter().filter(|it| it.is_superset(cpus[index])).count();
-    (0..cpus.len())
-        .min_by_key(|it| Reverse(targets(*it)))
-        .unwrap_or(0)
+    let best = (0..cpus.len()).min_by_key(|it| Reverse(targets(*it)));
+    best.unwrap_or(0)
 }
 
 /// Lists the extensions of `origin` that `target` lacks, if there are any.
@@ -44,14 +43,11 @@ impl Job {
             Some(station) => self.homes.swap(0, station),
             None => self.homes[0] = first,
         }
-        self.settings
-            .station_arguments
-            .push("--prefer-first-station".into());
-        let lacking =
-            self.hosts.iter().zip(cpus).filter_map(|(host, cpu)| {
-                Some(format!("{host} lacks {}", missing(cpus[first], cpu)?))
-            });
-        let lacking = Vec::from_iter(lacking);
+        let arguments = &mut self.settings.station_arguments;
+        arguments.push("--prefer-first-station".into());
+        let describe =
+            |(host, cpu): (_, &&Cpu)| Some(format!("{host} lacks {}", missing(cpus[first], cpu)?));
+        let lacking = Vec::from_iter(self.hosts.iter().zip(cpus).filter_map(describe));
         let subject = match lacking.len() {
             0 => return None,
             count if count + 1 == cpus.len() => "no other host",

@@ -144,7 +144,6 @@ impl Job {
         self.hosts.iter().position(|it| it == name)
     }
 
-    /// Returns whether the host `name` has been drained.
     pub(crate) fn is_drained(&self, name: &str) -> bool {
         let host = self.host_index(name);
         host.is_some_and(|host| self.states[host] == HostState::Drained)

@@ -55,10 +55,8 @@ mod tests {
             place(&homes, &alive)
         };
         assert_eq!(rehomed(vec![0, 1], [true; 3]), [0, 1]);
-        assert_eq!(
-            rehomed(vec![0, 1, 0, 1, 0, 1], [true; 3]),
-            [0, 1, 0, 1, 2, 2]
-        );
+        let uneven = vec![0, 1, 0, 1, 0, 1];
+        assert_eq!(rehomed(uneven, [true; 3]), [0, 1, 0, 1, 2, 2]);
         assert_eq!(rehomed(vec![0, 1], [false, true, true]), [2, 1]);
     }
 }

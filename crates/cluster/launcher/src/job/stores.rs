@@ -2,7 +2,6 @@
 //! takes over the shards that an earlier launch has left in the data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::net::SocketAddr;
 
 use super::{HostState, Job, Server};

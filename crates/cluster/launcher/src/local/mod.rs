@@ -28,7 +28,6 @@ use crate::random;
 use run_dir::RunDir;
 pub use run_dir::SERVERS_MAX;
 
-/// The port of the page servers on an emulated network.
 const EMULATED_PORT: u16 = 7700;
 
 /// The resources of a local run, which must outlive its agent.
@@ -84,21 +83,15 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
     let address = |number| SocketAddr::from((Lan::address(number as usize), EMULATED_PORT));
     job.servers[0].address = address(0).to_string();
     for number in 1..servers {
-        let dir = format!(
-            "{}/{number}",
-            std::path::absolute(runtime.path())?.display()
-        );
+        let parent = std::path::absolute(runtime.path())?;
+        let dir = format!("{}/{number}", parent.display());
         job.stores
             .push(Server::new(number, 0, address(number), dir));
     }
     // No process outside the namespaces can reach their ports, so the secret need not be strong.
     let file = runtime.path().join("secret");
-    write!(
-        private::create(&file)?,
-        "{:016x}{:016x}",
-        random(),
-        random()
-    )?;
+    let text = format!("{:016x}{:016x}", random(), random());
+    private::create(&file)?.write_all(text.as_bytes())?;
     let secret = Secret::from_file(&file).context("cannot load the job's secret")?;
     site.cluster.credentials.secret = Some(secret);
     site.security = vec![

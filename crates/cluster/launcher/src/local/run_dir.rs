@@ -69,16 +69,9 @@ impl RunDir {
         let recorded = recorded.transpose().map_err(std::io::Error::other)?;
         let recorded = recorded.and_then(|it| str::from_utf8(it).ok()?.parse().ok());
         let peers = recorded.map_or_else(Vec::new, Address::into_vec);
-        let mut entries = std::fs::read_dir(&self.heap)
-            .into_iter()
-            .flatten()
-            .flatten();
-        let is_from_hosts = entries.any(|entry| {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            matches!(
-                name.split('-').collect::<Vec<_>>()[..],
-                ["server" | "store", _, _]
-            )
+        let is_from_hosts = crate::file_names(&self.heap).any(|name| {
+            let parts = Vec::from_iter(name.split('-'));
+            matches!(parts[..], ["server" | "store", _, _])
         });
         let remedy = match (0..=SERVERS_MAX).rfind(is_heap) {
             _ if is_from_hosts => "--hosts".to_owned(),

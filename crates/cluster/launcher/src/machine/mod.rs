@@ -236,12 +236,8 @@ impl Supervisor {
         let is_forming = cx.job.is_local && !cx.job.is_committed;
         let has_formed = is_forming && cx.job.servers.iter().all(|it| slots.is_ready(it.member));
         let stores = cx.job.stores.iter().filter(|_| !is_forming || has_formed);
-        let own = cx
-            .job
-            .servers
-            .iter()
-            .chain(stores)
-            .filter(|it| it.host == cx.host);
+        let servers = cx.job.servers.iter().chain(stores);
+        let own = servers.filter(|it| it.host == cx.host);
         let mut members = Vec::from_iter(own.map(|it| it.member));
         if has_formed {
             members.extend(cx.job.stations().map(MemberId::Station));

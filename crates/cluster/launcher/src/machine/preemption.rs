@@ -125,15 +125,11 @@ mod tests {
         assert!(!run.on_stop(ms(900), &StopCause::Signal));
         assert_eq!(run.take_request(ms(900)), None);
         run.stage = Stage::Work;
-        assert_eq!(
-            [run.take_request(ms(950)), run.take_request(ms(960))],
-            [Some(ms(950)), None]
-        );
+        let requests = [950, 960].map(|now| run.take_request(ms(now)));
+        assert_eq!(requests, [Some(ms(950)), None]);
         assert!(!run.should_stop(ms(960)));
         run.on_stop(ms(999), &StopCause::Interrupt);
-        assert!(matches!(
-            run.result,
-            Some(Err(CheckpointError::Interrupted))
-        ));
+        let result = run.result.unwrap();
+        assert!(matches!(result, Err(CheckpointError::Interrupted)));
     }
 }

@@ -111,11 +111,8 @@ impl World {
         let agents = (0..self.hosts.len()).filter(|it| self.has_agent(*it));
         let agents = agents.map(|it| (agent_number(it), true, true));
         let stations = self.sessions.iter().map(|(member, (host, _))| {
-            (
-                member.number(),
-                false,
-                self.hosts[*host].processes.contains_key(member),
-            )
+            let is_connected = self.hosts[*host].processes.contains_key(member);
+            (member.number(), false, is_connected)
         });
         for (station, observer, connected) in agents.chain(stations) {
             status.stations.push(StationStatus {
@@ -146,10 +143,8 @@ impl World {
         for command in self.supervisors[index].handle(self.now, event) {
             match command {
                 Command::Start(member) => {
-                    require(
-                        1,
-                        host.processes.insert(member, Process::Starting).is_none(),
-                    )?;
+                    let previous = host.processes.insert(member, Process::Starting);
+                    require(1, previous.is_none())?;
                     require(7, !host.is_stopping)?;
                 }
                 Command::ShutDown(member) => {
@@ -165,9 +160,8 @@ impl World {
                     }
                 }
                 Command::Kill(member) => {
-                    let killed = host
-                        .processes
-                        .insert(member, Process::Exiting(ExitCause::Killed));
+                    let exiting = Process::Exiting(ExitCause::Killed);
+                    let killed = host.processes.insert(member, exiting);
                     let is_listed = self.sessions.get(&member).is_some_and(|it| it.0 == index);
                     let is_working = is_listed && killed == Some(Process::Ready);
                     require(3, !is_working || host.failed_starts.is_some())?;
@@ -229,10 +223,8 @@ impl World {
             Task::Voters(Action::Invite(host)) if is_ok => _ = self.voters.insert(host),
             Task::Voters(Action::Remove(host)) if is_ok => _ = self.voters.remove(&host),
             Task::Voters(Action::Replace(lost)) if is_ok => {
-                require(
-                    6,
-                    self.now - self.hosts[lost].seen_at >= 3 * FAILURE_TIMEOUT,
-                )?;
+                let absence = self.now - self.hosts[lost].seen_at;
+                require(6, absence >= 3 * FAILURE_TIMEOUT)?;
                 self.job.replace_voter(lost, index);
                 self.job.revision += 1;
             }
@@ -318,10 +310,8 @@ impl World {
         let present = Vec::from_iter((0..self.hosts.len()).filter(|it| self.is_present(*it)));
         for member in self.job.stations().map(MemberId::Station) {
             let find = |it: &usize| {
-                Some((
-                    self.hosts[*it].processes.get(&member)?,
-                    self.job.states[*it],
-                ))
+                let process = self.hosts[*it].processes.get(&member)?;
+                Some((process, self.job.states[*it]))
             };
             let found = Vec::from_iter(present.iter().filter_map(find));
             require(4, found == [(&Process::Ready, HostState::Active)])?;
@@ -329,17 +319,13 @@ impl World {
         let is_active = |it: &&Server| self.job.states[it.host] == HostState::Active;
         for voter in self.job.servers.iter().filter(is_active) {
             let process = self.hosts[voter.host].processes.get(&voter.member);
-            require(
-                6,
-                present.contains(&voter.host) && process == Some(&Process::Ready),
-            )?;
+            require(6, present.contains(&voter.host))?;
+            require(6, process == Some(&Process::Ready))?;
             require(6, self.voters.contains(&voter.host))?;
         }
         let has_left = |it: &Server| !self.voters.contains(&it.host);
-        require(
-            6,
-            self.job.servers.len() == 3 && self.job.stores.iter().all(has_left),
-        )
+        require(6, self.job.servers.len() == 3)?;
+        require(6, self.job.stores.iter().all(has_left))
     }
 
     fn run(mut self) -> Verdict {

@@ -156,14 +156,12 @@ impl Slots {
         member: MemberId,
         process: &Process,
         exit: &ExitCause,
-        message: String,
+        mut reason: String,
         cx: &Context,
     ) -> Result<(), Failure> {
-        let reason = if message.is_empty() {
-            exit.to_string()
-        } else {
-            message
-        };
+        if reason.is_empty() {
+            reason = exit.to_string();
+        }
         let cause = match exit {
             ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
             // The error is about the user's options or data directory.
@@ -239,10 +237,8 @@ impl Slots {
             if is_job_suspended || is_monitored || !suspended.contains(member) {
                 process.suspended_at = None;
             } else if cx.now - *process.suspended_at.get_or_insert(cx.now) >= timeout {
-                let problem = format!(
-                    "has been stopped for more than {}",
-                    format_duration(timeout)
-                );
+                let timeout = format_duration(timeout);
+                let problem = format!("has been stopped for more than {timeout}");
                 process.declare_failed(*member, &problem, cx);
             }
         }

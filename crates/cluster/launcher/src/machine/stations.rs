@@ -15,7 +15,7 @@ use super::{Command, Context, Mutant, STATION_GRACE, Task};
 use crate::cluster::{is_connected, is_listed};
 use crate::config::Recovery;
 use crate::job::placement::place;
-use crate::job::{HostState, Job, agent_number};
+use crate::job::{HostState, Job, Server, agent_number};
 use crate::member::{ExitCause, MemberId, Report};
 use crate::protocol::{Reply, StationList};
 
@@ -171,10 +171,8 @@ impl Stations {
         let may_move = recovery != Recovery::Restart && has_agent(cx.host);
         let is_due = |&(member, &host): &(MemberId, &usize)| {
             let is_misplaced = host != cx.host && has_agent(host);
-            let process = slots
-                .processes
-                .get(&member)
-                .filter(|it| it.ready_at.is_some());
+            let process = slots.processes.get(&member);
+            let process = process.filter(|it| it.ready_at.is_some());
             may_move && process.is_some_and(|it| is_misplaced || has_outdated_seeds(it, &cx.job))
         };
         let mut due = Vec::from_iter((1..).map(MemberId::Station).zip(placed).filter(is_due));
@@ -241,8 +239,7 @@ fn start_missing(
 /// Whether fewer than two of the page servers that a station was given still vote. It must then
 /// restart, because its worker processes could not find the leader after one failure.
 fn has_outdated_seeds(station: &Process, job: &Job) -> bool {
-    let known = job
-        .voters()
-        .filter(|it| station.seeds.contains(&it.address));
+    let is_known = |it: &&Server| station.seeds.contains(&it.address);
+    let known = job.voters().filter(is_known);
     known.count() < job.voters().count().min(2)
 }
