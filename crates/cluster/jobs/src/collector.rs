@@ -17,7 +17,7 @@ use plurix::net::Address;
 use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
 
 use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
-use crate::record::{Record, record, root, team_name};
+use crate::record::{Record, load, record, root, team_name};
 use crate::submit::Invocation;
 use crate::{LauncherOptions, native, slots};
 
@@ -154,8 +154,8 @@ pub fn cancel_with<T>(
 ) -> Result<Option<T>> {
     wait_briefly(station, |tx| Ok(take_role(tx)?.is_some()))?;
     let was_running = crate::cancel(station, number)?;
-    wait_briefly(station, |tx| match record(tx, number)? {
-        Some(at) if was_running => Ok(!slots::has_live_worker(tx, tx.get(at)?)?),
+    wait_briefly(station, |tx| match load(tx, number)? {
+        Some(job) if was_running => Ok(!slots::has_live_worker(tx, &job)?),
         _ => Ok(true),
     })?;
     let result = was_running.then(|| clean_up(station));
@@ -208,11 +208,10 @@ pub(crate) fn collect(station: &mut Station) -> Result<()> {
 /// Returns an uncollected job that has ended and whose worker sessions have all closed.
 fn finished(tx: &Transaction<'_>) -> Result<Option<Record>> {
     for number in catalog::active(tx)? {
-        let Some(at) = record(tx, number)? else {
-            continue;
-        };
-        let job = *tx.get(at)?;
-        if !job.is_running() && !slots::has_live_worker(tx, &job)? {
+        if let Some(job) = load(tx, number)?
+            && !job.is_running()
+            && !slots::has_live_worker(tx, &job)?
+        {
             return Ok(Some(job));
         }
     }

@@ -118,10 +118,8 @@ impl Spool {
     }
 
     fn read(&self, entry: Entry) -> Result<Vec<u8>, JobError> {
-        let (path, mut bytes) = (
-            self.segment(entry.offset),
-            Vec::with_capacity(entry.length as usize),
-        );
+        let path = self.segment(entry.offset);
+        let mut bytes = Vec::with_capacity(entry.length as usize);
         let read = private::open(&path).and_then(|mut file| {
             file.seek(SeekFrom::Start(entry.offset % SEGMENT_BYTES))?;
             file.take(entry.length.into()).read_to_end(&mut bytes)
@@ -148,16 +146,10 @@ impl Spool {
             false => self.used.start / SEGMENT_BYTES,
         };
         let is_old = |it: &OsStr| it.to_string_lossy().parse().is_ok_and(|it: u64| it < first);
-        let files = self
-            .directory
-            .iter()
-            .flat_map(std::fs::read_dir)
-            .flatten()
-            .flatten();
-        files
-            .filter(|it| is_old(&it.file_name()))
-            .map(|it| it.path())
-            .collect()
+        let directory = self.directory.iter().flat_map(std::fs::read_dir);
+        let files = directory.flatten().flatten();
+        let old = files.filter(|it| is_old(&it.file_name()));
+        old.map(|it| it.path()).collect()
     }
 }
 
@@ -191,17 +183,13 @@ impl Journal {
 
     /// Moves one spooled entry to the heap. If there is none, ends spooling and returns `true`.
     pub fn unspool(&mut self, tx: &mut Transaction<'_>) -> Result<bool> {
-        let count = if self.spool_start < self.spool_end {
-            usize::MAX
-        } else {
-            0
-        };
+        let has_spooled = self.spool_start < self.spool_end;
+        let count = if has_spooled { usize::MAX } else { 0 };
         let mut all = self.entries.range(tx, 0..self.end)?.take(count);
         let found = all.find(|it| it.as_ref().map_or(true, |it| it.1.bytes.is_null()));
         let Some((&position, &(mut entry))) = found.transpose()? else {
-            return tx
-                .free(std::mem::replace(&mut self.spool, Ptr::new_zeroed()))
-                .map(|()| true);
+            tx.free(std::mem::replace(&mut self.spool, Ptr::new_zeroed()))?;
+            return Ok(true);
         };
         entry.bytes = tx.alloc_slice_from(&self.read(tx, entry)?)?;
         self.spool_start = entry.offset + u64::from(entry.length);
@@ -243,9 +231,8 @@ impl Journal {
     /// Returns the last entry whose position is in `range`, with that position.
     pub fn last(&self, tx: &Transaction<'_>, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
         let found = self.entries.range(tx, range)?.next_back().transpose()?;
-        found
-            .map(|(position, entry)| Ok((*position, self.read(tx, *entry)?)))
-            .transpose()
+        let read = |(position, entry): (&u64, &Entry)| Ok((*position, self.read(tx, *entry)?));
+        found.map(read).transpose()
     }
 
     /// If the entry at `position` is spooled, returns its segment and its range in that file. The
@@ -255,35 +242,28 @@ impl Journal {
         tx: &Transaction<'_>,
         position: u64,
     ) -> Result<Option<(File, Range<u64>)>> {
-        let Some(entry) = self
-            .entries
-            .get(tx, position)?
-            .filter(|it| it.bytes.is_null())
-        else {
+        let entry = self.entries.get(tx, position)?;
+        let Some(entry) = entry.filter(|it| it.bytes.is_null()) else {
             return Ok(None);
         };
         let file = private::open(&self.spool(tx, false)?.segment(entry.offset));
         let start = entry.offset % SEGMENT_BYTES;
-        Ok(file
-            .ok()
-            .map(|it| (it, start..start + u64::from(entry.length))))
+        let range = start..start + u64::from(entry.length);
+        Ok(file.ok().map(|file| (file, range)))
     }
 
     fn read(&self, tx: &Transaction<'_>, entry: Entry) -> Result<Vec<u8>> {
-        match entry.bytes.is_null() {
-            true => self
-                .spool(tx, false)?
-                .read(entry)
-                .map_err(|it| tx.abort(it)),
-            false => Ok(tx.get(entry.bytes)?.to_vec()),
+        if !entry.bytes.is_null() {
+            return Ok(tx.get(entry.bytes)?.to_vec());
         }
+        let spool = self.spool(tx, false)?;
+        spool.read(entry).map_err(|it| tx.abort(it))
     }
 
     /// Removes the entry at `position`, if there is one.
     pub fn remove(&self, tx: &mut Transaction<'_>, position: u64) -> Result<()> {
-        self.entries
-            .remove(tx, position)?
-            .map_or(Ok(()), |entry| tx.free(entry.bytes))
+        let removed = self.entries.remove(tx, position)?;
+        removed.map_or(Ok(()), |entry| tx.free(entry.bytes))
     }
 
     /// Removes some entries that end at or before `position`. Returns whether all are removed.

@@ -123,12 +123,10 @@ impl WorkerExit {
             NativeState::update(tx, number, |tx, it| it.suspend(tx, exit.code, reason))?;
             return Ok(Preserved::Suspended);
         }
-        Ok(
-            match exit.is_restart_limit && *tx.get(tx.get(at)?.progress)? > 0 {
-                true => Preserved::Moved,
-                false => Preserved::No,
-            },
-        )
+        if exit.is_restart_limit && *tx.get(tx.get(at)?.progress)? > 0 {
+            return Ok(Preserved::Moved);
+        }
+        Ok(Preserved::No)
     }
 }
 
@@ -173,8 +171,7 @@ impl Launcher {
         let running = station.transaction(|tx| {
             let mut running = Vec::new();
             for number in catalog::active(tx)? {
-                if let Some(at) = record(tx, number)?
-                    && tx.get(at)?.is_running()
+                if let Some(at) = running_record(tx, number)?
                     && suspension(tx, number)?.is_none()
                 {
                     running.push(*tx.get(at)?);
@@ -225,14 +222,13 @@ impl Launcher {
         mut reason: String,
     ) -> Result<()> {
         let number = event.number;
-        let (progress, is_native) =
-            station.transaction(|tx| match running_record(tx, number)? {
-                Some(at) => Ok((
-                    *tx.get(tx.get(at)?.progress)?,
-                    NativeState::exists(tx, number)?,
-                )),
-                None => Ok((0, false)),
-            })?;
+        let (progress, is_native) = station.transaction(|tx| {
+            let Some(at) = running_record(tx, number)? else {
+                return Ok((0, false));
+            };
+            let progress = *tx.get(tx.get(at)?.progress)?;
+            Ok((progress, NativeState::exists(tx, number)?))
+        })?;
         // A native job returns to an excluded host without progress only if no other can run it.
         let previous = self.excluded.insert(number, (progress, Instant::now()));
         let is_repeated =
@@ -253,10 +249,7 @@ impl Launcher {
                 slots::set_note(tx, slot, Some(obstacle), &reason)?;
             }
             if let Some(at) = record(tx, number)? {
-                let claims = tx.get_mut(at)?.claims.iter_mut();
-                claims
-                    .filter(|it| **it == event.owner.0)
-                    .for_each(|it| *it = 0);
+                tx.get_mut(at)?.release_claims(event.owner);
             }
             Ok(())
         })
@@ -301,11 +294,8 @@ impl Launcher {
                     return Ok(None);
                 };
                 let progress = *tx.get(tx.get(at)?.progress)?;
-                Ok(Some((
-                    progress,
-                    slots::session(tx, number, slot_index)?,
-                    slot.note(tx)?,
-                )))
+                let session = slots::session(tx, number, slot_index)?;
+                Ok(Some((progress, session, slot.note(tx)?)))
             })?;
             let Some((progress, session, published)) = found else {
                 continue;
@@ -355,10 +345,8 @@ impl Launcher {
             0 => START_DELAYS_MS,
             _ => TAKEOVER_DELAYS_MS,
         };
-        let since = *self
-            .understaffed_since
-            .entry(number)
-            .or_insert_with(Instant::now);
+        let since = self.understaffed_since.entry(number);
+        let since = *since.or_insert_with(Instant::now);
         if self.excluded.contains_key(&number) && since.elapsed() < EXCLUDED_DELAY {
             return Ok(());
         }
@@ -373,12 +361,8 @@ impl Launcher {
                 return Ok(());
             }
         }
-        let quota = quota(
-            record.workers as usize,
-            station.members(),
-            since.elapsed(),
-            delays,
-        );
+        let workers = record.workers as usize;
+        let quota = quota(workers, station.members(), since.elapsed(), delays);
         let wanted = match is_native {
             true => 1,
             false => quota.saturating_sub(self.workers(number).count()),
@@ -391,9 +375,8 @@ impl Launcher {
             let free = tx.get(at)?.free_slots(tx).into_iter();
             for slot_index in free.filter(is_suitable).take(wanted) {
                 if takes_only_first {
-                    let own = tx.incarnation().0;
-                    let claims = tx.get_mut(at)?.claims.iter_mut();
-                    claims.filter(|it| **it == own).for_each(|it| *it = 0);
+                    let own = tx.incarnation();
+                    tx.get_mut(at)?.release_claims(own);
                 }
                 if let Some(slot) = slots::slot(tx, number, slot_index)? {
                     tx.get_mut(slot)?.pid = 0;
@@ -424,11 +407,8 @@ impl Launcher {
                 let file = Arc::new(Executable::load(station, record)?);
                 // Check that the job is still running. Otherwise the collector may have freed the
                 // executable while it was being read.
-                let is_running = |tx: &mut plurix::Transaction<'_>| {
-                    let at = crate::record::record(tx, number)?;
-                    at.map_or(Ok(false), |at| Ok(tx.get(at)?.is_running()))
-                };
-                if !station.transaction(is_running)? {
+                let running = station.transaction(|tx| running_record(tx, number))?;
+                if running.is_none() {
                     return Ok(());
                 }
                 self.files.insert(number, Arc::clone(&file));
@@ -440,28 +420,24 @@ impl Launcher {
             .insert((number, slot_index), Arc::clone(&supervisor));
         let (options, events) = (self.options.clone(), self.events.clone());
         let (owner, poller) = (station.incarnation(), std::thread::current());
+        let report = move |exit| WorkerExit {
+            owner,
+            number,
+            slot_index,
+            exit,
+        };
         let supervise = move || {
             let start = || file.start(&options, (number, slot_index));
             if let Some(exit) = supervisor.run(start) {
                 // The send only fails if the launcher has been dropped.
-                let _ = events.send(WorkerExit {
-                    owner,
-                    number,
-                    slot_index,
-                    exit,
-                });
+                let _ = events.send(report(exit));
             }
             poller.unpark();
         };
         let thread = std::thread::Builder::new().name(format!("program-{number}"));
         if let Err(error) = thread.spawn(supervise) {
             let exit = Exit::failed(1, format!("cannot start a thread: {error}"));
-            let _ = self.events.send(WorkerExit {
-                owner,
-                number,
-                slot_index,
-                exit,
-            });
+            let _ = self.events.send(report(exit));
         }
         Ok(())
     }
@@ -469,9 +445,7 @@ impl Launcher {
 
 impl Drop for Launcher {
     fn drop(&mut self) {
-        self.running
-            .values()
-            .for_each(|supervisor| supervisor.stop());
+        self.running.values().for_each(|it| it.stop());
         // If the page server stopped first, a resumed job would wait for these sessions to time
         // out.
         let deadline = Instant::now() + EXIT_TIMEOUT;
@@ -500,9 +474,7 @@ pub fn rebalance(station: &mut Station) -> Result<()> {
     let stations = station.members();
     station.transaction(|tx| {
         for number in catalog::active(tx)? {
-            if let Some(at) = record(tx, number)?
-                && tx.get(at)?.is_running()
-            {
+            if let Some(at) = running_record(tx, number)? {
                 let job = *tx.get(at)?;
                 let claims = job.claims.get(..job.workers as usize).unwrap_or_default();
                 for slot_index in surplus_slots(claims, stations) {

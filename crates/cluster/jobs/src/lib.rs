@@ -45,7 +45,7 @@ pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, set_checkpoint_policy,
 };
 pub use slots::{WaitReporter, await_predecessor, is_registered, register_process};
-pub use submit::{Submission, submit, submit_with};
+pub use submit::{Submission, submit};
 pub use supervisor::is_suspended;
 
 /// The environment variable with the path of the file that reserves the `--dir` of a run. Once

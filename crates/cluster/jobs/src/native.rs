@@ -16,7 +16,7 @@ use plurix::zerocopy::FromZeros;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 pub use crate::journal::{Journal, Spool, Staged};
-use crate::record::{record, root};
+use crate::record::{load, record, root};
 use crate::submit::Invocation;
 use crate::{Entry, JobError, Stream};
 
@@ -279,10 +279,7 @@ impl NativeState {
     /// Returns the program of job `number`, unless the job's memory has been freed.
     pub fn program(station: &mut Station, number: u64) -> Result<Option<Program>> {
         station.transaction(|tx| {
-            let record = record(tx, number)?
-                .map(|at| tx.get(at).copied())
-                .transpose()?;
-            let Some(record) = record.filter(|it| !it.executable.is_null()) else {
+            let Some(record) = load(tx, number)?.filter(|it| !it.executable.is_null()) else {
                 return Ok(None);
             };
             let invocation = Invocation::decode(tx.get(record.invocation)?);
@@ -309,9 +306,8 @@ pub(crate) fn retire(station: &mut Station, number: u64) -> Result<()> {
 
 /// Returns the exit code of job `number` if it is [suspended](NativeState::suspend).
 pub fn suspension(tx: &Transaction<'_>, number: u64) -> Result<Option<i32>> {
-    Ok(find_in(tx, number)?
-        .map(|it| it.suspension as i32)
-        .filter(|it| *it != 0))
+    let code = find_in(tx, number)?.map(|it| it.suspension as i32);
+    Ok(code.filter(|it| *it != 0))
 }
 
 /// Marks job `number` as resumable, and lets the stations run it again if it is suspended. Does
@@ -350,9 +346,8 @@ fn find(station: &mut Station, number: u64) -> Result<Option<NativeState>> {
 }
 
 fn find_in(tx: &Transaction<'_>, number: u64) -> Result<Option<NativeState>> {
-    NativeState::exists(tx, number)?
-        .then(|| NativeState::get(tx, number))
-        .transpose()
+    let found = tx.find_root::<NativeState>(&state_root(number))?;
+    found.map(|state| Ok(*tx.get(state)?)).transpose()
 }
 
 /// Returns the size of a job's stored output in bytes, which is zero for other kinds of job.
@@ -374,25 +369,23 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64, workers: usize) -> R
     tx.remove_root(&state_root(number))
 }
 
-/// Appends the output of job `number` from position `next` on to `entries`, and advances `next`.
-/// Does nothing for other kinds of job.
-/// Stops after about `bytes_max`, and returns whether it has reached the end.
+/// Returns the output of job `number` from position `next` on, and advances `next`. Other kinds of
+/// job have none. Stops after about `bytes_max`, and also returns whether it has reached the end.
 pub(crate) fn read_output(
     station: &mut Station,
     number: u64,
     next: &mut u64,
     has_recoveries: bool,
     bytes_max: u64,
-    entries: &mut Vec<Entry>,
-) -> Result<bool> {
+) -> Result<(Vec<Entry>, bool)> {
+    let mut entries = Vec::new();
     let end = find(station, number)?.map_or(0, |it| it.output.end);
     let limit = end.min(next.saturating_add(bytes_max));
     while *next < limit {
         let sequence = *next;
         let mut bytes = station.transaction(|tx| {
-            let found = NativeState::get(tx, number)?
-                .output
-                .last(tx, sequence..sequence + 1)?;
+            let output = NativeState::get(tx, number)?.output;
+            let found = output.last(tx, sequence..sequence + 1)?;
             let (_, bytes) = found.ok_or_else(|| tx.abort(JobError::OutputDiscarded(number)))?;
             Ok(bytes)
         })?;
@@ -408,5 +401,5 @@ pub(crate) fn read_output(
             });
         }
     }
-    Ok(*next >= end)
+    Ok((entries, *next >= end))
 }

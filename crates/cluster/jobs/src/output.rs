@@ -9,7 +9,7 @@
 
 use plurix::{Result, Station};
 
-use crate::record::record;
+use crate::{native, record, rust_job};
 
 /// The sequence number of the first entry of a tail.
 const TAIL: u64 = 1 << 63;
@@ -129,22 +129,15 @@ impl OutputReader {
         bytes_max: u64,
     ) -> Result<(Vec<Entry>, bool)> {
         let (number, mut entries) = (self.number, Vec::new());
-        let find = |tx: &mut plurix::Transaction<'_>| {
-            record(tx, number)?.map(|at| Ok(*tx.get(at)?)).transpose()
-        };
+        let find = |tx: &mut plurix::Transaction<'_>| record::load(tx, number);
         let Some(job) = station.transaction(find)?.filter(|_| !self.is_finished) else {
             return Ok((entries, true));
         };
-        let (mut next, has_recoveries) = (self.chunks, !self.omits_recoveries);
-        crate::rust_job::read_output(station, number, &mut next, &mut entries)?;
-        let is_all = crate::native::read_output(
-            station,
-            number,
-            &mut next,
-            has_recoveries,
-            bytes_max,
-            &mut entries,
-        )?;
+        let (mut next, recoveries) = (self.chunks, !self.omits_recoveries);
+        rust_job::read_output(station, number, &mut next, &mut entries)?;
+        let (more, is_all) =
+            native::read_output(station, number, &mut next, recoveries, bytes_max)?;
+        entries.extend(more);
         if is_all && !job.output_tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(job.output_tail).collect();
             Entry::decode_all(&tail?.concat(), &mut entries);

@@ -161,6 +161,12 @@ impl Record {
         slots.filter(|slot| is_free(self.claims[*slot])).collect()
     }
 
+    /// Frees the worker slots that `owner` has claimed.
+    pub(crate) fn release_claims(&mut self, owner: Incarnation) {
+        let claims = self.claims.iter_mut();
+        claims.filter(|it| **it == owner.0).for_each(|it| *it = 0);
+    }
+
     /// Returns the settings with which the worker processes of a Rust job form their team.
     pub(crate) fn rust_settings(&self) -> job::Settings {
         job::Settings {
@@ -201,6 +207,11 @@ pub(crate) fn directory_mut<'t>(tx: &'t mut Transaction<'_>) -> Result<&'t mut D
 /// Returns a pointer to the record of job `number`, if it exists.
 pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Record>>> {
     tx.find_root(&root(number))
+}
+
+/// Returns a copy of the record of job `number`, if it exists.
+pub(crate) fn load(tx: &Transaction<'_>, number: u64) -> Result<Option<Record>> {
+    record(tx, number)?.map(|at| Ok(*tx.get(at)?)).transpose()
 }
 
 /// Returns a pointer to the record of job `number`, if that job is running.

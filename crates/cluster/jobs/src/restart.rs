@@ -110,11 +110,8 @@ mod tests {
 
     #[test]
     fn recovery_from_a_lost_peer_is_not_delayed() {
-        assert!(
-            delays(Cause::Interrupted, QUICK)
-                .iter()
-                .all(Duration::is_zero)
-        );
+        let slow = delays(Cause::Interrupted, QUICK);
+        assert!(slow.iter().all(Duration::is_zero));
         assert!(delays(Cause::Interrupted, Duration::ZERO)[0].is_zero());
     }
 

@@ -96,9 +96,7 @@ pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> R
 
 /// Truncates a note to the maximum length that a slot stores.
 pub(crate) fn truncate(note: &mut String) {
-    while note.len() > NOTE_BYTES_MAX {
-        note.pop();
-    }
+    note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
 }
 
 /// Replaces the note that explains why a slot's worker is not running.

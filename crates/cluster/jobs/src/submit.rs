@@ -68,10 +68,7 @@ impl Invocation {
         put(OsStr::new(&count));
         submission.arguments.iter().for_each(|text| put(text));
         for (name, value) in &submission.environment {
-            let mut text = name.clone();
-            text.push("=");
-            text.push(value);
-            put(&text);
+            put(&[name.as_os_str(), value].join(OsStr::new("=")));
         }
         bytes
     }
@@ -103,21 +100,16 @@ impl Invocation {
     pub(crate) fn command(&self) -> Vec<String> {
         let name = Path::new(&self.path).file_name().unwrap_or(&self.path);
         let words = std::iter::once(name).chain(self.arguments.iter().map(OsString::as_os_str));
-        words
-            .map(|word| word.to_string_lossy().into_owned())
-            .collect()
+        words.map(|word| word.display().to_string()).collect()
     }
 }
 
 /// Uploads a job to the heap, where stations will find it, and returns its number. After this
 /// returns, the job no longer depends on the submitting process.
-pub fn submit(station: &mut Station, submission: &Submission) -> Result<u64, JobError> {
-    submit_with(station, submission, |_, _| Ok(()))
-}
-
-/// Like [`submit`], but also calls `on_create` with the job's number in the transaction that
-/// creates the job. The callback's writes are therefore committed if and only if the job is.
-pub fn submit_with(
+///
+/// Calls `on_create` with the job's number in the transaction that creates the job. The callback's
+/// writes are therefore committed if and only if the job is.
+pub fn submit(
     station: &mut Station,
     submission: &Submission,
     mut on_create: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,

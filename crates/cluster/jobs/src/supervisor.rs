@@ -53,7 +53,7 @@ pub(crate) enum Channel {
 }
 
 /// An exit of a worker process that ends the job.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Exit {
     pub(crate) code: i32,
     /// Why the job has failed, unless the program chose the exit code.
@@ -69,8 +69,7 @@ impl Exit {
         Self {
             code,
             failure: Some(failure),
-            output_tail: Vec::new(),
-            is_restart_limit: false,
+            ..Self::default()
         }
     }
 }
@@ -119,10 +118,8 @@ impl Supervisor {
     /// Waits until the process has exited after [`stop`](Self::stop), or until `deadline`.
     pub(crate) fn await_exit(&self, deadline: Instant) {
         let timeout = deadline.saturating_duration_since(Instant::now());
-        drop(
-            self.stopped
-                .wait_timeout_while(self.state(), timeout, |it| it.process.is_some()),
-        );
+        let (state, is_alive) = (self.state(), |it: &mut State| it.process.is_some());
+        drop(self.stopped.wait_timeout_while(state, timeout, is_alive));
     }
 
     /// Takes the job's progress counter and the slot's latest session, and kills a process that the
@@ -149,12 +146,10 @@ impl Supervisor {
                 process.is_declared_failed = true;
                 process.kill();
             } else if !has_joined && age >= SLOW_START {
-                let text = "has not joined the cluster";
-                return Some(
-                    process
-                        .last_message()
-                        .map_or_else(|| text.to_owned(), |message| format!("{text}: {message}")),
-                );
+                return Some(match process.last_message() {
+                    Some(message) => format!("has not joined the cluster: {message}"),
+                    None => "has not joined the cluster".to_owned(),
+                });
             }
             is_recovered = age >= STABLE;
         }
@@ -184,12 +179,10 @@ impl Supervisor {
             if let Some(code) = status.code()
                 && let Some(output_tail) = process.output_tail.take()
             {
-                let failure = None;
                 return Some(Exit {
                     code,
-                    failure,
                     output_tail,
-                    is_restart_limit: false,
+                    ..Exit::default()
                 });
             }
             if status.success() || state.is_stopped {
@@ -218,10 +211,8 @@ impl Supervisor {
                 });
             };
             state.last_failure = text;
-            drop(
-                self.stopped
-                    .wait_timeout_while(state, delay, |state| !state.is_stopped),
-            );
+            let is_wanted = |state: &mut State| !state.is_stopped;
+            drop(self.stopped.wait_timeout_while(state, delay, is_wanted));
         }
     }
 
@@ -261,11 +252,9 @@ impl Supervisor {
         self.stopped.notify_all();
         if let (Channel::Files(capture), Some(process)) = (&channel, &mut process) {
             process.messages = capture.reason()?;
-            process.output_tail = process
-                .messages
-                .is_empty()
-                .then(|| capture.output_tail())
-                .transpose()?;
+            if process.messages.is_empty() {
+                process.output_tail = Some(capture.output_tail()?);
+            }
         }
         Ok(Some(status?).zip(process))
     }
@@ -298,10 +287,9 @@ impl Process {
     /// help.
     fn diagnose(&self, status: ExitStatus, oom: OomWatch) -> (Option<Cause>, String) {
         let last = |default: &str| self.last_message().unwrap_or_else(|| default.to_owned());
-        let all = |default: String| {
-            Some(self.messages())
-                .filter(|it| !it.is_empty())
-                .unwrap_or(default)
+        let all = |default: String| match self.messages() {
+            messages if messages.is_empty() => default,
+            messages => messages,
         };
         let interrupted = Some(Cause::Interrupted);
         let signal = match status.code() {
@@ -370,13 +358,8 @@ mod tests {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 let is_first = Cell::new(true);
-                supervisor.run(|| {
-                    shell(if is_first.take() {
-                        "kill -STOP $$"
-                    } else {
-                        "exit 9"
-                    })
-                })
+                let (first, later) = ("kill -STOP $$", "exit 9");
+                supervisor.run(|| shell(if is_first.take() { first } else { later }))
             });
             let pid = loop {
                 if let Some(process) = &supervisor.state().process {

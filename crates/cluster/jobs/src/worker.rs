@@ -40,10 +40,8 @@ impl Executable {
             return Ok(Self::native_worker());
         }
         let mut read = |from| -> Result<Vec<u8>> {
-            Ok(station
-                .read_chunks(from)
-                .collect::<Result<Vec<_>>>()?
-                .concat())
+            let chunks: Result<Vec<_>> = station.read_chunks(from).collect();
+            Ok(chunks?.concat())
         };
         let invocation = Invocation::decode(&read(record.invocation)?);
         let input = match record.input.is_null() {
@@ -63,10 +61,9 @@ impl Executable {
         };
         let is_rust =
             station.transaction(|tx| Ok(job::State::find(tx, record.number)?.is_some()))?;
+        let path = file.as_ref().map(path_of);
         Ok(Self {
-            path: file
-                .as_ref()
-                .map_or_else(|| invocation.path.clone().into(), path_of),
+            path: path.unwrap_or_else(|| invocation.path.clone().into()),
             invocation,
             _file: file,
             input: input.map(File::from),
@@ -114,32 +111,20 @@ impl Executable {
             .stdin(input)
             .process_group(0);
         for text in &self.invocation.environment {
-            let bytes = text.as_bytes();
-            let end = bytes
-                .iter()
-                .position(|byte| *byte == b'=')
-                .unwrap_or(bytes.len());
-            let value = bytes.get(end + 1..).unwrap_or_default();
-            command.env(OsStr::from_bytes(&bytes[..end]), OsStr::from_bytes(value));
+            let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=');
+            let mut next = || OsStr::from_bytes(parts.next().unwrap_or_default());
+            command.env(next(), next());
         }
         command
-            .envs(
-                options
-                    .security_env
-                    .iter()
-                    .map(|(name, value)| (name, value)),
-            )
+            .envs(options.security_env.clone())
             .env(JOIN, options.address.to_string())
             .env(JOB, number.to_string())
             .env(SLOT, slot_index.to_string())
             .env(PARENT, std::process::id().to_string());
         let directory = Path::new(&self.invocation.directory);
-        let directory = match directory.is_dir() {
-            true => directory.to_owned(),
-            // Not a temporary directory, where other users could supply the job's input files.
-            false => PathBuf::from("/"),
-        };
-        command.current_dir(directory);
+        // Not a temporary directory, where other users could supply the job's input files.
+        let root = Path::new("/");
+        command.current_dir(if directory.is_dir() { directory } else { root });
         let channel = if let Some(settings) = &self.rust {
             command.env(environment::TEAM, settings.to_string());
             Channel::Files(Capture::attach(&mut command)?)
@@ -148,12 +133,9 @@ impl Executable {
             command.stdout(writer.try_clone()?).stderr(writer);
             Channel::Pipe(reader)
         };
-        let child = command.spawn().map_err(|error| {
-            io::Error::other(format!(
-                "cannot run {}: {error}",
-                self.invocation.path.display()
-            ))
-        });
+        let path = self.invocation.path.display();
+        let child = command.spawn();
+        let child = child.map_err(|error| io::Error::other(format!("cannot run {path}: {error}")));
         Ok((child?, channel))
     }
 }

@@ -56,13 +56,13 @@ pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
     let on_create = |tx: &mut plurix::Transaction<'_>, number| {
         native.iter().try_for_each(|it| it.on_create(tx, number))
     };
-    let number = plurix_jobs::submit_with(&mut station, &submission, on_create)?;
+    let number = plurix_jobs::submit(&mut station, &submission, on_create)?;
     match options.json {
         true => output::print_line(serde_json::json!({ "number": number })),
         false => output::print_line(number),
     }
-    native
-        .iter_mut()
-        .try_for_each(|it| it.upload_all(&mut station, number))?;
+    if let Some(native) = &mut native {
+        native.upload_all(&mut station, number)?;
+    }
     Ok(Exit::Done)
 }

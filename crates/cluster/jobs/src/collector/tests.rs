@@ -60,11 +60,8 @@ fn nothing_is_freed_while_its_session_lives_and_everything_afterwards() {
     let station = &mut cluster.stations()[0];
     let number = submit(station);
     let mut worker = Station::join(&address, Options::default()).unwrap();
-    assert!(
-        register_process(&mut worker, number, 0, 1)
-            .unwrap()
-            .is_some()
-    );
+    let previous = register_process(&mut worker, number, 0, 1).unwrap();
+    assert!(previous.is_some());
     let upload = Block::upload(&mut worker, &[1; 20_000]).unwrap().unwrap();
     end(station, number);
     collect(station).unwrap();
@@ -117,10 +114,8 @@ fn no_worker_overtakes_a_live_predecessor_or_waits_for_it_forever() {
     let number = submit(&mut cluster.stations()[0]);
     let start = |timeout| {
         let mut worker = Station::join(cluster.address(), Options::default()).unwrap();
-        let previous = register_process(&mut worker, number, 0, 1)
-            .unwrap()
-            .unwrap();
-        crate::await_predecessor(&mut worker, previous, timeout).map(|()| worker)
+        let previous = register_process(&mut worker, number, 0, 1).unwrap();
+        crate::await_predecessor(&mut worker, previous.unwrap(), timeout).map(|()| worker)
     };
     let first = start(Duration::ZERO).unwrap();
     for _ in 0..2 {
