@@ -94,11 +94,6 @@ pub(crate) struct BackupArgs {
 }
 
 impl BackupArgs {
-    /// Returns whether a backup location is set.
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.backup_to.is_some()
-    }
-
     /// Returns the location, and the other options as arguments for a page server.
     pub(crate) fn forwarded(&self) -> Option<(String, Vec<OsString>)> {
         let (interval, keep) = (self.backup_interval.as_millis(), self.backup_keep);
@@ -136,10 +131,7 @@ impl BackupArgs {
                 reporter.report(MemberEvent::notice(message, is_warning));
             }
         };
-        Ok(Some(BackupAgent::start(
-            options,
-            server.shard_reader(),
-            on_event,
-        )?))
+        let agent = BackupAgent::start(options, server.shard_reader(), on_event)?;
+        Ok(Some(agent))
     }
 }

@@ -48,11 +48,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         return output::print_result(true, &probe(), |_| {});
     }
     let hostfile = options.hostfile.as_deref();
-    let hosts = check(Hosts::listed(
-        &options.hosts,
-        hostfile,
-        options.ssh.clone(),
-    )?)?;
+    let listed = Hosts::listed(&options.hosts, hostfile, options.ssh.clone())?;
+    let hosts = check(listed)?;
     let checks = hosts.iter().flat_map(|it| &it.checks);
     let failed = checks.filter(|it| it.status == Status::Failed).count();
     output::print_result(options.json, &Report { failed, hosts }, print)?;

@@ -91,12 +91,8 @@ pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
     let report = match (&options.dir, &options.join) {
         (Some(dir), _) => resize::drain(host, dir, &common.resize(Some(dir)))?,
         (_, Some(address)) => {
-            let credentials = options.security.load_credentials()?;
-            drain_servers(
-                host,
-                Cluster::new(address.clone(), credentials),
-                &common.resize(None),
-            )?
+            let cluster = Cluster::new(address.clone(), options.security.load_credentials()?);
+            drain_servers(host, cluster, &common.resize(None))?
         }
         _ => unreachable!("clap requires --dir or --join"),
     };
@@ -114,22 +110,15 @@ pub(crate) fn add_host(options: &AddOptions) -> anyhow::Result<Exit> {
     let (dir, resize) = (&options.dir, common.resize(Some(&options.dir)));
     // Some of the recorded hosts may have been drained or lost.
     let runs_job = |it: &String| it != host && resize::locate(it, dir, resize.ssh.clone()).is_ok();
-    let via = options
-        .via
-        .clone()
-        .or_else(|| recorded_hosts(dir).0.into_iter().find(runs_job));
-    let via = via.with_context(|| {
-        format!(
-            "found no host that runs a job in {}; name one with --via",
-            dir.display()
-        )
+    let recorded = || recorded_hosts(dir).0.into_iter().find(runs_job);
+    let via = options.via.clone().or_else(recorded).with_context(|| {
+        let dir = dir.display();
+        format!("found no host that runs a job in {dir}; name one with --via")
     })?;
     let report = resize::add(host, &via, dir, &resize)?;
     output::print_result(common.json, &report, |report| {
         let count = report.moved_stations.as_ref().map_or(0, Vec::len);
         let noun = if count == 1 { "station" } else { "stations" };
-        output::print_line(format_args!(
-            "host {host} has joined, and runs {count} {noun}"
-        ));
+        output::print_line(format!("host {host} has joined, and runs {count} {noun}"));
     })
 }

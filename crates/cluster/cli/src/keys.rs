@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use plurix::net::keys::{Authority, Certificate, Machine};
 use serde::Serialize;
 
-use crate::checkpoint::calendar::format_date;
+use crate::units::format_date;
 use crate::{Exit, output};
 
 const EXAMPLES: &str = "\

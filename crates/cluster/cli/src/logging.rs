@@ -36,16 +36,13 @@ enum Format {
 impl LogArgs {
     /// Returns the options of a process that has no command line.
     pub(crate) fn from_environment() -> Self {
-        let log = std::env::var("PLURIX_LOG")
-            .ok()
-            .and_then(|it| it.parse().ok());
+        let filter = std::env::var("PLURIX_LOG").ok();
         Self {
-            log,
+            log: filter.and_then(|it| it.parse().ok()),
             ..Self::default()
         }
     }
 
-    /// Installs the logger.
     pub(crate) fn init(&self) {
         // Without `--log`, show only the warnings that say what a process is waiting for.
         let default_filter =

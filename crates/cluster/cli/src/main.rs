@@ -94,10 +94,8 @@ const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     // Building the parser would add several milliseconds to every start and recovery of a job.
-    if std::env::args_os()
-        .nth(1)
-        .is_some_and(|it| it == plurix_jobs::native::WORKER_COMMAND)
-    {
+    let first_argument = std::env::args_os().nth(1);
+    if first_argument.is_some_and(|it| it == plurix_jobs::native::WORKER_COMMAND) {
         logging::LogArgs::from_environment().init();
         signals::survive_user_signals();
         executable::native::run_worker();

@@ -64,16 +64,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(query.json, &status.servers, |_| print_servers(&status))
 }
 
-/// Prints the page servers.
 pub(crate) fn print_servers(status: &Status) {
     let rows = status.servers.iter().map(|it| {
         let newest = or_dash(it.checkpoint.as_ref().map(describe_checkpoint));
-        vec![
-            it.address.clone(),
-            it.role.to_string(),
-            or_dash(it.lag),
-            newest,
-        ]
+        let (role, lag) = (it.role.to_string(), or_dash(it.lag));
+        vec![it.address.clone(), role, lag, newest]
     });
     table::print("page server|role|records behind|newest checkpoint", rows);
 }

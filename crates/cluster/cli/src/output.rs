@@ -91,7 +91,6 @@ fn enqueue(line: impl FnOnce() -> Line) -> bool {
     true
 }
 
-/// Writes a line to standard output.
 pub(crate) fn print_line(text: impl Display) {
     if !enqueue(|| Line::Stdout(text.to_string())) {
         write_stdout(text);
@@ -105,10 +104,8 @@ fn write_stdout(text: impl Display) {
 /// Writes to standard output. Returns `false` if that has failed.
 pub(crate) fn print_bytes(bytes: &[u8]) -> bool {
     let mut out = io::stdout().lock();
-    check(
-        "standard output",
-        out.write_all(bytes).and_then(|()| out.flush()),
-    )
+    let written = out.write_all(bytes).and_then(|()| out.flush());
+    check("standard output", written)
 }
 
 /// Returns whether a write to `stream` has succeeded. Keeps an error for [`finish`].
@@ -152,7 +149,6 @@ pub(crate) fn write_file(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> any
     written.with_context(|| format!("cannot write {}", path.as_ref().display()))
 }
 
-/// Writes a line to standard error.
 pub(crate) fn eprint_line(text: impl Display) {
     if !enqueue(|| Line::Stderr(text.to_string())) {
         write_stderr(text);

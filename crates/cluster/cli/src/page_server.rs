@@ -109,9 +109,8 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exit> {
     // Shut down gracefully when the supervisor exits, so that the write-ahead log is marked clean.
     // An unclean log forces a rollback if the machine loses power before the next start.
-    options
-        .supervised
-        .exit_with_supervisor(signals::SHUT_DOWN)?;
+    let supervised = &options.supervised;
+    supervised.exit_with_supervisor(signals::SHUT_DOWN)?;
     lease::renew_inherited()?;
     let placeholder = Address::Unix(PathBuf::new());
     let mut config = ServerOptions::new(&options.dir, placeholder);
@@ -132,7 +131,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
         (options.settings).check_servers(config.servers.len(), "--peers")?;
     }
     let timeline = options.timeline.as_ref();
-    let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
+    let reporter = supervised.reporter(Lane::Server(0), timeline)?;
     let served = match join {
         Some(join) => serve_shards(&config, join, &reporter, options),
         None => serve(config, &reporter, options),
@@ -145,18 +144,17 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
 fn stop_on_signal(options: &Options) -> anyhow::Result<Arc<Mutex<Option<Arc<StopHandle>>>>> {
     let stop = Arc::new(Mutex::new(None::<Arc<StopHandle>>));
     let signal_stop = Arc::clone(&stop);
-    options
-        .supervised
-        .on_stop(move || match &*lock(&signal_stop) {
-            _ if IS_BACKING_UP.load(Ordering::Acquire) => {
-                output::eprint_line(format_args!("error: {}", Failure::BackupUnconfirmed));
-                exit(1)
-            }
-            Some(stop) => stop.stop(),
-            // Exiting immediately is safe: the server is still reading its data and has written
-            // nothing.
-            None => exit(0),
-        })?;
+    let on_stop = move || match &*lock(&signal_stop) {
+        _ if IS_BACKING_UP.load(Ordering::Acquire) => {
+            output::eprint_line(format_args!("error: {}", Failure::BackupUnconfirmed));
+            exit(1)
+        }
+        Some(stop) => stop.stop(),
+        // Exiting immediately is safe: the server is still reading its data and has written
+        // nothing.
+        None => exit(0),
+    };
+    options.supervised.on_stop(on_stop)?;
     Ok(stop)
 }
 
@@ -225,7 +223,7 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
             IS_BACKING_UP.store(false, Ordering::Release);
         }
     };
-    if options.backup.is_enabled() {
+    if options.backup.backup_to.is_some() {
         server.on_final_backup(finish_backup.clone());
     }
     let ran = server.run();

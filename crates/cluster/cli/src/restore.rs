@@ -10,10 +10,8 @@ use plurix_backup::{Backup, Backups, Location, Selection, TimelineChoice};
 use serde::Serialize;
 
 use crate::backup::{DEFAULT_TIMEOUT, parse_timeout};
-use crate::checkpoint::{
-    CheckpointRow, age_ms, calendar, format_position, parse_id, with_progress,
-};
-use crate::units::{format_bytes, parse_bytes};
+use crate::checkpoint::{CheckpointRow, age_ms, format_position, parse_id, with_progress};
+use crate::units::{format_age, format_bytes, parse_bytes};
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -123,11 +121,8 @@ fn restore(
             backup.timeline().number
         ));
     }
-    let (dir, cluster, status) = (
-        dir.display(),
-        restored.cluster,
-        restored.checkpoint.status(),
-    );
+    let (dir, cluster) = (dir.display(), restored.cluster);
+    let status = restored.checkpoint.status();
     let (position, pages) = (format_position(&status), status.pages);
     let json = serde_json::json!({
         "dir": dir.to_string(),
@@ -194,7 +189,7 @@ fn print(rows: &[Row<'_>]) {
             status.map(|it| it.commit.to_string()).unwrap_or_default(),
             status.map(|it| it.pages.to_string()).unwrap_or_default(),
             status.map(|it| format_bytes(it.bytes)).unwrap_or_default(),
-            age.map(calendar::format_age).unwrap_or_default(),
+            age.map(format_age).unwrap_or_default(),
             format!("{}{default}", row.state),
         ]
     });

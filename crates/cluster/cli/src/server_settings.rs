@@ -33,19 +33,6 @@ enum DurabilityLevel {
     ReplicatedDurable,
 }
 
-impl DurabilityLevel {
-    fn needs_replication(self) -> bool {
-        matches!(self, Self::Replicated | Self::ReplicatedDurable)
-    }
-
-    fn durability(self) -> Durability {
-        match self {
-            Self::Memory | Self::Replicated => Durability::Memory,
-            Self::Durable | Self::ReplicatedDurable => Durability::Durable,
-        }
-    }
-}
-
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Page server")]
 pub(crate) struct ServerSettings {
@@ -61,12 +48,8 @@ pub(crate) struct ServerSettings {
     /// them before another station reads any, so that its failure rolls no other station back.
     /// `independent`: each page on demand; if the station fails after others have read part of its
     /// lost commits, all stations roll back to the newest checkpoint [default: induced].
-    #[arg(
-        long,
-        global = true,
-        value_name = "POLICY",
-        value_parser = one_of(StationCheckpoints::ALL, StationCheckpoints::name)
-    )]
+    #[arg(long, global = true, value_name = "POLICY")]
+    #[arg(value_parser = one_of(StationCheckpoints::ALL, StationCheckpoints::name))]
     station_checkpoints: Option<StationCheckpoints>,
     /// Snoop on the pages that a team's stations exchange, so that team checkpoints upload only the
     /// remaining pages. `multicast[=GROUP:PORT]`: stations send pages to a multicast group.
@@ -137,7 +120,6 @@ pub(crate) struct ServerSettings {
 const DEFAULT_MULTICAST_GROUP: SocketAddrV4 =
     SocketAddrV4::new(Ipv4Addr::new(239, 255, 80, 76), 7_686);
 
-/// Parsed value of `--snoop`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SnoopConfig {
     mode: Snooping,
@@ -178,7 +160,6 @@ fn checkpoint_mode_parser() -> impl TypedValueParser<Value = CheckpointMode> {
     PossibleValuesParser::new(names.chain([NONE])).map(|name| CheckpointMode(name.parse().ok()))
 }
 
-/// Parsed value of `--checkpoint-interval`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckpointInterval {
     Auto,
@@ -244,7 +225,10 @@ impl ServerSettings {
         matches: &ArgMatches,
     ) -> anyhow::Result<()> {
         options.credentials = self.credentials()?;
-        options.durability = self.durability.durability();
+        options.durability = match self.durability {
+            DurabilityLevel::Memory | DurabilityLevel::Replicated => Durability::Memory,
+            DurabilityLevel::Durable | DurabilityLevel::ReplicatedDurable => Durability::Durable,
+        };
         options.coherence = self.coherence;
         options.station_checkpoints = self.station_checkpoints;
         options.snooping = self.snoop.mode;
@@ -286,14 +270,16 @@ impl ServerSettings {
     /// Rejects the options that need replication if there is at most one page server. `remedy` is
     /// the option that adds page servers.
     pub(crate) fn check_servers(&self, count: usize, remedy: &str) -> Result<(), UsageError> {
+        use DurabilityLevel::{Replicated, ReplicatedDurable};
         let option = match count {
-            0 | 1 if self.durability.needs_replication() => "--durability replicated",
+            0 | 1 if matches!(self.durability, Replicated | ReplicatedDurable) => {
+                "--durability replicated"
+            }
             0 | 1 if self.election_timeout.is_some() => "--election-timeout",
             _ => return Ok(()),
         };
-        Err(UsageError(format!(
-            "{option} requires several page servers; use {remedy}"
-        )))
+        let message = format!("{option} requires several page servers; use {remedy}");
+        Err(UsageError(message))
     }
 
     fn checkpoint_options(&self) -> Option<CheckpointOptions> {
@@ -313,7 +299,6 @@ impl ServerSettings {
         self.coherence == Coherence::Invalidate
     }
 
-    /// Whether `--snoop` is on.
     pub(crate) fn is_snooping(&self) -> bool {
         self.snoop.mode != Snooping::Off
     }

@@ -151,9 +151,7 @@ fn stop_after_checkpoint(cluster: Cluster, stop: Arc<StopSignal>) -> plurix_laun
         if stop.has_workers.load(Ordering::Relaxed)
             && let Err(error) = checkpoint::take_if_running(&cluster)
         {
-            output::eprint_line(format_args!(
-                "warning: there is no final checkpoint: {error}"
-            ));
+            output::eprint_line(format!("warning: there is no final checkpoint: {error}"));
         }
         if signal == SIGTERM {
             stop.request();

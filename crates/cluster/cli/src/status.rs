@@ -1,13 +1,12 @@
 //! `plurix cluster status`: shows the status of a page server and its stations.
 
-use clap::Args;
 use plurix::{CheckpointTiming, ShardStatus, Status, StoreStatus};
 use plurix_launcher::cluster::checkpoint_timings;
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
-use crate::client::observer::ObserverArgs;
-use crate::units::{format_bytes, format_millis};
+use crate::client::observer::InspectArgs;
+use crate::units::{format_bytes, format_millis, format_pages};
 use crate::{Exit, members, output, table};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -17,18 +16,7 @@ Examples:
   plurix cluster status --via a --dir job
       Show the job of 'plurix run --hosts a,b,c --dir job'";
 
-const PAGE_BYTES: u64 = 4096;
-
-#[derive(Debug, Args)]
-pub(crate) struct Options {
-    #[command(flatten)]
-    target: ObserverArgs,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+pub(crate) fn run(options: &InspectArgs) -> anyhow::Result<Exit> {
     let (address, credentials) = options.target.resolve()?;
     let status = plurix::status(&address, credentials)?;
     let output = Output {
@@ -67,13 +55,11 @@ fn print_text(status: &Status) {
          conflicts, {} rejected for a full log",
         status.commit, status.durable, status.commits, status.conflicts, status.log_full
     ));
+    let [heap, log] = [status.heap_bytes, status.log_bytes].map(format_bytes);
+    let [written, cached] = [status.pages, status.cached_pages].map(format_pages);
     output::print_line(format_args!(
-        "heap      {}, {} written, {} in memory; {} pages served; log {}",
-        format_bytes(status.heap_bytes),
-        format_bytes(status.pages * PAGE_BYTES),
-        format_bytes(status.cached_pages * PAGE_BYTES),
-        status.fetches,
-        format_bytes(status.log_bytes)
+        "heap      {heap}, {written} written, {cached} in memory; {} pages served; log {log}",
+        status.fetches
     ));
     let start = match &status.checkpoint {
         Some(latest) => format!("{}, plus the log after it", describe_checkpoint(latest)),
@@ -128,12 +114,8 @@ pub(crate) fn describe_shards(shards: &ShardStatus) -> Option<String> {
     let Some(copies) = shards.min_copies else {
         return (stores > 1).then(|| format!("none; stores: {stores}"));
     };
-    let mut text = format!(
-        "{} with {}; stores: {stores}; copies: {copies} of {}",
-        shards.count,
-        format_bytes(shards.pages * PAGE_BYTES),
-        shards.replicas
-    );
+    let (count, size, replicas) = (shards.count, format_pages(shards.pages), shards.replicas);
+    let mut text = format!("{count} with {size}; stores: {stores}; copies: {copies} of {replicas}");
     let problems = [
         (shards.copying, "being re-replicated"),
         (shards.unavailable, "unavailable"),

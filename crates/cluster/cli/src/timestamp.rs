@@ -14,22 +14,12 @@ pub(crate) struct Timestamp(u64);
 impl Timestamp {
     pub(crate) fn now() -> Self {
         let time = clock_gettime(ClockId::Monotonic);
-        let nanos = time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
-        Self(nanos)
+        Self(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
     }
 
     /// Returns a timestamp on a scale of the caller's choice.
     pub(crate) fn from_millis(ms: u64) -> Self {
         Self(ms.saturating_mul(1_000_000))
-    }
-
-    /// Converts an [`Instant`], which uses the same clock but does not expose its value.
-    pub(crate) fn from_instant(instant: Instant) -> Self {
-        let (now, now_instant) = (Self::now(), Instant::now());
-        match now_instant.checked_duration_since(instant) {
-            Some(ago) => now.before(ago),
-            None => now.after(instant.duration_since(now_instant)),
-        }
     }
 
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
@@ -46,6 +36,17 @@ impl Timestamp {
     }
 }
 
+impl From<Instant> for Timestamp {
+    /// An [`Instant`] uses the same clock, but does not expose its value.
+    fn from(instant: Instant) -> Self {
+        let (now, now_instant) = (Self::now(), Instant::now());
+        match now_instant.checked_duration_since(instant) {
+            Some(ago) => now.before(ago),
+            None => now.after(instant.duration_since(now_instant)),
+        }
+    }
+}
+
 fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -58,10 +59,10 @@ mod tests {
     fn conversion_preserves_distance_between_instants() {
         let first = Instant::now();
         let second = first + Duration::from_millis(70);
-        let distance = Timestamp::from_instant(second).since(Timestamp::from_instant(first));
+        let distance = Timestamp::from(second).since(first.into());
         // Each conversion reads the clocks again, which adds a small error.
         assert!(distance >= Duration::from_millis(69), "{distance:?}");
-        let reverse = Timestamp::from_instant(first).since(Timestamp::from_instant(second));
+        let reverse = Timestamp::from(first).since(second.into());
         assert_eq!(reverse, Duration::ZERO);
     }
 }

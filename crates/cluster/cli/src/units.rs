@@ -1,7 +1,7 @@
-//! Parsing and formatting of sizes, durations, counts and named choices.
+//! Parsing and formatting of sizes, times, counts and named choices.
 
 use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -12,6 +12,9 @@ const BINARY_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), (
 /// Upper bound for parsed durations. It is effectively infinite, but adding it to an `Instant`
 /// cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// The last second of the year 9999. Later times, as in a corrupt file, cannot be formatted.
+const UNIX_TIME_MAX: Duration = Duration::from_secs(253_402_300_799);
 
 /// Returns a clap parser that selects one of `all` by its `name`.
 pub(crate) fn one_of<T>(
@@ -73,6 +76,11 @@ pub(crate) fn format_bytes(bytes: u64) -> String {
     }
 }
 
+/// Formats the size of `count` pages of 4 KiB.
+pub(crate) fn format_pages(count: u64) -> String {
+    format_bytes(count * 4096)
+}
+
 pub(crate) fn format_seconds(seconds: f64) -> String {
     format_duration(Duration::from_secs_f64(seconds))
 }
@@ -88,6 +96,22 @@ pub(crate) fn format_span(ms: u64) -> String {
         seconds @ ..60 => format!("{seconds} s"),
         seconds @ ..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
         seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
+/// Formats a time since the Unix epoch, such as `2026-11-23 06:47:21 UTC`.
+pub(crate) fn format_date(unix_time: Duration) -> String {
+    let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + unix_time.min(UNIX_TIME_MAX));
+    date.to_string().replace('T', " ").replace('Z', " UTC")
+}
+
+/// Formats an age, such as `12 s`, `5 min`, `3 h` or `2 d`.
+pub(crate) fn format_age(age: Duration) -> String {
+    match age.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} d", seconds / 86_400),
     }
 }
 
@@ -145,5 +169,23 @@ mod tests {
         let longest = parse_duration("9999999999999999999s").unwrap();
         assert!(std::time::Instant::now().checked_add(2 * longest).is_some());
         assert_eq!(format_duration(Duration::from_micros(7300)), "7.3 ms");
+    }
+
+    #[test]
+    fn unix_times_are_formatted_as_utc_dates() {
+        for (seconds, expected) in [
+            (0, "1970-01-01 00:00:00 UTC"),
+            (u64::MAX, "9999-12-31 23:59:59 UTC"),
+            (1_795_416_441, "2026-11-23 06:47:21 UTC"),
+        ] {
+            assert_eq!(format_date(Duration::from_secs(seconds)), expected);
+        }
+    }
+
+    #[test]
+    fn ages_are_formatted_in_a_suitable_unit() {
+        for (seconds, expected) in [(7, "7 s"), (300, "5 min"), (7200, "2 h"), (864_000, "10 d")] {
+            assert_eq!(format_age(Duration::from_secs(seconds)), expected);
+        }
     }
 }

@@ -18,13 +18,6 @@ pub(super) const GROUPS: [(&str, &str); 5] = [
 const HEADING: Style = Style::new().bold().underline();
 const NAME: Style = Style::new().bold();
 
-fn template(commands: &str) -> String {
-    format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{commands}\
-         {HEADING}Options:{HEADING:#}\n{{options}}{{after-help}}"
-    )
-}
-
 /// Lists the commands of `cli` under the headings of [`GROUPS`].
 pub(super) fn group_commands(cli: Command) -> Command {
     let mut list = String::new();
@@ -39,5 +32,8 @@ pub(super) fn group_commands(cli: Command) -> Command {
             list += &format!("{HEADING}{heading}:{HEADING:#}\n{group}\n");
         }
     }
-    cli.help_template(template(&list))
+    cli.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{list}\
+         {HEADING}Options:{HEADING:#}\n{{options}}{{after-help}}"
+    ))
 }

@@ -146,15 +146,9 @@ fn expand(complete: &Command, given: &ArgMatches) -> Vec<OsString> {
     for id in given.ids().map(clap::Id::as_str) {
         if given.value_source(id) == Some(ValueSource::CommandLine)
             && let Some(option) = complete.get_arguments().find(|it| it.get_id() == id)
-            && let Some(name) = option.get_long()
+            && option.get_long().is_some()
         {
-            for value in given.get_raw(id).unwrap_or_default() {
-                let mut argument = OsString::from(format!("--{name}"));
-                if option.get_action().takes_values() {
-                    argument.extend(["=".as_ref(), value]);
-                }
-                line.push(argument);
-            }
+            line.extend(run::options::given_args(option, given));
         }
     }
     line.push("--".into());

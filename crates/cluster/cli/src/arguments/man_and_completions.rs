@@ -36,7 +36,6 @@ pub(crate) struct ManOptions {
     json: bool,
 }
 
-/// Prints a shell completion script.
 pub(crate) fn completions(options: &CompletionsOptions) -> anyhow::Result<Exit> {
     let mut script = Vec::new();
     let mut cli = super::definition();
@@ -45,7 +44,6 @@ pub(crate) fn completions(options: &CompletionsOptions) -> anyhow::Result<Exit> 
     Ok(Exit::Done)
 }
 
-/// Writes a manual page for each command.
 pub(crate) fn man(options: &ManOptions) -> anyhow::Result<Exit> {
     let dir = &options.dir;
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;

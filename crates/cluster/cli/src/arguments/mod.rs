@@ -16,7 +16,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use plurix::net::Address;
 
-use crate::client::args::QueryArgs;
+use crate::client::args::{ConnectArgs, QueryArgs};
+use crate::client::observer::InspectArgs;
 use crate::logging::LogArgs;
 use crate::{
     EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore,
@@ -103,7 +104,8 @@ pub(crate) enum ClusterCommand {
     /// Take and inspect checkpoints of a heap.
     Checkpoint(checkpoint::Options),
     /// Shut down a page server and its stations gracefully.
-    Shutdown(shutdown::Options),
+    #[command(after_help = shutdown::EXAMPLES)]
+    Shutdown(ConnectArgs),
     /// Submit an executable as a job and print the job number.
     Submit(jobs::SubmitOptions),
     /// List jobs and their states.
@@ -115,7 +117,7 @@ pub(crate) enum ClusterCommand {
     Cancel(jobs::CancelOptions),
     /// Show the status of a page server and its stations.
     #[command(after_help = status::EXAMPLES)]
-    Status(status::Options),
+    Status(InspectArgs),
     /// Show live statistics of stations and teams.
     Top(top::Options),
     /// List pending, running and failed tasks.
@@ -155,15 +157,14 @@ pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<(Command, LogArgs, ArgMatches), ExitCode> {
     let arguments = Vec::from_iter(arguments);
-    let parsed = definition()
-        .try_get_matches_from(&arguments)
-        .and_then(|mut matches| {
-            let parsed = Arguments::from_arg_matches(&matches)?;
-            while let Some((_, inner)) = matches.remove_subcommand() {
-                matches = inner;
-            }
-            Ok((parsed.command, parsed.logging, matches))
-        });
+    let matches = definition().try_get_matches_from(&arguments);
+    let parsed = matches.and_then(|mut matches| {
+        let parsed = Arguments::from_arg_matches(&matches)?;
+        while let Some((_, inner)) = matches.remove_subcommand() {
+            matches = inner;
+        }
+        Ok((parsed.command, parsed.logging, matches))
+    });
     parsed.map_err(|error| {
         if let Some(message) = explain_run_error(&error, &arguments) {
             output::eprint_line(format_args!("error: {message}"));
@@ -265,10 +266,8 @@ mod tests {
         let line = "plurix --log info run --checkpoint-interval 1s --server-option preload \
                     --server-option keys=k --server-option restore ./a";
         let forwarded = crate::run::options::ForwardedArgs::from_matches(&parse_job(line).matches);
-        assert_eq!(
-            forwarded.settings,
-            ["--keys=k", "--checkpoint-interval=1s", "--preload"]
-        );
+        let settings = ["--keys=k", "--checkpoint-interval=1s", "--preload"];
+        assert_eq!(forwarded.settings, settings);
         assert_eq!(forwarded.security, ["--keys=k"]);
         assert_eq!(forwarded.restore, ["--restore=newest"]);
         assert_eq!(forwarded.logging, ["--log=info"]);

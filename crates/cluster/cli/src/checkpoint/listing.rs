@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use plurix::checkpoints::{
     CheckpointFileError, CheckpointFileInfo, FileRange, FileState, FileVerification, Inspector,
@@ -12,8 +12,8 @@ use plurix::{Checkpoint, CheckpointStatus};
 use serde::Serialize;
 
 use super::progress::{with_progress, with_spinner};
-use super::{DirArgs, ShowOptions, VerifyOptions, calendar};
-use crate::units::{format_bytes, format_duration};
+use super::{DirArgs, ShowOptions, VerifyOptions};
+use crate::units::{format_age, format_bytes, format_date, format_duration};
 use crate::{Exit, output, table};
 
 /// A checkpoint's status and age, as printed in tables and JSON.
@@ -31,23 +31,19 @@ impl CheckpointRow {
     }
 }
 
-pub(super) fn rows(checkpoints: &[Checkpoint]) -> Vec<CheckpointRow> {
-    let statuses = checkpoints.iter().map(Checkpoint::status);
-    statuses.map(CheckpointRow::new).collect()
+/// Returns the time since a checkpoint was taken, or zero if that is in the future.
+fn age(status: &CheckpointStatus) -> Duration {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.saturating_sub(Duration::from_millis(status.taken_at_ms))
 }
 
-pub(super) fn age(status: &CheckpointStatus) -> Duration {
-    calendar::age(Duration::from_millis(status.taken_at_ms))
-}
-
-/// Returns the age of a checkpoint in milliseconds.
 pub(crate) fn age_ms(status: &CheckpointStatus) -> u64 {
     u64::try_from(age(status).as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Describes a checkpoint in one phrase, with its id, position and age.
 pub(crate) fn describe_checkpoint(status: &CheckpointStatus) -> String {
-    let age = calendar::format_age(age(status));
+    let age = format_age(age(status));
     let (id, commit) = (status.id, status.commit);
     match status.generation {
         0 => format!("checkpoint {id} at commit {commit}, {age} old"),
@@ -55,7 +51,6 @@ pub(crate) fn describe_checkpoint(status: &CheckpointStatus) -> String {
     }
 }
 
-/// Prints a table with one row per checkpoint.
 pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a CheckpointRow>) {
     let rows = checkpoints.into_iter().map(|CheckpointRow { status, .. }| {
         let snooped = status.snooped_percent.map(|it| format!("{it} %"));
@@ -69,7 +64,7 @@ pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a Checkpoi
             status.compacted.to_string(),
             format_bytes(status.bytes),
             format_duration(Duration::from_micros(status.duration_us)),
-            calendar::format_age(age(status)),
+            format_age(age(status)),
         ]
     });
     let header = "id|commit|strategy|pages|changed|snooped|moved|size|time|age";
@@ -82,11 +77,12 @@ pub(crate) fn format_position(status: &CheckpointStatus) -> String {
 }
 
 pub(super) fn list(args: &DirArgs) -> anyhow::Result<Exit> {
-    let rows = rows(open(args)?.checkpoints());
+    let inspector = open(args)?;
+    let statuses = inspector.checkpoints().iter().map(Checkpoint::status);
+    let rows = Vec::from_iter(statuses.map(CheckpointRow::new));
+    let hint = "no checkpoints yet; take one with 'plurix cluster checkpoint now'";
     output::print_result(args.json, &rows, |rows| match rows[..] {
-        [] => {
-            output::print_line("no checkpoints yet; take one with 'plurix cluster checkpoint now'")
-        }
+        [] => output::print_line(hint),
         _ => print_table(rows),
     })
 }
@@ -144,10 +140,10 @@ pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
 }
 
 fn print_details(details: &CheckpointDetails) {
-    let status = &details.row.status;
+    let (status, cluster) = (&details.row.status, &details.cluster);
     let (id, commit, pages) = (status.id, status.commit, status.pages);
-    let date = calendar::format_date(Duration::from_millis(status.taken_at_ms));
-    let age = calendar::format_age(age(status));
+    let date = format_date(Duration::from_millis(status.taken_at_ms));
+    let age = format_age(age(status));
     let duration = format_duration(Duration::from_micros(status.duration_us));
     let [used, heap, written] = [pages * 4096, details.heap_bytes, status.bytes].map(format_bytes);
     let snooped = match status.snooped_percent {
@@ -158,14 +154,11 @@ fn print_details(details: &CheckpointDetails) {
         "checkpoint  {id}, {}\n\
          position    commit {commit} of generation {}, term {}\n\
          taken       {date}, {age} ago, in {duration}\n\
-         heap        {pages} pages, {used}, of {heap}",
-        status.strategy, status.generation, status.term
-    ));
-    output::print_line(format_args!(
-        "written     {written}: {} changed pages, {} compacted from older files\n\
+         heap        {pages} pages, {used}, of {heap}\n\
+         written     {written}: {} changed pages, {} compacted from older files\n\
          snooped     {snooped}\n\
-         cluster     {}",
-        status.changed, status.compacted, details.cluster
+         cluster     {cluster}",
+        status.strategy, status.generation, status.term, status.changed, status.compacted
     ));
     let rows = details.files.iter().map(|file| {
         let state = file.is_marked_damaged.then_some("damaged");
@@ -290,17 +283,16 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
             output::print_line(format_args!("checkpoint {id} is {state}{note}"));
         }
     })?;
-    if !verified.is_intact {
-        output::eprint_line(match has_damage {
-            true => "error: found damaged data; restore the listed files from a backup",
-            false => {
-                "error: a team cannot resume from this directory alone, because shards are \
-                      missing; restore a backup, or pass --local if other page servers store them"
-            }
-        });
-        return Ok(Exit::Failed);
+    if verified.is_intact {
+        return Ok(Exit::Done);
     }
-    Ok(Exit::Done)
+    output::eprint_line(if has_damage {
+        "error: found damaged data; restore the listed files from a backup"
+    } else {
+        "error: a team cannot resume from this directory alone, because shards are missing; \
+         restore a backup, or pass --local if other page servers store them"
+    });
+    Ok(Exit::Failed)
 }
 
 impl From<&FileVerification> for FileResult {

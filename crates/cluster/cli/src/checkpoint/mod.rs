@@ -4,7 +4,6 @@
 //!            now ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify
 //! ```
 
-pub(crate) mod calendar;
 mod listing;
 mod progress;
 
@@ -19,8 +18,8 @@ use crate::units::parse_duration;
 use crate::{Exit, output};
 use listing::print_table;
 pub(crate) use listing::{CheckpointRow, age_ms, describe_checkpoint, format_position};
-pub(crate) use progress::with_progress;
 use progress::with_spinner;
+pub(crate) use progress::{terminal_bar, with_progress};
 
 const EXAMPLES: &str = "\
 Examples:

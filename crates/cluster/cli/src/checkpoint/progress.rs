@@ -43,7 +43,7 @@ pub(super) fn with_spinner<T>(label: &'static str, work: impl FnOnce() -> T) -> 
     result
 }
 
-fn terminal_bar(label: &'static str, template: &str) -> Option<ProgressBar> {
+pub(crate) fn terminal_bar(label: &'static str, template: &str) -> Option<ProgressBar> {
     if !std::io::stderr().is_terminal() {
         return None;
     }

@@ -10,7 +10,6 @@ pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Stati
     plurix_launcher::join::join_running(address, options, report_wait)
 }
 
-/// Prints why the client is waiting.
 pub(crate) fn report_wait(error: &Error) {
     crate::output::eprint_line(format_args!("waiting for the page server: {error}"));
 }

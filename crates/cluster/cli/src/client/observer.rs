@@ -32,6 +32,16 @@ pub(crate) struct ObserverArgs {
     security: SecurityArgs,
 }
 
+/// Options of a command that inspects a heap and prints the result.
+#[derive(Debug, Args)]
+pub(crate) struct InspectArgs {
+    #[command(flatten)]
+    pub(crate) target: ObserverArgs,
+    /// Print JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
 impl ObserverArgs {
     /// Returns the address of the page server, and the credentials for authenticating to it.
     pub(crate) fn resolve(&self) -> anyhow::Result<(Address, Credentials)> {

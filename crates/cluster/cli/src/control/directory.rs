@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use clap::Args;
 use plurix::envelope::Format;
 use plurix::private;
 use plurix_launcher::lease::CONTROL_DIRECTORY;
@@ -46,12 +47,15 @@ pub(crate) struct Invocation {
 }
 
 /// A job's directory, as the user has named it.
-#[derive(Debug, Clone)]
-pub(super) struct Directory(pub(super) PathBuf);
+#[derive(Debug, Args)]
+pub(crate) struct Directory {
+    /// The job's directory, as in 'plurix run --dir DIR'.
+    pub(super) dir: PathBuf,
+}
 
 impl Directory {
     pub(super) fn path(&self, name: &str) -> PathBuf {
-        self.0.join(CONTROL_DIRECTORY).join(name)
+        self.dir.join(CONTROL_DIRECTORY).join(name)
     }
 
     pub(super) fn load<T: DeserializeOwned>(
@@ -101,7 +105,7 @@ impl Directory {
 
     /// Returns the job's record, with the state [`Lost`](State::Lost) if its run has vanished.
     pub(super) fn record(&self) -> anyhow::Result<Record> {
-        plurix_launcher::version::check(&self.0)?;
+        plurix_launcher::version::check(&self.dir)?;
         let (start, first) = (Instant::now(), self.load_record()?);
         let mut record = first.clone();
         while record.state.is_active() {
@@ -124,14 +128,14 @@ impl Directory {
     }
 
     fn load_record(&self) -> anyhow::Result<Record> {
-        let dir = self.0.display();
+        let dir = self.dir.display();
         match self.load(STATUS) {
             // Another NFS client has replaced the file.
             Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => {
                 std::thread::sleep(POLL_PERIOD);
                 Ok(self.load(STATUS)?)
             }
-            Err(error) if private::is_gone(&error) && self.0.is_dir() => bail!(
+            Err(error) if private::is_gone(&error) && self.dir.is_dir() => bail!(
                 "{dir} has no record of a job; it gets one when 'plurix run --dir {dir}' has \
                  started or resumed a program"
             ),
@@ -148,7 +152,7 @@ impl Directory {
     /// Returns the disk space that the directory occupies on this host, in bytes.
     pub(super) fn disk_bytes(&self) -> u64 {
         use std::os::unix::fs::MetadataExt as _;
-        let (mut directories, mut bytes) = (vec![self.0.clone()], 0);
+        let (mut directories, mut bytes) = (vec![self.dir.clone()], 0);
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 let Ok(metadata) = entry.metadata() else {

@@ -6,7 +6,6 @@ use std::os::unix::fs::MetadataExt as _;
 
 use clap::Args;
 
-use super::DirArgs;
 use super::directory::{Directory, OUTPUT, POLL_PERIOD};
 use crate::{Exit, output};
 
@@ -14,14 +13,14 @@ use crate::{Exit, output};
 #[group(skip)]
 pub(crate) struct Options {
     #[command(flatten)]
-    job: DirArgs,
+    job: Directory,
     /// Print new output until the job stops.
     #[arg(long, short)]
     follow: bool,
 }
 
 pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let directory = Directory(options.job.dir.clone());
+    let directory = &options.job;
     // The inode that was read last, and the offset in it. The files are opened again each time,
     // because an NFS client would not notice their growth.
     let mut position = None::<(u64, u64)>;
@@ -29,16 +28,14 @@ pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
         let is_last = !directory.record()?.state.is_active() || !options.follow;
         let files = Vec::from_iter(directory.open_log(OUTPUT).into_iter().flatten());
         let inode = |it: &File| it.metadata().map_or(0, |it| it.ino());
-        let known = files
-            .iter()
-            .position(|it| Some(inode(it)) == position.map(|it| it.0));
+        let last_inode = position.map(|it| it.0);
+        let known = files.iter().position(|it| Some(inode(it)) == last_inode);
         if position.is_none() && files.len() > 1 {
             output::eprint_line("warning: the directory keeps only the most recent output");
         }
         for file in &files[known.unwrap_or(0)..] {
-            let offset = position
-                .filter(|it| it.0 == inode(file))
-                .map_or(0, |it| it.1);
+            let previous = position.filter(|it| it.0 == inode(file));
+            let offset = previous.map_or(0, |it| it.1);
             let bytes = read_from(file, offset)?;
             if !output::print_bytes(&bytes) {
                 return Ok(Exit::Done);

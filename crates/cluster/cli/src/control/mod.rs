@@ -23,11 +23,10 @@ mod requests;
 mod resume;
 mod status;
 
-use std::path::PathBuf;
-
 use clap::{Args, Subcommand};
 
 use crate::Exit;
+use directory::Directory;
 pub(crate) use directory::Invocation;
 pub(crate) use publisher::{OutputTail, Publisher};
 pub(crate) use record::{Event, Execution, Method, Process, Record, State, unix_ms};
@@ -64,15 +63,9 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct DirArgs {
-    /// The job's directory, as in 'plurix run --dir DIR'.
-    dir: PathBuf,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct QueryArgs {
     #[command(flatten)]
-    job: DirArgs,
+    job: Directory,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -93,7 +86,8 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<Exit> {
 
 /// Returns the hosts and the `--ssh` option of the job in `dir`, as far as this host can read them.
 pub(crate) fn recorded_hosts(dir: &std::path::Path) -> (Vec<String>, Option<String>) {
-    let directory = directory::Directory(dir.to_owned());
+    let dir = dir.to_owned();
+    let directory = Directory { dir };
     let record = directory.load::<Record>(directory::STATUS);
     let mut options = directory.invocation().into_iter().flat_map(|it| it.options);
     let ssh = options.find_map(|it| Some(it.to_str()?.strip_prefix("--ssh=")?.to_owned()));
@@ -102,14 +96,11 @@ pub(crate) fn recorded_hosts(dir: &std::path::Path) -> (Vec<String>, Option<Stri
 
 /// Quotes a word for the shell, if necessary.
 pub(crate) fn quote(word: &std::ffi::OsStr) -> String {
-    let (word, is_plain) = (word.to_string_lossy(), |it: char| {
-        it.is_alphanumeric() || "%+,-./:=@_".contains(it)
-    });
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.into(),
-        false => format!(
-            "'{}'",
-            word.replace('\'', r"'\''").replace(char::is_control, " ")
-        ),
+    let word = word.to_string_lossy();
+    let is_plain = |it: char| it.is_alphanumeric() || "%+,-./:=@_".contains(it);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.into();
     }
+    let escaped = word.replace('\'', r"'\''").replace(char::is_control, " ");
+    format!("'{escaped}'")
 }

@@ -50,10 +50,8 @@ impl OutputTail {
     }
 
     pub(crate) fn push(&self, entry: &Entry) {
-        let (tail, start) = (
-            &mut *lock(&self.0),
-            entry.bytes.len().saturating_sub(TAIL_BYTES),
-        );
+        let tail = &mut *lock(&self.0);
+        let start = entry.bytes.len().saturating_sub(TAIL_BYTES);
         let bytes = entry.bytes[start..].to_vec();
         tail.bytes += bytes.len();
         tail.entries.push_back(Entry { bytes, ..*entry });
@@ -90,7 +88,8 @@ impl Publisher {
         tail: OutputTail,
         continued: impl FnOnce(Record) -> Record,
     ) -> io::Result<Self> {
-        let directory = Directory(std::path::absolute(dir)?);
+        let absolute = std::path::absolute(dir)?;
+        let directory = Directory { dir: absolute };
         if lock(&tail.0).is_new_job {
             // The directory does not exist unless the earlier job's data was deleted by hand.
             let _ = std::fs::remove_dir_all(directory.path(""));
@@ -106,12 +105,11 @@ impl Publisher {
         let lost = lost.map(|it| (it.updated_unix_ms, Event::End { state: State::Lost }));
         let (record, owner) = (continued(previous.unwrap_or_default()), Owner::current());
         let host = owner.host.clone();
+        let start = (unix_ms(), Event::Start { host });
         let mut writer = Writer {
             next_sequence: record.next_sequence,
             shared: Arc::new(Mutex::new(Shared {
-                events: Vec::from_iter(
-                    lost.into_iter().chain([(unix_ms(), Event::Start { host })]),
-                ),
+                events: lost.into_iter().chain([start]).collect(),
                 record,
                 ..Shared::default()
             })),
@@ -166,10 +164,9 @@ impl Writer {
         loop {
             let mut shared = lock(&self.shared);
             let (mut record, events) = (shared.record.clone(), std::mem::take(&mut shared.events));
-            let is_due = std::mem::take(&mut shared.is_urgent)
-                || self
-                    .updated_at
-                    .is_none_or(|it| it.elapsed() + PERIOD > UPDATE_PERIOD);
+            let is_stale = |it: Instant| it.elapsed() + PERIOD > UPDATE_PERIOD;
+            let is_urgent = std::mem::take(&mut shared.is_urgent);
+            let is_due = is_urgent || self.updated_at.is_none_or(is_stale);
             drop(shared);
             let (sequence, is_last) = (self.next_sequence, !record.state.is_active());
             let mut result = self.write_logs(events);
@@ -198,17 +195,14 @@ impl Writer {
             if entry.sequence >= self.next_sequence {
                 self.next_sequence = entry.sequence + 1;
                 output.extend(&entry.bytes);
-                let text = entry
-                    .is_diagnostic
-                    .then(|| String::from_utf8_lossy(&entry.bytes).into());
-                events.extend(text.map(|text| (unix_ms(), Event::Message { text })));
+                if entry.is_diagnostic {
+                    let text = String::from_utf8_lossy(&entry.bytes).into();
+                    events.push((unix_ms(), Event::Message { text }));
+                }
             }
         }
-        let lines = String::from_iter(
-            events
-                .iter()
-                .map(|it| format!("{}\n", serde_json::json!(it))),
-        );
+        let line = |event| format!("{}\n", serde_json::json!(event));
+        let lines = String::from_iter(events.iter().map(line));
         let logs = [(OUTPUT, &output[..]), (EVENTS, lines.as_bytes())].into_iter();
         (logs.filter(|it| !it.1.is_empty())).try_for_each(|it| self.directory.append(it.0, it.1))
     }

@@ -134,7 +134,6 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Returns the record of a new job.
     pub(crate) fn new(command: String) -> Self {
         Self {
             command,
@@ -144,13 +143,10 @@ impl Record {
 
     /// Takes over the totals of the `previous` run, and its command unless this one `is_explicit`.
     pub(crate) fn continue_from(&mut self, previous: Self, is_explicit: bool) {
-        let new = std::mem::take(self);
+        if !is_explicit {
+            self.command = previous.command;
+        }
         *self = Self {
-            command: if is_explicit {
-                new.command
-            } else {
-                previous.command
-            },
             checkpoints: previous.checkpoints,
             checkpoint_cost_ms: previous.checkpoint_cost_ms,
             checkpointing_ms: previous.checkpointing_ms,
@@ -160,7 +156,7 @@ impl Record {
             repeated_ms: previous.repeated_ms,
             execution: previous.execution,
             next_sequence: previous.next_sequence,
-            ..new
+            ..std::mem::take(self)
         };
     }
 }
@@ -169,29 +165,18 @@ impl Record {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(crate) enum Event {
-    Start {
-        host: String,
-    },
-    End {
-        state: State,
-    },
-    Checkpoint {
-        number: u64,
-        duration_ms: u64,
-    },
+    /// A run starts.
+    Start { host: String },
+    /// A run ends.
+    End { state: State },
+    /// A checkpoint has been stored.
+    Checkpoint { number: u64, duration_ms: u64 },
     /// The program continues from an earlier state.
-    Recovery {
-        failed_unix_ms: u64,
-        lost_ms: u64,
-    },
+    Recovery { failed_unix_ms: u64, lost_ms: u64 },
     /// A process of the program has ended.
-    Process {
-        name: String,
-        duration_ms: u64,
-    },
-    Message {
-        text: String,
-    },
+    Process { name: String, duration_ms: u64 },
+    /// A warning or a report from Plurix.
+    Message { text: String },
 }
 
 /// Returns the time since the Unix epoch.

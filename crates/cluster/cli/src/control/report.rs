@@ -4,7 +4,6 @@ use std::io::{BufRead as _, BufReader};
 
 use clap::Args;
 
-use super::DirArgs;
 use super::directory::{Directory, EVENTS};
 use super::record::{Event, State};
 use super::status::Summary;
@@ -17,15 +16,15 @@ use crate::{Exit, output};
 #[group(skip)]
 pub(crate) struct Options {
     #[command(flatten)]
-    job: DirArgs,
+    job: Directory,
     /// The file to write: .html, .svg, or .json for ui.perfetto.dev.
     #[arg(long, short, value_name = "FILE", default_value = "report.html")]
     output: TimelineFile,
 }
 
 pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let directory = Directory(options.job.dir.clone());
-    let summary = Summary::new(&directory, directory.record()?);
+    let directory = &options.job;
+    let summary = Summary::new(directory, directory.record()?);
     let files = directory.open_log(EVENTS).into_iter().flatten();
     let lines = files.flat_map(|it| BufReader::new(it).split(b'\n').map_while(Result::ok));
     // A crash can leave an incomplete line.
@@ -41,24 +40,20 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
     let (time, record) = (Timestamp::from_millis, &summary.record);
     let begin = events.first().map_or(record.updated_unix_ms, |it| it.0);
     let (mut timeline, mut history) = (Timeline::new(time(begin)), Vec::new());
+    // Show these lanes even if they stay empty.
     for lane in [Lane::Job, Lane::Checkpoints, Lane::Repeated] {
-        timeline.close(lane, time(begin));
+        timeline.track(lane);
     }
     for (at, event) in events {
         let until_now = |duration_ms| time(at.saturating_sub(duration_ms))..time(at);
         let text = match event {
             Event::Start { host } => {
-                timeline.switch(
-                    Lane::Job,
-                    SpanKind::Running,
-                    &host,
-                    time(at),
-                    Details::new(),
-                );
+                let track = timeline.track(Lane::Job);
+                track.switch(SpanKind::Running, &host, time(at), Details::new());
                 format!("a run starts on {host}")
             }
             Event::End { state } => {
-                timeline.close(Lane::Job, time(at));
+                timeline.track(Lane::Job).close(time(at));
                 match state {
                     State::Finished => "the job finishes",
                     State::Failed => "the run fails",
@@ -72,16 +67,13 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
                 duration_ms,
             } => {
                 let name = format!("checkpoint {number}");
-                timeline.span(
-                    Lane::Checkpoints,
-                    SpanKind::Running,
-                    name,
-                    until_now(duration_ms),
-                );
+                let track = timeline.track(Lane::Checkpoints);
+                track.span(SpanKind::Running, &name, until_now(duration_ms));
                 continue;
             }
             Event::Process { name, duration_ms } => {
-                timeline.span(Lane::Job, SpanKind::Reported, name, until_now(duration_ms));
+                let track = timeline.track(Lane::Job);
+                track.span(SpanKind::Reported, &name, until_now(duration_ms));
                 continue;
             }
             Event::Recovery {
@@ -89,9 +81,10 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
                 lost_ms,
             } => {
                 let (lost, failed) = (format_span(lost_ms), time(failed_unix_ms));
-                timeline.mark(Lane::Job, MarkKind::Kill, "failure", failed, Details::new());
-                let repetition = time(at)..time(at + lost_ms);
-                timeline.span(Lane::Repeated, SpanKind::Recovery, lost.clone(), repetition);
+                let track = timeline.track(Lane::Job);
+                track.mark(MarkKind::Kill, "failure", failed, Details::new());
+                let track = timeline.track(Lane::Repeated);
+                track.span(SpanKind::Recovery, &lost, time(at)..time(at + lost_ms));
                 format!("the program recovers, and repeats {lost} of work")
             }
             Event::Message { text } => text.trim_end().to_owned(),
@@ -100,11 +93,8 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
         history.push(format!("{}  {text}", humantime::format_rfc3339_seconds(at)));
     }
     let text = [summary.lines().join("\n"), history.join("\n")].join("\n\n");
-    let title = format!(
-        "{}: {}",
-        record.command.replace(": ", " "),
-        summary.headline()
-    );
+    let command = record.command.replace(": ", " ");
+    let title = format!("{command}: {}", summary.headline());
     timeline.finish(time(record.updated_unix_ms), title, Some(text));
     timeline
 }

@@ -9,7 +9,7 @@ use plurix_launcher::UserRequest;
 use super::directory::{Directory, POLL_PERIOD, REQUESTS};
 use super::record::{Method, Record, State, unix_ms};
 use super::status::{Summary, describe_state, describe_transfer};
-use super::{DirArgs, QueryArgs, quote};
+use super::{QueryArgs, quote};
 use crate::units::format_span;
 use crate::{Exit, output};
 
@@ -34,7 +34,7 @@ fn send(
     is_answered: impl Fn(&Record) -> bool,
 ) -> anyhow::Result<Record> {
     let sent = directory.append(REQUESTS, request.as_bytes());
-    sent.with_context(|| format!("cannot write to {}", directory.0.display()))?;
+    sent.with_context(|| format!("cannot write to {}", directory.dir.display()))?;
     let mut reported_at = Instant::now();
     loop {
         let record = directory.record()?;
@@ -58,7 +58,7 @@ fn send(
 }
 
 pub(super) fn checkpoint(options: &QueryArgs) -> anyhow::Result<Exit> {
-    let directory = Directory(options.job.dir.clone());
+    let directory = &options.job;
     let mut record = directory.record()?;
     if record.state.is_active() {
         match (record.method, &record.obstacle) {
@@ -70,23 +70,14 @@ pub(super) fn checkpoint(options: &QueryArgs) -> anyhow::Result<Exit> {
         // The ids increase, because the record keeps the highest.
         let id = unix_ms() * 4096 + plurix_launcher::random() % 4096;
         let is_answered = |it: &Record| it.answers.contains_key(&id);
-        record = send(
-            &directory,
-            &record,
-            &format!("{CHECKPOINT}{id}\n"),
-            is_answered,
-        )?;
+        let request = format!("{CHECKPOINT}{id}\n");
+        record = send(directory, &record, &request, is_answered)?;
         match record.answers.get(&id) {
             Some(Some(error)) => bail!("there is no new checkpoint: {error}"),
             Some(None) => {
-                let number = record.checkpoints;
-                let print =
-                    |_: &_| output::print_line(format_args!("checkpoint {number} is stored"));
-                return output::print_result(
-                    options.json,
-                    &Summary::new(&directory, record),
-                    print,
-                );
+                let text = format!("checkpoint {} is stored", record.checkpoints);
+                let summary = Summary::new(directory, record);
+                return output::print_result(options.json, &summary, |_| output::print_line(text));
             }
             None => {}
         }
@@ -97,17 +88,14 @@ pub(super) fn checkpoint(options: &QueryArgs) -> anyhow::Result<Exit> {
 #[derive(Debug, clap::Args)]
 pub(crate) struct StopOptions {
     #[command(flatten)]
-    job: DirArgs,
+    job: Directory,
     /// Stop the job even if it cannot take a checkpoint now.
     #[arg(long, short)]
     force: bool,
 }
 
 pub(super) fn stop(options: &StopOptions) -> anyhow::Result<Exit> {
-    let (directory, dir) = (
-        Directory(options.job.dir.clone()),
-        quote(options.job.dir.as_os_str()),
-    );
+    let (directory, dir) = (&options.job, quote(options.job.dir.as_os_str()));
     let mut record = directory.record()?;
     let was_active = record.state.is_active();
     if was_active {
@@ -118,7 +106,7 @@ pub(super) fn stop(options: &StopOptions) -> anyhow::Result<Exit> {
                 format_span(record.at_risk_ms)
             );
         }
-        record = send(&directory, &record, STOP, |_| false)?;
+        record = send(directory, &record, STOP, |_| false)?;
     }
     ensure!(
         record.state != State::Lost || record.hosts.is_empty(),
@@ -131,10 +119,7 @@ pub(super) fn stop(options: &StopOptions) -> anyhow::Result<Exit> {
          resume', and then stop it"
     );
     let is_saved = record.at_risk_ms == 0 && !matches!(record.state, State::Lost | State::Failed);
-    output::print_line(Summary::new(&directory, record).headline());
-    Ok(if is_saved || !was_active {
-        Exit::Done
-    } else {
-        Exit::Failed
-    })
+    output::print_line(Summary::new(directory, record).headline());
+    let is_ok = is_saved || !was_active;
+    Ok(if is_ok { Exit::Done } else { Exit::Failed })
 }

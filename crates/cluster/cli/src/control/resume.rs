@@ -10,9 +10,9 @@ use clap::Args;
 use plurix_launcher::lease::CONTROL_DIRECTORY;
 
 use super::directory::{Directory, Invocation};
+use super::quote;
 use super::record::State;
 use super::status::describe_state;
-use super::{DirArgs, quote};
 use crate::arguments::job::Job;
 use crate::executable::Intent;
 use crate::{Exit, output, run};
@@ -20,7 +20,7 @@ use crate::{Exit, output, run};
 #[derive(Debug, Args)]
 pub(crate) struct ResumeOptions {
     #[command(flatten)]
-    job: DirArgs,
+    job: Directory,
     /// In a Slurm batch job, stop before the time limit and requeue the job until it is done.
     #[arg(long)]
     requeue: bool,
@@ -29,14 +29,14 @@ pub(crate) struct ResumeOptions {
 #[derive(Debug, Args)]
 pub(crate) struct CleanOptions {
     #[command(flatten)]
-    job: DirArgs,
+    job: Directory,
     /// Delete an unfinished job, with all of its work. The program's files stay as they are.
     #[arg(long, short)]
     force: bool,
 }
 
 pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
-    let directory = Directory(options.job.dir.clone());
+    let directory = &options.job;
     let record = directory.record()?;
     // A requeued job may start before its previous run counts as lost. The lease then decides.
     ensure!(
@@ -44,7 +44,7 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
         "the job is already {}",
         describe_state(&record)
     );
-    let (invocation, dir) = (directory.invocation()?, directory.0.canonicalize()?);
+    let (invocation, dir) = (directory.invocation()?, directory.dir.canonicalize()?);
     // The files of a copy must not be confused with those of the original.
     ensure!(
         invocation.dir == dir,
@@ -54,24 +54,17 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
         dir.display(),
         record.command
     );
-    let working = &invocation.working_directory;
-    std::env::set_current_dir(working).with_context(|| {
-        format!(
-            "cannot enter the job's working directory {}",
-            working.display()
-        )
-    })?;
+    let working = invocation.working_directory.display();
+    std::env::set_current_dir(&invocation.working_directory)
+        .with_context(|| format!("cannot enter the job's working directory {working}"))?;
     let mut job = prepare(invocation, &dir, options.requeue.then_some("--requeue"))?;
     job.program.intent = Intent::Resume;
     run::run(job.program, job.cluster, &job.matches)
 }
 
 pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
-    let (directory, dir) = (
-        Directory(options.job.dir.clone()),
-        quote(options.job.dir.as_os_str()),
-    );
-    let (record, path) = (directory.record()?, directory.0.canonicalize()?);
+    let (directory, dir) = (&options.job, quote(options.job.dir.as_os_str()));
+    let (record, path) = (directory.record()?, directory.dir.canonicalize()?);
     ensure!(
         !record.state.is_active(),
         "the job is {}; stop it first with 'plurix stop {dir}'",
@@ -117,7 +110,6 @@ fn prepare(invocation: Invocation, dir: &Path, extra: Option<&str>) -> anyhow::R
     }
     let line = [OsString::from("--dir"), dir.into()].into_iter();
     let line = line.chain(invocation.options).chain(extra.map(Into::into));
-    Ok(Job::parse(
-        line.chain(["--".into()]).chain(invocation.command),
-    )?)
+    let line = line.chain(["--".into()]).chain(invocation.command);
+    Ok(Job::parse(line)?)
 }

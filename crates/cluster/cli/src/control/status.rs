@@ -41,7 +41,7 @@ pub(super) struct Summary {
 impl Summary {
     pub(super) fn new(directory: &Directory, mut record: Record) -> Self {
         (record.answers, record.execution) = Default::default();
-        let dir = quote(directory.0.as_os_str());
+        let dir = quote(directory.dir.as_os_str());
         let (cause, remedy) = find_problem(&record, &dir).unzip();
         let run_ms = (record.work_ms + record.repeated_ms).max(1);
         // The other hosts may have the directory on their own disks.
@@ -97,46 +97,35 @@ impl Summary {
         }
         let mut work = format_span(record.work_ms);
         if !self.is_protected {
-            work += &format!(
-                ", of which a failure loses {}",
-                format_span(record.at_risk_ms)
-            );
+            let at_risk = format_span(record.at_risk_ms);
+            work += &format!(", of which a failure loses {at_risk}");
         }
-        let next = record
-            .next_checkpoint_ms
-            .filter(|_| record.state == State::Running);
-        let next = match (record.transfer, next.filter(|_| record.obstacle.is_none())) {
+        let is_scheduled = record.state == State::Running && record.obstacle.is_none();
+        let next = record.next_checkpoint_ms.filter(|_| is_scheduled);
+        let next = match (record.transfer, next) {
             (Some(transfer), _) => format!("; {}", describe_transfer(transfer)),
             (None, Some(ms)) => format!("; the next is due in {}", format_span(ms)),
             (None, None) => String::new(),
         };
-        let overhead = self.overhead_percent;
+        let percent = self.overhead_percent;
+        let overhead = format!("checkpoints were in progress for {percent:.1} % of the time");
+        let repeated = format_span(record.repeated_ms);
         let failures = match record.recoveries {
             0 => "none".to_owned(),
-            count => format!(
-                "{count}; {} of work repeated",
-                format_span(record.repeated_ms)
-            ),
+            count => format!("{count}; {repeated} of work repeated"),
         };
         rows.extend([
             ("command", record.command.clone()),
             ("state", describe_state(record)),
             ("work", work),
             ("checkpoints", format!("{}{next}", record.checkpoints)),
-            (
-                "overhead",
-                format!("checkpoints were in progress for {overhead:.1} % of the time"),
-            ),
+            ("overhead", overhead),
             ("recoveries", failures),
             ("disk space", format_bytes(self.disk_bytes)),
         ]);
-        let rows = rows
-            .into_iter()
-            .map(|(name, text)| format!("{name:14} {text}"));
-        [self.headline(), String::new()]
-            .into_iter()
-            .chain(rows)
-            .collect()
+        let mut lines = vec![self.headline(), String::new()];
+        lines.extend(rows.iter().map(|(name, text)| format!("{name:14} {text}")));
+        lines
     }
 }
 
@@ -176,6 +165,7 @@ fn find_problem(record: &Record, dir: &str) -> Option<(String, String)> {
 pub(super) fn describe_state(record: &Record) -> String {
     let (host, pid) = (&record.owner.host, record.owner.pid);
     let age = format_span(unix_ms().saturating_sub(record.updated_unix_ms));
+    let error = record.error.as_deref().unwrap_or("");
     let place = match &record.hosts[..] {
         [] => format!("on {host} (process {pid})"),
         hosts => format!("on {} (process {pid} on {host})", hosts.join(", ")),
@@ -185,10 +175,7 @@ pub(super) fn describe_state(record: &Record) -> String {
         State::Starting => format!("starting {place}"),
         State::Running => format!("running {place}"),
         State::Stopped => format!("stopped {age} ago"),
-        State::Failed => format!(
-            "failed {age} ago: {}",
-            record.error.as_deref().unwrap_or("")
-        ),
+        State::Failed => format!("failed {age} ago: {error}"),
         State::Lost if record.hosts.is_empty() => {
             format!("killed or suspended; it last ran {age} ago {place}")
         }
@@ -207,27 +194,24 @@ pub(crate) fn describe_transfer(transfer: Transfer) -> String {
 }
 
 pub(super) fn status(options: &QueryArgs) -> anyhow::Result<Exit> {
-    let directory = Directory(options.job.dir.clone());
-    let summary = Summary::new(&directory, directory.record()?);
+    let summary = Summary::new(&options.job, options.job.record()?);
     output::print_result(options.json, &summary, |it| {
         output::print_line(it.lines().join("\n"))
     })
 }
 
 pub(super) fn top(options: &TopOptions) -> anyhow::Result<Exit> {
-    let directory = Directory(options.query.job.dir.clone());
+    let directory = &options.query.job;
     let start = match std::io::stdout().is_terminal() && !options.once {
         true => format!("{}{}", Clear(ClearType::All), MoveTo(0, 0)),
         false => String::new(),
     };
     loop {
-        let summary = Summary::new(&directory, directory.record()?);
+        let summary = Summary::new(directory, directory.record()?);
         let processes = &summary.record.processes;
         let rows = processes.iter().map(|it| {
-            let (cpu, memory) = (
-                format!("{} %", it.cpu_percent),
-                format_bytes(it.resident_bytes),
-            );
+            let cpu = format!("{} %", it.cpu_percent);
+            let memory = format_bytes(it.resident_bytes);
             vec![it.pid.to_string(), it.name.clone(), cpu, memory]
         });
         let table = (!processes.is_empty()).then(|| table::format("pid|process|CPU|memory", rows));

@@ -112,14 +112,10 @@ impl Inputs {
 
     /// Replaces the number of workers with that of the `original` run.
     pub(crate) fn adopt_workers(&mut self, original: &Self) {
-        let theirs = original
-            .values
-            .get(OPTIONS)
-            .and_then(|it| it.split_once(' '));
-        let ours = self.values.get(OPTIONS).and_then(|it| it.split_once(' '));
+        let [theirs, ours] = [original, self].map(|it| it.values.get(OPTIONS)?.split_once(' '));
         if let Some(((workers, _), (_, rest))) = theirs.zip(ours) {
-            self.values
-                .insert(OPTIONS.to_owned(), format!("{workers} {rest}"));
+            let options = format!("{workers} {rest}");
+            self.values.insert(OPTIONS.to_owned(), options);
         }
     }
 

@@ -10,7 +10,6 @@ pub(crate) mod native;
 mod options;
 mod stdin;
 
-use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -19,12 +18,12 @@ use plurix::{Ptr, Station, Transaction, plain};
 use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
 use plurix_jobs::native::{NativeState, make_resumable, suspension};
 use plurix_jobs::{
-    JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,
-    submit_with,
+    JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy, submit,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::control::OutputTail;
+use crate::output::eprint_line;
 use delivery::Delivery;
 use inputs::Inputs;
 use native::Native;
@@ -66,23 +65,18 @@ fn load_json<T: DeserializeOwned>(
 
 /// The [`App`] that submits an executable as a job and monitors it.
 pub(crate) struct JobApp {
+    options: Options,
     submission: Submission,
     /// The inputs of this command.
     inputs: Inputs,
     /// The inputs as the heap records them.
     stored: Inputs,
-    /// The value of `--workers`, if it was given.
-    workers: Option<u16>,
     number: u64,
     output: Delivery,
     waits: WaitReporter,
     /// Set if the executable is not linked with Plurix.
     native: Option<Native>,
-    is_quiet: bool,
-    is_temporary: bool,
     local_directory: Option<PathBuf>,
-    is_heap_copied: bool,
-    intent: Intent,
     /// The size of the streams at the latest poll, and the time until which they count as fast.
     streamed: (u64, Instant),
 }
@@ -98,26 +92,23 @@ impl JobApp {
         let input_file = native.as_ref().and_then(Native::input_file);
         let inputs = Inputs::collect(&submission, &bytes, input_file, !start.is_temporary);
         Ok(Self {
+            options: options.clone(),
             stored: inputs.clone(),
             inputs,
             submission,
-            workers: start.workers,
             number: 0,
             output: Delivery::new(options)?,
             waits: WaitReporter::default(),
             native,
-            is_quiet: options.is_quiet,
-            is_temporary: start.is_temporary,
             local_directory: None,
-            is_heap_copied: options.is_heap_copied,
-            intent: options.intent,
             streamed: (0, Instant::now()),
         })
     }
 
     fn spool(&self, station: &mut Station, number: u64) -> plurix::Result<()> {
+        let is_wanted = !self.options.is_heap_copied;
         let mut directory = self.local_directory.iter();
-        directory.try_for_each(|it| NativeState::spool(station, number, it, !self.is_heap_copied))
+        directory.try_for_each(|it| NativeState::spool(station, number, it, is_wanted))
     }
 
     /// Cancels the job, and deletes the backups of its files.
@@ -131,9 +122,17 @@ impl JobApp {
     }
 
     fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
-        match self.is_temporary && self.native.is_some() {
+        match self.options.start.is_temporary && self.native.is_some() {
             true => self.discard(station),
             false => Ok(()),
+        }
+    }
+
+    /// Adds the job's output to `report`, if that output was captured.
+    fn add_output(&mut self, report: Report) -> Report {
+        match self.output.captured.take() {
+            Some(output) => report.with("output", output),
+            None => report,
         }
     }
 }
@@ -148,10 +147,9 @@ fn to_app_error(error: JobError) -> AppError {
 impl App for JobApp {
     fn root(&self) -> &'static str {
         // A job that is discarded does not count as resumed.
-        if self.intent == Intent::Discard {
-            ""
-        } else {
-            NAME
+        match self.options.intent {
+            Intent::Discard => "",
+            _ => NAME,
         }
     }
 
@@ -173,7 +171,7 @@ impl App for JobApp {
             let inputs: Inputs = load_json(tx, INPUTS, record.inputs)?;
             Ok(Some((record.number, inputs)))
         })?;
-        if self.intent == Intent::Discard {
+        if self.options.intent == Intent::Discard {
             self.number = existing.as_ref().map_or(0, |it| it.0);
             return existing.map_or(Ok(()), |_| self.discard(station));
         }
@@ -181,10 +179,11 @@ impl App for JobApp {
             Some((number, original)) => {
                 let job = find(station, number).map_err(to_app_error)?;
                 let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
-                if self.workers.is_none_or(|it| usize::from(it) == job.workers) {
+                let workers = self.options.start.workers;
+                if workers.is_none_or(|it| usize::from(it) == job.workers) {
                     self.inputs.adopt_workers(&original);
                 }
-                if self.intent == Intent::Resume {
+                if self.options.intent == Intent::Resume {
                     self.inputs.adopt_variables(&original);
                 }
                 let is_resumable = job.language == Language::Native && job.state == State::Running;
@@ -196,11 +195,10 @@ impl App for JobApp {
                     }
                 }
                 for path in changed {
-                    let _ = writeln!(
-                        io::stderr().lock(),
+                    eprint_line(format_args!(
                         "warning: {path} has changed since the job started; the job continues with \
                          its stored copy, so use a new --dir to run the new one"
-                    );
+                    ));
                 }
                 if let Some(input) = self.inputs.difference(&original, ended) {
                     return Err(AppError::Input(format!(
@@ -209,12 +207,11 @@ impl App for JobApp {
                     )));
                 }
                 if is_resumable && usize::from(self.submission.workers) > job.workers {
-                    let _ = writeln!(
-                        io::stderr().lock(),
+                    eprint_line(format_args!(
                         "warning: the job was started for {} station(s), and uses the others only \
                          as spares; use a new --dir to run it on more",
                         job.workers
-                    );
+                    ));
                 }
                 self.spool(station, number)?;
                 if let Some(native) = &mut self.native {
@@ -223,7 +220,7 @@ impl App for JobApp {
                 self.stored = original;
                 number
             }
-            None if self.intent == Intent::Resume => {
+            None if self.options.intent == Intent::Resume => {
                 let text = "the job's data is missing; start it again with 'plurix run'";
                 return Err(AppError::Input(text.to_owned()));
             }
@@ -231,25 +228,25 @@ impl App for JobApp {
                 self.output.tail.iter().for_each(OutputTail::on_new_job);
                 self.stored = self.inputs.clone();
                 let save_record = |tx: &mut Transaction<'_>, number| {
-                    self.native
-                        .iter()
-                        .try_for_each(|it| it.on_create(tx, number))?;
+                    if let Some(native) = &self.native {
+                        native.on_create(tx, number)?;
+                    }
                     let inputs = store_json(tx, INPUTS, &self.stored)?;
                     let record = tx.alloc(JobRecord { number, inputs })?;
                     tx.set_root(NAME, record)
                 };
-                submit_with(station, &self.submission, save_record).map_err(to_app_error)?
+                submit(station, &self.submission, save_record).map_err(to_app_error)?
             }
         };
         // When `setup` is repeated after a lost session, keep the read position, so that no output
         // is printed twice.
         if self.output.reader.number() != self.number {
-            if !self.is_temporary {
+            if !self.options.start.is_temporary {
                 station.transaction(|tx| make_resumable(tx, self.number))?;
             }
             self.spool(station, self.number)?;
             self.output.attach(station, self.number)?;
-            if self.is_quiet {
+            if self.options.is_quiet {
                 self.output.reader.omit_recoveries();
             }
         }
@@ -257,7 +254,7 @@ impl App for JobApp {
     }
 
     fn resume(&mut self, station: &mut Station, _: u32) -> Result<Option<u64>, AppError> {
-        if self.intent == Intent::Discard {
+        if self.options.intent == Intent::Discard {
             return Ok(None);
         }
         // The stations spread the job's workers among themselves.
@@ -267,13 +264,11 @@ impl App for JobApp {
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
-        if self.intent == Intent::Discard {
+        if self.options.intent == Intent::Discard {
             return Ok(Progress::default());
         }
         let job = poll(station, self.number).map_err(to_app_error)?;
-        let is_suspended = station
-            .transaction(|tx| suspension(tx, self.number))?
-            .is_some();
+        let suspension = station.transaction(|tx| suspension(tx, self.number))?;
         let printed = self.output.print(station);
         if let Err(AppError::File { .. }) = printed {
             self.discard_if_temporary(station)?;
@@ -289,22 +284,19 @@ impl App for JobApp {
         }
         if self.inputs.forget_outputs(&mut self.stored) {
             station.transaction(|tx| {
-                let (record, inputs) = (
-                    tx.root::<JobRecord>(NAME)?,
-                    store_json(tx, INPUTS, &self.stored)?,
-                );
+                let record = tx.root::<JobRecord>(NAME)?;
+                let inputs = store_json(tx, INPUTS, &self.stored)?;
                 let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
                 tx.free(old)
             })?;
         }
         if let Some(report) = self.waits.report(self.number, job.waiting.as_deref()) {
-            let _ = writeln!(io::stderr().lock(), "{report}");
+            eprint_line(report);
         }
-        let (state, checkpoints) = (job.state, job.progress_count);
-        let has_ended = state != State::Running || is_suspended;
-        let done = checkpoints + u64::from(has_ended && is_printed);
+        let checkpoints = job.progress_count;
+        let has_ended = job.state != State::Running || suspension.is_some();
         Ok(Progress {
-            done,
+            done: checkpoints + u64::from(has_ended && is_printed),
             total: checkpoints + 1,
             unit: match job.language {
                 Language::Native => "checkpoints plus exit",
@@ -319,7 +311,7 @@ impl App for JobApp {
     }
 
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
-        if self.intent == Intent::Discard {
+        if self.options.intent == Intent::Discard {
             return Ok(Report::default());
         }
         self.output.close(station)?;
@@ -328,14 +320,11 @@ impl App for JobApp {
                 .with("exit_code", code)
                 .with("state", "suspended");
             report.exit_code = Some(code);
-            return Ok(match self.output.captured.take() {
-                Some(output) => report.with("output", output),
-                None => report,
-            });
+            return Ok(self.add_output(report));
         }
         let job = find(station, self.number).map_err(to_app_error)?;
         if let Some(failure) = &job.failure {
-            let _ = writeln!(io::stderr().lock(), "{failure}");
+            eprint_line(failure);
         } else if job.exit_code == 0 {
             self.output.check_intact()?;
         }
@@ -350,13 +339,10 @@ impl App for JobApp {
             report = report.with("checkpoints", job.progress_count);
         }
         report.exit_code = Some(job.exit_code);
-        if job.language == Language::Native && !self.is_temporary {
+        if job.language == Language::Native && !self.options.start.is_temporary {
             // A failure costs only disk space.
             report.final_commit = plurix_jobs::collect_now(station, self.number).ok();
         }
-        Ok(match self.output.captured.take() {
-            Some(output) => report.with("output", output),
-            None => report,
-        })
+        Ok(self.add_output(report))
     }
 }

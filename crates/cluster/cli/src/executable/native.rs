@@ -1,5 +1,6 @@
 //! The client of a job that runs an unmodified executable. It forwards standard input and signals.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,13 +41,10 @@ impl Native {
         is_attached: bool,
         start: &StartOptions,
     ) -> Result<Self, AppError> {
-        let is_descriptor = |it: &&std::ffi::OsString| {
-            let number = it
-                .to_str()
-                .and_then(|it| it.rsplit_once("/dev/fd/")?.1.parse::<u32>().ok());
-            number.is_some_and(|it| it > 2)
-        };
-        if let Some(argument) = submission.arguments.iter().find(is_descriptor) {
+        let descriptor =
+            |it: &OsString| it.to_str()?.rsplit_once("/dev/fd/")?.1.parse::<u32>().ok();
+        let mut arguments = submission.arguments.iter();
+        if let Some(argument) = arguments.find(|it| descriptor(it) > Some(2)) {
             return Err(AppError::Input(format!(
                 "{} names a file descriptor, but a job inherits only the standard streams; use a \
                  file or standard input instead of process substitution",
@@ -71,11 +69,10 @@ impl Native {
                 None => Invalidation::Adaptive,
             },
         };
-        let bundle =
-            executable.map(|it| plurix_native::bundle(&submission.path, it, &input, options));
-        submission.bundle = bundle
-            .transpose()
-            .map_err(|it| AppError::Input(it.to_string()))?;
+        if let Some(executable) = executable {
+            let bundle = plurix_native::bundle(&submission.path, executable, &input, options);
+            submission.bundle = Some(bundle.map_err(|it| AppError::Input(it.to_string()))?);
+        }
         submission.input = stored;
         submission.workers = start.workers.or(start.stations).unwrap_or(1);
         let signals = [SIGUSR1, SIGUSR2].map(|signal| {
@@ -153,9 +150,8 @@ impl Native {
             return Ok(());
         }
         self.input.close_after(station, number, self.end_delay)?;
-        self.input
-            .forward(station, number, Duration::ZERO, true)
-            .map_err(to_app_error)
+        let forwarded = self.input.forward(station, number, Duration::ZERO, true);
+        forwarded.map_err(to_app_error)
     }
 
     /// Uploads the whole input of a job that outlives this process, or until that job has ended.
@@ -165,10 +161,8 @@ impl Native {
         while self.input.is_open()
             && plurix_jobs::poll(station, number)?.state == plurix_jobs::State::Running
         {
-            if start
-                .take_if(|it| it.elapsed() >= INPUT_NOTICE_AFTER)
-                .is_some()
-            {
+            let is_due = |it: &mut Instant| it.elapsed() >= INPUT_NOTICE_AFTER;
+            if start.take_if(is_due).is_some() {
                 output::eprint_line(
                     "passing standard input to the job until it ends; use </dev/null if there is \
                      none",

@@ -179,18 +179,15 @@ impl StartOptions {
     }
 }
 
-/// Looks for the program `name` in `PATH`, as `execvp(3)` does.
-fn search_path(name: &OsStr) -> Option<PathBuf> {
+/// Looks for the program `name` in `PATH`, as `execvp(3)` does. Returns `name` if it is not there.
+pub(crate) fn find_program(name: &OsStr) -> PathBuf {
     if name.as_encoded_bytes().contains(&b'/') {
-        return None;
+        return name.into();
     }
     let directories = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
     let mut candidates = std::env::split_paths(&directories).map(|it| it.join(name));
-    candidates.find(|it| it.is_file() && access(it, Access::EXEC_OK).is_ok())
-}
-
-pub(crate) fn find_program(name: &OsStr) -> PathBuf {
-    search_path(name).unwrap_or_else(|| name.into())
+    let found = candidates.find(|it| it.is_file() && access(it, Access::EXEC_OK).is_ok());
+    found.unwrap_or_else(|| name.into())
 }
 
 impl Options {

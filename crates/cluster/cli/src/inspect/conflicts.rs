@@ -6,7 +6,7 @@
 //!  observer: the heap block and root at each address ───────────┴─► kind of conflict, advice
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use plurix::{AddressInfo, CacheLineConflicts, StationConflicts};
@@ -92,19 +92,16 @@ enum ConflictKind {
 
 impl ConflictKind {
     fn classify(stations: &[StationConflicts]) -> Self {
-        let writers = || stations.iter().filter(|station| station.bytes != 0);
-        if writers().count() < 2 {
-            return Self::ReadWrite;
-        }
-        let (mut all, mut overlap) = (0u64, 0u64);
-        for station in writers() {
+        let (mut all, mut overlap, mut writers) = (0u64, 0u64, 0);
+        for station in stations.iter().filter(|station| station.bytes != 0) {
             overlap |= all & station.bytes;
             all |= station.bytes;
+            writers += 1;
         }
-        if overlap == 0 {
-            Self::FalseSharing
-        } else {
-            Self::SameBytes
+        match (writers, overlap) {
+            (0 | 1, _) => Self::ReadWrite,
+            (_, 0) => Self::FalseSharing,
+            _ => Self::SameBytes,
         }
     }
 
@@ -203,13 +200,13 @@ fn advice(lines: &[ContendedLine]) -> Vec<String> {
     let mut advice = Vec::new();
     let mut blocks: BTreeMap<u64, Vec<&ContendedLine>> = BTreeMap::new();
     for line in lines {
-        if let Some(block) = line.location.block {
-            blocks.entry(block).or_default().push(line);
-        }
+        let Some(block) = line.location.block else {
+            continue;
+        };
+        blocks.entry(block).or_default().push(line);
         let stations = format_stations(&line.writers());
         let at = format!("{:#x}", line.location.offset);
         match line.kind {
-            _ if line.location.block.is_none() => {}
             ConflictKind::FalseSharing => advice.push(format!(
                 "{at}: stations {stations} write different bytes of one cache line; give each its \
                  own cache line with #[repr(align(64))], or use a striped Counter"
@@ -226,15 +223,13 @@ fn advice(lines: &[ContendedLine]) -> Vec<String> {
         }
     }
     for (block, lines) in blocks {
-        let mut writers: Vec<u32> = lines.iter().flat_map(|line| line.writers()).collect();
-        writers.sort_unstable();
-        writers.dedup();
+        let writers = BTreeSet::from_iter(lines.iter().flat_map(|line| line.writers()));
         if lines.len() > 1 && writers.len() > 1 {
             advice.push(format!(
                 "block {block:#x}: {} cache lines are contended by stations {}; partition the \
                  block by station, or split it into several blocks",
                 lines.len(),
-                format_stations(&writers)
+                format_stations(&Vec::from_iter(writers))
             ));
         }
     }
@@ -252,9 +247,7 @@ fn format_stations(stations: &[u32]) -> String {
 
 fn print_text(output: &Output) {
     let (rejected, since) = (output.rejected, format_millis(output.since_ms));
-    output::print_line(format_args!(
-        "{rejected} transactions were rejected in {since}"
-    ));
+    output::print_line(format!("{rejected} transactions were rejected in {since}"));
     if output.cache_lines.is_empty() {
         return;
     }
@@ -291,14 +284,6 @@ fn print_text(output: &Output) {
 mod tests {
     use super::*;
 
-    fn station(station: u32, bytes: u64) -> StationConflicts {
-        StationConflicts {
-            station,
-            bytes,
-            ..StationConflicts::default()
-        }
-    }
-
     #[test]
     fn false_sharing_is_distinguished_from_true_conflicts() {
         for (bytes, kind) in [
@@ -306,7 +291,11 @@ mod tests {
             ([0xff, 0x0f], ConflictKind::SameBytes),
             ([0xff, 0], ConflictKind::ReadWrite),
         ] {
-            let stations = [station(1, bytes[0]), station(2, bytes[1])];
+            let stations = [0, 1].map(|index| StationConflicts {
+                station: index as u32 + 1,
+                bytes: bytes[index],
+                ..StationConflicts::default()
+            });
             assert_eq!(ConflictKind::classify(&stations), kind, "{bytes:x?}");
         }
     }

@@ -5,11 +5,13 @@ mod pages;
 mod roots;
 
 use crate::Exit;
+use crate::client::observer::InspectArgs;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     /// List the named roots of a heap.
-    Roots(roots::Options),
+    #[command(after_help = roots::EXAMPLES)]
+    Roots(InspectArgs),
     /// Show how the pages of a heap are allocated, and which stations cache them.
     Pages(pages::Options),
     /// Show the cache lines that cause the most transaction conflicts, and suggest fixes.

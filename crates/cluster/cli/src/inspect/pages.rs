@@ -4,11 +4,11 @@
 use std::str::FromStr;
 
 use clap::Args;
-use plurix::{PageRangeInfo, PageSpan, PageUse};
+use plurix::{PageSpan, PageUse};
 use serde::Serialize;
 
 use crate::client::observer::ObserverArgs;
-use crate::units::{format_bytes, or_dash};
+use crate::units::{format_pages, or_dash};
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -18,7 +18,6 @@ Examples:
 
 A page is 4 KiB. For a large block, only the first 256 pages are queried, which is marked with '+'.";
 
-const PAGE_BYTES: u64 = 4096;
 /// Maximum number of pages queried per block. One request may cover [`BLOCKS_PER_QUERY`] such
 /// ranges.
 const QUERY_PAGES_PER_BLOCK: u64 = 256;
@@ -88,7 +87,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         let ranges: Vec<_> = batch.iter().map(query_range).collect();
         let infos = plurix::page_holders(&address, credentials.clone(), &ranges)?;
         let batch = batch.iter().zip(&ranges).zip(&infos);
-        entries.extend(batch.map(|((block, range), info)| Output::of(block, range.1, info)));
+        entries.extend(batch.map(|((block, range), info)| Output {
+            block: block.clone(),
+            held_pages: info.held_pages,
+            queried_pages: range.1.into(),
+            holders: info.holders.iter().map(|holder| holder.0).collect(),
+            last_commit: (info.version > 0).then_some(info.version),
+        }));
     }
     output::print_result(options.json, &entries, |entries| print_text(entries))
 }
@@ -96,18 +101,6 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 /// Returns the first page and the number of pages to query for `block`.
 fn query_range(block: &PageSpan) -> (u32, u32) {
     (block.page, block.pages.min(QUERY_PAGES_PER_BLOCK) as u32)
-}
-
-impl Output {
-    fn of(block: &PageSpan, queried_pages: u32, info: &PageRangeInfo) -> Self {
-        Self {
-            block: block.clone(),
-            held_pages: info.held_pages,
-            queried_pages: queried_pages.into(),
-            holders: info.holders.iter().map(|holder| holder.0).collect(),
-            last_commit: (info.version > 0).then_some(info.version),
-        }
-    }
 }
 
 fn print_text(entries: &[Output]) {
@@ -130,7 +123,7 @@ fn print_text(entries: &[Output]) {
         vec![
             entry.block.page.to_string(),
             entry.block.pages.to_string(),
-            format_bytes(entry.block.pages * PAGE_BYTES),
+            format_pages(entry.block.pages),
             usage,
             format!("{}{more}", entry.held_pages),
             entry.holders.len().to_string(),

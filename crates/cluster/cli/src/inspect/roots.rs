@@ -1,31 +1,19 @@
 //! `plurix cluster inspect roots`: lists the named roots of a heap with their types, offsets and
 //! sizes.
 
-use clap::Args;
-
-use crate::client::observer::ObserverArgs;
+use crate::client::observer::InspectArgs;
 use crate::units::format_bytes;
 use crate::{Exit, output, table};
 
-const EXAMPLES: &str = "\
+pub(super) const EXAMPLES: &str = "\
 Examples:
   plurix cluster inspect roots 127.0.0.1:7700
   plurix cluster inspect roots node-1:7700 --keys keys --json | jq '.[] | [.name, .bytes]'
 
 The type column is a fingerprint of the value's layout. Equal fingerprints mean equal types.";
 
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Options {
-    #[command(flatten)]
-    state: ObserverArgs,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let roots = options.state.join_observer()?.roots()?;
+pub(crate) fn run(options: &InspectArgs) -> anyhow::Result<Exit> {
+    let roots = options.target.join_observer()?.roots()?;
     output::print_result(options.json, &roots, |roots| {
         if roots.is_empty() {
             return output::print_line("the heap has no roots");

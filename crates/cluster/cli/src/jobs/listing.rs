@@ -17,8 +17,7 @@ pub(crate) fn list_jobs(options: &QueryArgs) -> anyhow::Result<Exit> {
     let jobs = list(&mut join_observer(&options.server)?)?;
     if options.json {
         let all: Vec<Value> = jobs.iter().map(as_json).collect();
-        output::print_line(serde_json::to_string_pretty(&all)?);
-        return Ok(Exit::Done);
+        return output::print_result(true, &all, |_| {});
     }
     if jobs.is_empty() {
         output::eprint_line("no jobs; submit one with 'plurix cluster submit'");

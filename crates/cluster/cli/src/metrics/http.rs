@@ -20,7 +20,6 @@ use crate::threads::spawn;
 const CONNECTIONS_MAX: usize = 64;
 /// Deadline for reading a request and sending its response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 /// Pause after `accept` has failed, usually for lack of descriptors.

@@ -277,10 +277,8 @@ mod tests {
                 buckets.push(value);
             }
         }
-        assert!(
-            buckets.is_sorted() && buckets.last() == Some(&4.0),
-            "{buckets:?}"
-        );
+        assert!(buckets.is_sorted(), "{buckets:?}");
+        assert_eq!(buckets.last(), Some(&4.0), "{buckets:?}");
         assert!(text.contains("plurix_station_commits_total{station=\"4\","));
     }
 }

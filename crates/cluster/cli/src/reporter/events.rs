@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::reporter::ready::Ready;
-use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, details};
+use crate::timeline::{Details, MarkKind, SpanKind, Track, details};
 use crate::timestamp::Timestamp;
 
 /// One JSON line of a member's output.
@@ -29,7 +29,6 @@ pub(crate) enum MemberLine {
     Event(MemberEvent),
 }
 
-/// An event in a member process.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "event")]
 pub(crate) enum MemberEvent {
@@ -70,18 +69,10 @@ pub(crate) enum MemberEvent {
     },
 }
 
-/// Size and duration of a completed checkpoint.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct CheckpointStats {
-    pub(crate) pages_written: u64,
-    pub(crate) bytes: u64,
-    pub(crate) took_ms: f64,
-}
-
 /// Event name for the period in which a page server is the leader.
 const LEADERSHIP: &str = "leader";
 /// Event name for a checkpoint.
-const CHECKPOINT: &str = "checkpoint";
+pub(crate) const CHECKPOINT: &str = "checkpoint";
 
 impl MemberEvent {
     pub(crate) fn notice(text: impl Display, is_warning: bool) -> Self {
@@ -145,33 +136,11 @@ impl MemberEvent {
         })
     }
 
-    /// Returns `Some` if this event ends a checkpoint. The inner value is `None` if the checkpoint
-    /// failed.
-    pub(crate) fn checkpoint_end(&self) -> Option<Option<CheckpointStats>> {
-        let Self::End { name, details, .. } = self else {
-            return None;
-        };
-        let count = |key: &str| details.get(key).and_then(Value::as_u64);
-        let stats = || {
-            Some(CheckpointStats {
-                pages_written: count("pages_written")?,
-                bytes: count("bytes")?,
-                took_ms: details.get("duration_ms")?.as_f64()?,
-            })
-        };
-        (name == CHECKPOINT).then(stats)
-    }
-
-    /// Adds this event to `lane` of `timeline`.
-    pub(crate) fn record(&self, timeline: &mut Timeline, lane: Lane) {
+    pub(crate) fn record(&self, track: &mut Track) {
         match self.clone() {
-            Self::Notice { at, text, .. } => {
-                timeline.mark(lane, MarkKind::Notice, text, at, Details::new());
-            }
-            Self::Begin { name, at, details } => {
-                timeline.open(lane, SpanKind::Reported, name, at, details);
-            }
-            Self::End { name, at, details } => timeline.close_reported(lane, &name, at, details),
+            Self::Notice { at, text, .. } => track.mark(MarkKind::Notice, &text, at, details([])),
+            Self::Begin { name, at, details } => track.open(SpanKind::Reported, &name, at, details),
+            Self::End { name, at, details } => track.close_reported(&name, at, details),
             Self::Recovered { .. } => {}
         }
     }

@@ -11,7 +11,7 @@ use plurix::ServerEvent;
 
 use crate::output;
 use crate::threads::lock;
-use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile, details};
+use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile, Track, details};
 use crate::timestamp::Timestamp;
 use events::MemberEvent;
 use ready::Ready;
@@ -27,22 +27,21 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    fn record(&self, record: impl FnOnce(&mut Timeline, Timestamp)) {
+    fn record(&self, record: impl FnOnce(&mut Track, Timestamp)) {
         if let Some((_, timeline)) = &self.timeline {
-            record(&mut lock(timeline), Timestamp::now());
+            record(lock(timeline).track(self.lane), Timestamp::now());
         }
     }
 
     /// Begins the next stage of this process's life on the timeline.
     fn switch_span(&self, kind: SpanKind, name: &str) {
         let pid = details([("pid", std::process::id().into())]);
-        self.record(|timeline, now| timeline.switch(self.lane, kind, name, now, pid));
+        self.record(|track, now| track.switch(kind, name, now, pid));
     }
 
     /// Prints the ready line, which is the first line on the member's standard output.
     pub(crate) fn ready(&self, ready: &Ready, json: bool) {
-        let pid = Some(std::process::id());
-        self.record(|timeline, now| ready.record(timeline, self.lane, pid, now));
+        self.record(|track, now| ready.record(track, std::process::id(), now));
         if json {
             let json = serde_json::to_string(ready);
             output::print_line(json.expect("strings and numbers always serialize"));
@@ -53,7 +52,7 @@ impl Reporter {
 
     /// Reports an event. Without a supervisor, only notices are printed.
     pub(crate) fn report(&self, event: MemberEvent) {
-        self.record(|timeline, _| event.record(timeline, self.lane));
+        self.record(|track, _| event.record(track));
         if self.is_supervised {
             let json = serde_json::to_string(&event);
             output::print_line(json.expect("strings and numbers always serialize"));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use plurix::{PageServer, Skipped, Station};
 use serde::{Deserialize, Serialize};
 
-use crate::timeline::{Lane, MarkKind, SpanKind, Timeline, details};
+use crate::timeline::{MarkKind, SpanKind, Track, details};
 use crate::timestamp::Timestamp;
 use crate::units::{format_bytes, format_duration};
 
@@ -65,8 +65,8 @@ pub(crate) struct StationReady {
 }
 
 impl Ready {
-    /// Records in `lane` that the process `pid` became ready at `at`.
-    pub(crate) fn record(&self, into: &mut Timeline, lane: Lane, pid: Option<u32>, at: Timestamp) {
+    /// Records in `track` that the process `pid` became ready at `at`.
+    pub(crate) fn record(&self, track: &mut Track, pid: u32, at: Timestamp) {
         let (name, mut attributes) = match self {
             Self::PageServer(server) => {
                 let attributes = details([
@@ -81,18 +81,18 @@ impl Ready {
             Self::Store(_) => ("store-only".to_owned(), details([])),
             Self::Station(station) => (
                 // Label the span with the pid, which the chaos report also shows.
-                pid.map_or_else(String::new, |pid| format!("pid {pid}")),
+                format!("pid {pid}"),
                 details([("incarnation", station.incarnation.into())]),
             ),
         };
-        attributes.extend(pid.map(|pid| ("pid".to_owned(), pid.into())));
+        attributes.insert("pid".to_owned(), pid.into());
         if let Self::PageServer(server) = self
             && server.rolled_back
         {
             let name = format!("rolled back to commit {}", server.commit);
-            into.mark(lane, MarkKind::Rollback, name, at, attributes.clone());
+            track.mark(MarkKind::Rollback, &name, at, attributes.clone());
         }
-        into.switch(lane, SpanKind::Running, &name, at, attributes);
+        track.switch(SpanKind::Running, &name, at, attributes);
     }
 }
 
@@ -120,13 +120,17 @@ impl ServerReady {
         }
     }
 
-    /// Returns the time that replaying the log took.
+    /// Describes from which checkpoint the server has recovered, if any, as the start of a phrase.
+    pub(crate) fn origin(&self) -> String {
+        let origin = self.checkpoint.map(|id| format!("from checkpoint {id}, "));
+        origin.unwrap_or_default()
+    }
+
     pub(crate) fn replay_time(&self) -> Duration {
         Duration::try_from_secs_f64(self.replay_ms / 1e3).unwrap_or_default()
     }
 }
 
-/// Describes data that was skipped during recovery.
 fn describe_skipped(entry: &Skipped) -> String {
     match entry.checkpoint {
         Some(id) => format!("skipped checkpoint {}: {}", id.0, entry.reason),
@@ -148,15 +152,11 @@ impl fmt::Display for Ready {
         match self {
             Self::PageServer(server) => server.fmt(f),
             Self::Store(StoreReady { cluster, address }) => {
-                write!(
-                    f,
-                    "store-only page server ready on {address}: cluster {cluster}"
-                )
+                let role = "store-only page server";
+                write!(f, "{role} ready on {address}: cluster {cluster}")
             }
-            Self::Station(StationReady {
-                station,
-                incarnation,
-            }) => {
+            Self::Station(it) => {
+                let (station, incarnation) = (it.station, it.incarnation);
                 write!(f, "station {station} joined as incarnation i{incarnation}")
             }
         }
@@ -174,8 +174,7 @@ impl fmt::Display for ServerReady {
             self.term,
             self.generation,
             self.commit,
-            self.checkpoint
-                .map_or_else(String::new, |id| format!("from checkpoint {id}, ")),
+            self.origin(),
             self.records,
             format_duration(self.replay_time()),
             format_bytes(self.heap_bytes),

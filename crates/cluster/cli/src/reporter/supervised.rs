@@ -52,13 +52,11 @@ impl SupervisorArgs {
         signals::survive_user_signals();
         let others = [Some(SHUT_DOWN), reports.then_some(plurix::STOP_REPORT)];
         let others = others.into_iter().flatten().map(Signal::as_raw);
-        signals::on_signals(
-            signals::stop_signals().chain(others),
-            move |signal| match reports && signal != SHUT_DOWN.as_raw() {
-                true => output::print_line(serde_json::json!(Alert::Signaled)),
-                false => handler(),
-            },
-        )
+        let on_signal = move |signal| match reports && signal != SHUT_DOWN.as_raw() {
+            true => output::print_line(serde_json::json!(Alert::Signaled)),
+            false => handler(),
+        };
+        signals::on_signals(signals::stop_signals().chain(others), on_signal)
     }
 
     /// Asks the kernel to send `signal` to this process when the supervisor exits.

@@ -114,11 +114,10 @@ impl ChaosReport {
             true => "; ended early because the program finished",
             false => "",
         };
+        let seed = self.seed;
+        let [time, period] = [self.duration_s, self.interval_s].map(format_seconds);
         format!(
-            "chaos seed {}: {faults} in {}, one injection every {}\n{rollbacks}{early}",
-            self.seed,
-            format_seconds(self.duration_s),
-            format_seconds(self.interval_s),
+            "chaos seed {seed}: {faults} in {time}, one injection every {period}\n{rollbacks}{early}"
         )
     }
 

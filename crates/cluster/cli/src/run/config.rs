@@ -51,7 +51,7 @@ pub(super) fn resolve(
     }
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
-    if let Some(time) = options.chaos.duration() {
+    if let Some(time) = options.chaos.chaos {
         app.set_default_duration(time + RECOVERY_TAIL);
     }
 
@@ -168,10 +168,8 @@ fn team_checkpoints(
         return Ok(None);
     };
     let mut policy = CheckpointPolicy::default().strategy(heap.strategy);
-    policy.schedule = match (
-        options.team_checkpoint_interval,
-        options.settings.checkpoint_interval,
-    ) {
+    let heap_interval = options.settings.checkpoint_interval;
+    policy.schedule = match (options.team_checkpoint_interval, heap_interval) {
         // A transactional team commits to the heap, so the page server's checkpoints cover it.
         (None, _) if model == Consistency::Transactional => return Ok(None),
         (Some(schedule), _) => schedule,
@@ -199,7 +197,6 @@ fn check_team(team: TeamOptions, size: u16, placement: Placement) -> Result<(), 
     })
 }
 
-/// Checks that every `--kill` target exists.
 fn check_kill_targets(options: &Options) -> Result<(), UsageError> {
     let (stations, servers) = (options.stations, options.page_servers);
     for kill in &options.kill {

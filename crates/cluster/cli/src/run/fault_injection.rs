@@ -82,15 +82,12 @@ impl Injector {
         while let Some(fault) = self.chaos.as_mut().and_then(|chaos| chaos.take_due(since)) {
             // Stop at most one process at a time, and kill instead of stopping a second one. If all
             // processes were stopped, the job would look suspended and would never be recovered.
-            let is_second = fault.kind.uses_sigstop() && self.stopped.is_some();
-            let kind = if is_second {
-                FaultKind::One
-            } else {
-                fault.kind
+            let kind = match fault.kind {
+                kind if kind.uses_sigstop() && self.stopped.is_some() => FaultKind::One,
+                kind => kind,
             };
-            let resume_at = fault
-                .resume_percent
-                .map(|it| now + self.failure_timeout * it / 100);
+            let percent = fault.resume_percent;
+            let resume_at = percent.map(|it| now + self.failure_timeout * it / 100);
             for member in &fault.victims {
                 self.inject(*member, kind, since, resume_at);
             }
@@ -122,11 +119,8 @@ impl Injector {
         resume_at: Option<Instant>,
     ) {
         // Once per `--chaos` run, a page server of an intact replicated heap loses its disk.
-        let is_ready = |it| {
-            self.targets
-                .get(&MemberId::Server(it))
-                .is_some_and(|it| it.is_ready)
-        };
+        let target = |number| self.targets.get(&MemberId::Server(number));
+        let is_ready = |number| target(number).is_some_and(|it| it.is_ready);
         let may_lose_disk =
             self.chaos.is_some() && self.servers > 1 && (1..=self.servers).all(is_ready);
         let Some(target) = self.targets.get_mut(&member).filter(|it| it.is_alive) else {

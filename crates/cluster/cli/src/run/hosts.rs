@@ -1,5 +1,6 @@
 //! Validates the options that choose the real or emulated hosts of a run.
 
+use anyhow::{bail, ensure};
 use plurix_launcher::hosts::{Hosts, default_page_servers};
 use plurix_netns::Lan;
 
@@ -15,10 +16,8 @@ pub(super) fn resolve(options: &mut Options) -> anyhow::Result<Option<Hosts>> {
     let given = &options.hosts;
     let hostfile = given.hostfile.as_deref();
     let Some(hosts) = Hosts::listed(&given.hosts, hostfile, given.ssh.clone())? else {
-        if given.shard_servers.is_some() {
-            let text = "--shard-servers needs --hosts, --hostfile or --emulate-network";
-            return Err(UsageError::new(text).into());
-        }
+        let text = "--shard-servers needs --hosts, --hostfile or --emulate-network";
+        ensure!(given.shard_servers.is_none(), UsageError::new(text));
         return Ok(None);
     };
     reject_local_options(options, &hosts)?;
@@ -30,16 +29,15 @@ pub(super) fn resolve(options: &mut Options) -> anyhow::Result<Option<Hosts>> {
         options.page_servers = default_page_servers(count);
     } else if servers as usize > count {
         let text = format!("--page-servers {servers} needs {servers} hosts, not {count}");
-        return Err(UsageError(text).into());
+        bail!(UsageError(text));
     }
     let valid = options.page_servers..=count as u32;
     if let Some(stores) = options.hosts.shard_servers.filter(|it| !valid.contains(it)) {
         let (servers, count) = valid.into_inner();
-        return Err(UsageError(format!(
+        bail!(UsageError(format!(
             "invalid --shard-servers {stores}: expected at least --page-servers ({servers}) \
              and at most the number of hosts ({count})"
-        ))
-        .into());
+        )));
     }
     Ok(Some(hosts))
 }
@@ -47,7 +45,7 @@ pub(super) fn resolve(options: &mut Options) -> anyhow::Result<Option<Hosts>> {
 fn reject_local_options(options: &Options, hosts: &Hosts) -> Result<(), UsageError> {
     let local = [
         ("--kill", !options.kill.is_empty()),
-        ("--chaos", options.chaos.duration().is_some()),
+        ("--chaos", options.chaos.chaos.is_some()),
         ("--on-failure shrink", options.shrinks_on_failure()),
         ("--listen", options.listen.is_some()),
         ("--restore", options.restore.point.is_some()),
@@ -85,10 +83,8 @@ fn check_emulation(options: &Options) -> Result<(), UsageError> {
     let message = if let Some((name, _)) = conflicts.iter().find(|it| it.1) {
         format!("--emulate-network cannot be combined with {name}; remove one of them")
     } else if hosts as usize > Lan::HOSTS_MAX {
-        format!(
-            "--emulate-network allows at most {} stations",
-            Lan::HOSTS_MAX - 1
-        )
+        let max = Lan::HOSTS_MAX - 1;
+        format!("--emulate-network allows at most {max} stations")
     } else if let Some(count) = given.shard_servers.filter(|it| !(1..=hosts).contains(it)) {
         format!("invalid --shard-servers {count}: expected 1 to {hosts}, the number of hosts")
     } else {

@@ -41,6 +41,7 @@ pub(super) struct Ending {
     pub(super) has_progressed: bool,
 }
 
+#[derive(Default)]
 pub(super) struct JobMonitor {
     record: Record,
     events: Vec<(u64, Event)>,
@@ -78,32 +79,19 @@ impl JobMonitor {
         let words = Vec::from_iter(program.command.iter().map(|it| quote(it)));
         (program.intent != Intent::Discard).then(|| Self {
             record: Record::new(words.join(" ")),
-            events: Vec::new(),
             dir: options.dir.clone(),
             invocation: (program.intent == Intent::Run).then(|| invocation(program, matches)),
             tail,
-            publisher: None,
-            is_set_up: false,
-            processes: BTreeMap::new(),
-            seen_at: 0,
-            sampled_at: 0,
-            checkpoint_logged_at: 0,
-            transfer_report_at: 0,
             is_interactive: std::io::stderr().is_terminal(),
             allocation,
-            is_expired: false,
-            first_done: None,
-            has_progressed: false,
+            ..Self::default()
         })
     }
 
     pub(super) fn configure(&mut self, cluster: &Config) {
         let record = &mut self.record;
-        record.hosts = cluster
-            .hosts
-            .iter()
-            .flat_map(|it| it.names.clone())
-            .collect();
+        let hosts = cluster.hosts.iter();
+        record.hosts = hosts.flat_map(|it| it.names.clone()).collect();
         record.method = match cluster.settings.recovery {
             Recovery::Checkpoint => Method::Checkpoints,
             Recovery::Heap => Method::Transactions,
@@ -189,11 +177,8 @@ impl JobMonitor {
         let program = health.program.clone().unwrap_or_default();
         let warning = (health.warning.clone()).filter(|_| health.checkpoint_overdue_ms > 0);
         self.record.obstacle = program.obstacle.or(warning);
-        if self
-            .record
-            .transfer
-            .is_none_or(|old| old.bytes > program.transfer.map_or(0, |it| it.bytes))
-        {
+        let bytes = program.transfer.map_or(0, |it| it.bytes);
+        if self.record.transfer.is_none_or(|old| old.bytes > bytes) {
             self.transfer_report_at = now + TRANSFER_NOTICE_MS;
         }
         self.record.transfer = program.transfer;
@@ -225,37 +210,28 @@ impl JobMonitor {
             Some(execution) => execution,
             None => self.on_new_execution(incarnation, timing, now, view),
         };
-        let (record, old) = (
-            &mut self.record,
-            std::mem::replace(&mut execution.latest, timing),
-        );
-        let (had_checkpoint, saved_ms) = (
-            record.checkpoints > 0,
-            timing.elapsed_ms.saturating_sub(timing.at_risk_ms),
-        );
+        let record = &mut self.record;
+        let old = std::mem::replace(&mut execution.latest, timing);
+        let had_checkpoint = record.checkpoints > 0;
+        let saved_ms = timing.elapsed_ms.saturating_sub(timing.at_risk_ms);
+        let spent_ms = timing.spent_ms.saturating_sub(old.spent_ms);
         record.checkpoints += timing.count.saturating_sub(old.count);
-        record.checkpointing_ms += timing.spent_ms.saturating_sub(old.spent_ms);
-        (record.work_ms, record.at_risk_ms) =
-            (execution.base_ms + timing.elapsed_ms, timing.at_risk_ms);
-        (record.next_checkpoint_ms, record.checkpoint_cost_ms) =
-            (Some(timing.due_in_ms), timing.cost_ms);
+        record.checkpointing_ms += spent_ms;
+        record.work_ms = execution.base_ms + timing.elapsed_ms;
+        record.at_risk_ms = timing.at_risk_ms;
+        record.next_checkpoint_ms = Some(timing.due_in_ms);
+        record.checkpoint_cost_ms = timing.cost_ms;
         self.has_progressed |= saved_ms >= execution.first.elapsed_ms + PROGRESS_MIN_MS;
         if timing.count > old.count
             && now >= self.checkpoint_logged_at + record.work_ms / RESOLUTION
         {
-            let duration_ms =
-                timing.spent_ms.saturating_sub(old.spent_ms) / (timing.count - old.count);
-            let (number, at) = (
-                record.checkpoints,
-                now.saturating_sub(timing.at_risk_ms.saturating_sub(duration_ms)),
-            );
-            self.events.push((
-                at,
-                Event::Checkpoint {
-                    number,
-                    duration_ms,
-                },
-            ));
+            let duration_ms = spent_ms / (timing.count - old.count);
+            let at = now.saturating_sub(timing.at_risk_ms.saturating_sub(duration_ms));
+            let event = Event::Checkpoint {
+                number: record.checkpoints,
+                duration_ms,
+            };
+            self.events.push((at, event));
             self.checkpoint_logged_at = now;
         }
         if self.is_interactive && !had_checkpoint && record.checkpoints > 0 {
@@ -286,20 +262,16 @@ impl JobMonitor {
         let is_recent = restored > record.checkpoints;
         let lost_ms = record.at_risk_ms * u64::from(!is_recent);
         if record.at_risk_ms > 0 {
-            (record.recoveries, record.repeated_ms) =
-                (record.recoveries + 1, record.repeated_ms + lost_ms);
-            let (failed_unix_ms, started) = (self.seen_at, now.saturating_sub(timing.elapsed_ms));
-            self.events.push((
-                started.max(failed_unix_ms),
-                Event::Recovery {
-                    failed_unix_ms,
-                    lost_ms,
-                },
-            ));
-            view.info(format_args!(
-                "plurix: the failure has cost about {} of work",
-                format_span(lost_ms.max(1000))
-            ));
+            record.recoveries += 1;
+            record.repeated_ms += lost_ms;
+            let started = now.saturating_sub(timing.elapsed_ms);
+            let event = Event::Recovery {
+                failed_unix_ms: self.seen_at,
+                lost_ms,
+            };
+            self.events.push((started.max(self.seen_at), event));
+            let lost = format_span(lost_ms.max(1000));
+            view.info(format!("plurix: the failure has cost about {lost} of work"));
         }
         record.checkpoints = record.checkpoints.max(restored);
         Execution {
@@ -329,13 +301,11 @@ impl JobMonitor {
         self.record.processes.clear();
         for sample in samples {
             let old = previous.remove(&key(&sample));
-            let cpu_ms = old
-                .as_ref()
-                .map_or(0, |it| sample.cpu_ms.saturating_sub(it.0.cpu_ms));
+            let used_ms = old.as_ref().map_or(sample.cpu_ms, |it| it.0.cpu_ms);
             self.record.processes.push(Process {
                 pid: sample.pid,
                 name: sample.name.clone(),
-                cpu_percent: 100 * cpu_ms / period,
+                cpu_percent: 100 * sample.cpu_ms.saturating_sub(used_ms) / period,
                 resident_bytes: sample.resident_bytes,
             });
             self.processes
@@ -354,12 +324,8 @@ impl JobMonitor {
     /// Returns the next request of a command, or that to stop before the time limit.
     pub(super) fn poll(&mut self) -> Option<UserRequest> {
         let cost = Duration::from_millis(self.record.checkpoint_cost_ms);
-        if !self.is_expired
-            && self
-                .allocation
-                .as_ref()
-                .is_some_and(|it| it.is_expiring(cost))
-        {
+        let is_expiring = |it: &Allocation| it.is_expiring(cost);
+        if !self.is_expired && self.allocation.as_ref().is_some_and(is_expiring) {
             self.is_expired = true;
             return Some(UserRequest::Stop("the time limit is near"));
         }
@@ -393,18 +359,12 @@ impl JobMonitor {
             record.at_risk_ms = 0;
         }
         (record.transfer, record.next_checkpoint_ms, record.execution) = (None, None, None);
-        self.events.push((
-            unix_ms(),
-            Event::End {
-                state: record.state,
-            },
-        ));
+        let state = record.state;
+        self.events.push((unix_ms(), Event::End { state }));
         if let Some(publisher) = self.publisher {
             publisher.publish(record, &mut self.events);
             if let Err(error) = publisher.finish() {
-                view.announce(format_args!(
-                    "warning: cannot update the job's status: {error}"
-                ));
+                view.announce(format!("warning: cannot update the job's status: {error}"));
             }
         }
         Ending {
@@ -417,11 +377,8 @@ impl JobMonitor {
 
 /// Returns the command of this run, in a form that does not depend on the environment.
 fn invocation(program: &executable::Options, matches: &ArgMatches) -> Invocation {
-    let mut options = [
-        explicit_args::<Options>(matches),
-        explicit_args::<StartOptions>(matches),
-    ]
-    .concat();
+    let mut options = explicit_args::<Options>(matches);
+    options.extend(explicit_args::<StartOptions>(matches));
     let is_transient = |it: &OsString| {
         let text = it.to_string_lossy();
         TRANSIENT_OPTIONS.iter().any(|name| text.starts_with(name))
@@ -440,8 +397,7 @@ fn invocation(program: &executable::Options, matches: &ArgMatches) -> Invocation
 
 /// Returns the path and the offset of the regular file on standard input.
 fn input_file() -> Option<(OsString, u64)> {
-    let path = std::fs::read_link("/proc/self/fd/0")
-        .ok()
-        .filter(|it| it.is_file())?;
+    let path = std::fs::read_link("/proc/self/fd/0").ok();
+    let path = path.filter(|it| it.is_file())?;
     Some((path.into(), rustix::fs::tell(std::io::stdin()).ok()?))
 }

@@ -16,15 +16,6 @@ pub(crate) enum Victim {
     Leader,
 }
 
-impl fmt::Display for Victim {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Member(member) => member.fmt(f),
-            Self::Leader => f.write_str("leader"),
-        }
-    }
-}
-
 /// One parsed `--kill` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KillSpec {
@@ -59,7 +50,11 @@ impl FromStr for KillSpec {
 
 impl fmt::Display for KillSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}", self.target, format_duration(self.at))
+        let at = format_duration(self.at);
+        match self.target {
+            Victim::Member(member) => write!(f, "{member} at {at}"),
+            Victim::Leader => write!(f, "leader at {at}"),
+        }
     }
 }
 
@@ -73,7 +68,6 @@ impl KillSchedule {
         Self(kills)
     }
 
-    /// Returns the time of the next kill.
     pub(super) fn next_due(&self) -> Option<Duration> {
         self.0.last().map(|kill| kill.at)
     }

@@ -3,7 +3,6 @@
 
 mod chaos;
 mod chaos_report;
-mod checkpoint_stats;
 mod config;
 mod fault_injection;
 mod hosts;
@@ -23,7 +22,6 @@ use clap::ArgMatches;
 use plurix_launcher::{EXIT_PREEMPTED, Error, Outcome};
 
 use crate::{Exit, output};
-use config::Config;
 use job_monitor::JobMonitor;
 use monitor::Monitor;
 pub(crate) use options::Options;
@@ -38,30 +36,22 @@ pub(crate) fn run(
     options.forwarded = options::ForwardedArgs::from_matches(matches);
     options.app_name = app.name();
     options.verbose |= app.executable().is_none();
-    let has_summary = options.verbose || options.chaos.duration().is_some();
+    let has_summary = options.verbose || options.chaos.chaos.is_some();
     let json = options.json;
     let allocation = requeue::prepare(&mut options, app.executable().is_some())?;
     let job = app.executable();
     let mut job = job.and_then(|it| JobMonitor::new(it, (&options, matches), allocation));
-    let Config {
-        app,
-        cluster,
-        chaos,
-    } = config::resolve(app, &mut options, matches)?;
+    let config = config::resolve(app, &mut options, matches)?;
+    let cluster = config.cluster;
     options.timeline.iter().try_for_each(|file| file.check())?;
-    let mut monitor = Monitor::new(&options, chaos);
+    let mut monitor = Monitor::new(&options, config.chaos);
     job.iter_mut().for_each(|it| it.configure(&cluster));
     (monitor.job, monitor.hides_members) = (job, cluster.is_native && !options.verbose);
-    let outcome = plurix_launcher::run(cluster, app, &mut monitor);
-    let ending = monitor
-        .job
-        .take()
-        .map(|it| it.finish(&outcome, &monitor.view));
-    let backup_error = monitor
-        .stats
-        .backup_error
-        .take()
-        .map(|it| format!("error: {it}"));
+    let outcome = plurix_launcher::run(cluster, config.app, &mut monitor);
+    let job = monitor.job.take();
+    let ending = job.map(|it| it.finish(&outcome, &monitor.view));
+    let backup_error = monitor.stats.backup_error.take();
+    let backup_error = backup_error.map(|it| format!("error: {it}"));
     let Ok(Outcome::Finished(report)) = outcome else {
         monitor.abort(&options);
         backup_error.iter().for_each(output::eprint_line);

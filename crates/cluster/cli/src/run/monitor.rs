@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use plurix_jobs::app::{self, Progress};
-use plurix_launcher::{Event, ExitCause, Injection, MemberId, Observer, Report, UserRequest};
+use plurix_launcher::{Event, Injection, MemberId, Observer, Report, UserRequest};
 
 use super::chaos::ChaosSchedule;
 use super::fault_injection::Injector;
@@ -88,7 +88,7 @@ impl Observer for Monitor {
         let recorded = self.injector.log.all().len();
         let injection = self.injector.poll(set_up);
         for fault in &self.injector.log.all()[recorded..] {
-            self.recorder.fault_injected(Instant::now(), fault);
+            self.recorder.fault_injected(fault);
         }
         injection
     }
@@ -135,7 +135,8 @@ impl Monitor {
             Report::Failed(cause) if self.stats.ended.is_none() => {
                 let pid = self.injector.on_exit(member);
                 self.recorder.failed(member, pid, &cause, at);
-                self.on_failure(at, member, host, &cause);
+                let cause = host.map_or(cause.to_string(), |it| format!("{cause} on host {it}"));
+                self.on_failure(at, member, &cause);
                 if let Some(injected_at) = self.injector.log.injected_at(pid) {
                     self.stats.on_detected(member, injected_at);
                 }
@@ -175,33 +176,22 @@ impl Monitor {
         }
     }
 
-    fn on_failure(
-        &mut self,
-        at: Instant,
-        member: MemberId,
-        host: Option<String>,
-        cause: &ExitCause,
-    ) {
-        let cause = host.map_or(cause.to_string(), |it| format!("{cause} on host {it}"));
+    fn on_failure(&mut self, at: Instant, member: MemberId, cause: &str) {
         let since = self.stats.set_up.map(|it| at - it);
         // If the member fails again before it is ready, its downtime counts from the first failure.
         if self.stats.open_failure(member).is_none() {
-            let failure = Failure::new(member, (at, since), &cause);
+            let failure = Failure::new(member, at, since, cause);
             self.stats.failures.push(failure);
         }
         let when = since.map_or("before the program was set up".to_owned(), |since| {
             format!("at {:.2} s", since.as_secs_f64())
         });
-        self.view
-            .info(match (self.hides_members, member.is_server()) {
-                (false, _) => format!("{member} failed ({cause}) {when}"),
-                (true, false) => {
-                    format!("plurix: a process that runs the job failed ({cause}) {when}")
-                }
-                (true, true) => {
-                    format!("plurix: a process that stores the job failed ({cause}) {when}")
-                }
-            });
+        let subject = match (self.hides_members, member.is_server()) {
+            (false, _) => &member.to_string(),
+            (true, false) => "plurix: a process that runs the job",
+            (true, true) => "plurix: a process that stores the job",
+        };
+        self.view.info(format!("{subject} failed ({cause}) {when}"));
     }
 
     fn on_ready(&mut self, at: Instant, member: MemberId, ready: &Ready) {
@@ -222,10 +212,7 @@ impl Monitor {
                 injector.leader = server.is_leader.then_some(member).or(injector.leader);
                 let (term, records) = (server.term, server.records);
                 let replay = format_duration(server.replay_time());
-                let from = server
-                    .checkpoint
-                    .map(|id| format!("from checkpoint {id}, "));
-                let from = from.unwrap_or_default();
+                let from = server.origin();
                 let text = format!("in term {term}: {from}{records} records replayed in {replay}");
                 (None, text)
             }
@@ -238,7 +225,7 @@ impl Monitor {
         injector.log.on_ready(member, at, ready, injector.term);
         let target = injector.target(member);
         target.is_ready = true;
-        self.recorder.ready(member, Some(target.pid), ready, at);
+        self.recorder.ready(member, target.pid, ready, at);
         if let Some(failure) = stats.open_failure(member) {
             let after = at - failure.noticed_at;
             failure.ready_after_ms = Some(after.as_secs_f64() * 1e3);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args};
+use clap::{Arg, ArgMatches, Args};
 use plurix::net::Address;
 use plurix::team::Schedule;
 use plurix_launcher::{Level, SERVERS_MAX};
@@ -49,13 +49,7 @@ pub(crate) struct Options {
     #[arg(long, global = true, value_name = "STATION@TIME")]
     pub(crate) kill: Vec<KillSpec>,
     /// How to recover from the failure of a station.
-    #[arg(
-        long,
-        global = true,
-        value_name = "POLICY",
-        value_enum,
-        default_value_t
-    )]
+    #[arg(long, global = true, value_name = "POLICY", default_value = "respawn")]
     pub(super) on_failure: OnFailure,
     /// The job's directory, which holds its checkpoints. An existing job is resumed [default: a
     /// temporary directory].
@@ -131,10 +125,9 @@ pub(super) struct HostOptions {
     pub(super) shard_servers: Option<u32>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum OnFailure {
     /// Restart the station.
-    #[default]
     Respawn,
     /// The surviving stations take over its work. The last station is always restarted.
     Shrink,
@@ -192,19 +185,21 @@ impl ForwardedArgs {
 pub(super) fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
     let mut args = Vec::new();
     for option in A::augment_args(clap::Command::new("")).get_arguments() {
-        let id = option.get_id().as_str();
-        let name = option.get_long().unwrap_or_default();
-        if matches.value_source(id) == Some(ValueSource::DefaultValue) {
-            continue;
-        }
-        for value in matches.get_raw(id).into_iter().flatten() {
-            let mut argument = OsString::from(format!("--{name}"));
-            if option.get_action().takes_values() {
-                argument.push("=");
-                argument.push(value);
-            }
-            args.push(argument);
+        if matches.value_source(option.get_id().as_str()) != Some(ValueSource::DefaultValue) {
+            args.extend(given_args(option, matches));
         }
     }
     args
+}
+
+/// Returns `--NAME` or `--NAME=VALUE` for each value that `option` has in `matches`.
+pub(crate) fn given_args(option: &Arg, matches: &ArgMatches) -> Vec<OsString> {
+    let values = matches.get_raw(option.get_id().as_str());
+    Vec::from_iter(values.unwrap_or_default().map(|value| {
+        let mut argument = OsString::from(format!("--{}", option.get_long().unwrap_or_default()));
+        if option.get_action().takes_values() {
+            argument.extend(["=".as_ref(), value]);
+        }
+        argument
+    }))
 }

@@ -2,14 +2,14 @@
 //! standard error, because standard output is reserved for the program and for `--json`.
 
 use std::fmt::Display;
-use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::ProgressBar;
 use plurix_jobs::app::Progress;
 use plurix_launcher::{Level, MemberId};
 use serde_json::{Map, Value};
 
+use crate::checkpoint::terminal_bar;
 use crate::output;
 use crate::units::{format_count, format_duration};
 
@@ -33,15 +33,10 @@ pub(super) struct ProgressView {
 
 impl ProgressView {
     pub(super) fn new(verbosity: Level) -> Self {
-        let has_bar = verbosity == Level::Progress && std::io::stderr().is_terminal();
-        let bar = has_bar.then(|| {
-            let style = ProgressStyle::with_template(BAR_TEMPLATE)
-                .expect("the template is a valid constant");
-            ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_style(style)
-        });
+        let bar = (verbosity == Level::Progress).then(|| terminal_bar("", BAR_TEMPLATE));
         Self {
             verbosity,
-            bar,
+            bar: bar.flatten(),
             next_update: None,
             rate_window: None,
             commits_per_second: 0.0,

@@ -44,9 +44,8 @@ pub(super) fn prepare(
     let variable = |name| std::env::var(format!("SLURM_{name}")).ok();
     // The plain id of an array's last task is also that of the whole array.
     let task = variable("ARRAY_JOB_ID").zip(variable("ARRAY_TASK_ID"));
-    let id = task
-        .map(|it| format!("{}_{}", it.0, it.1))
-        .or(variable("JOB_ID"));
+    let task = task.map(|(job, task)| format!("{job}_{task}"));
+    let id = task.or(variable("JOB_ID"));
     let usage = || UsageError::new("--requeue applies only to a program in a script of sbatch");
     let id = id.filter(|_| is_executable).ok_or_else(usage)?;
     let (queried_at, job) = (Instant::now(), scontrol(&["show", "job", &id])?);
@@ -141,16 +140,11 @@ mod tests {
         let seconds = Duration::from_secs;
         let remaining = remaining_time("JobId=1\n RunTime=00:01:40 TimeLimit=3-00:00:00");
         assert_eq!(remaining, Some(Some(seconds(259_100))));
-        assert_eq!(
-            remaining_time("RunTime=00:00:01 TimeLimit=UNLIMITED"),
-            Some(None)
-        );
+        let unlimited = remaining_time("RunTime=00:00:01 TimeLimit=UNLIMITED");
+        assert_eq!(unlimited, Some(None));
         assert_eq!(remaining_time("RunTime=INVALID TimeLimit=01:00:00"), None);
-        assert_eq!(
-            usable_time(seconds(259_100), seconds(100)),
-            seconds(258_490)
-        );
-        assert_eq!(usable_time(seconds(100), seconds(1)), seconds(86));
-        assert_eq!(usable_time(seconds(100), seconds(60)), seconds(25));
+        for (left, cost, usable) in [(259_100, 100, 258_490), (100, 1, 86), (100, 60, 25)] {
+            assert_eq!(usable_time(seconds(left), seconds(cost)), seconds(usable));
+        }
     }
 }

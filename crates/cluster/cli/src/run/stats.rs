@@ -1,16 +1,17 @@
 //! Statistics of a run: process failures, recovery times, conflicts and checkpoints.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use plurix::Status;
 use plurix_launcher::MemberId;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
 
-use super::checkpoint_stats::CheckpointTotals;
 use super::summary::PeakMemory;
-use crate::reporter::events::MemberEvent;
-use crate::timestamp::Timestamp;
+use crate::reporter::events::{CHECKPOINT, MemberEvent};
+use crate::units::{format_bytes, format_seconds};
 
 /// The failure of one process, and the stages of its recovery. A stage is `None` if it was not
 /// measured.
@@ -44,11 +45,7 @@ pub(super) struct Failure {
 
 impl Failure {
     /// Describes a failure that was noticed `at` an instant, some time `since` the program's setup.
-    pub(super) fn new(
-        member: MemberId,
-        (at, since): (Instant, Option<Duration>),
-        cause: &str,
-    ) -> Self {
+    pub(super) fn new(member: MemberId, at: Instant, since: Option<Duration>, cause: &str) -> Self {
         Self {
             member,
             at_s: since.map(|since| since.as_secs_f64()),
@@ -68,14 +65,10 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-pub(super) fn as_text<S: serde::Serializer>(
-    member: &MemberId,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
+pub(super) fn as_text<S: Serializer>(member: &MemberId, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(member)
 }
 
-/// Percentiles of a set of times.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct TimePercentiles {
     pub(super) p50_ms: f64,
@@ -95,6 +88,66 @@ impl TimePercentiles {
             p99_ms: rank(99),
             max_ms: times[last],
         })
+    }
+}
+
+/// Number, size and duration of the checkpoints in a run.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct CheckpointTotals {
+    pub(super) taken: u64,
+    /// Number of failed attempts, usually caused by a full disk. Each was retried.
+    pub(super) failed: u64,
+    pub(super) pages_written: u64,
+    pub(super) bytes_written: u64,
+    /// Median time from the start of a checkpoint until it is on disk.
+    pub(super) p50_ms: f64,
+    pub(super) max_ms: f64,
+    #[serde(skip)]
+    times_ms: Vec<f64>,
+}
+
+impl CheckpointTotals {
+    /// Counts `event` if it ends a checkpoint.
+    fn on_event(&mut self, event: &MemberEvent) {
+        let details = match event {
+            MemberEvent::End { name, details, .. } if name == CHECKPOINT => details,
+            _ => return,
+        };
+        let count = |key: &str| details.get(key).and_then(Value::as_u64);
+        let took_ms = details.get("duration_ms").and_then(Value::as_f64);
+        let (Some(pages), Some(bytes), Some(took_ms)) =
+            (count("pages_written"), count("bytes"), took_ms)
+        else {
+            self.failed += 1;
+            return;
+        };
+        self.taken += 1;
+        self.pages_written += pages;
+        self.bytes_written += bytes;
+        let at = self.times_ms.partition_point(|time| *time < took_ms);
+        self.times_ms.insert(at, took_ms);
+        self.p50_ms = self.times_ms[self.times_ms.len() / 2];
+        self.max_ms = *self.times_ms.last().expect("pushed above");
+    }
+
+    /// Returns whether no checkpoint was attempted.
+    pub(super) fn is_empty(&self) -> bool {
+        self.taken + self.failed == 0
+    }
+}
+
+impl fmt::Display for CheckpointTotals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (taken, bytes) = (self.taken, format_bytes(self.bytes_written));
+        let [median, max] = [self.p50_ms, self.max_ms].map(|ms| format_seconds(ms / 1e3));
+        write!(
+            f,
+            "{taken} taken, {bytes} written, median {median}, longest {max}"
+        )?;
+        if self.failed > 0 {
+            write!(f, "; {} failed and were retried", self.failed)?;
+        }
+        Ok(())
     }
 }
 
@@ -149,7 +202,7 @@ impl RunStats {
         // has failed meanwhile, the recovery belongs to that failure.
         let latest = self.failures.iter_mut().rfind(|it| !it.member.is_server());
         if let Some(failure) = latest.filter(|it| it.member == member && it.restore_ms.is_none()) {
-            let restart = formed.since(Timestamp::from_instant(failure.noticed_at));
+            let restart = formed.since(failure.noticed_at.into());
             failure.restart_ms = is_local.then(|| ms(restart));
             failure.restore_ms = Some(restore_ms);
             failure.recomputation_ms = (!self.loses_commits).then_some(recomputation_ms);
@@ -222,7 +275,7 @@ mod tests {
         for ready_after in [Some(9.0), Some(5.0), None, Some(7.0)] {
             stats.failures.push(Failure {
                 ready_after_ms: ready_after,
-                ..Failure::new(MemberId::Station(2), (Instant::now(), None), "")
+                ..Failure::new(MemberId::Station(2), Instant::now(), None, "")
             });
         }
         let recovery = stats.recovery().unwrap();

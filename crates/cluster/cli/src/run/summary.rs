@@ -8,8 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::chaos_report::ChaosReport;
-use super::checkpoint_stats::CheckpointTotals;
-use super::stats::{Failure, TimePercentiles};
+use super::stats::{CheckpointTotals, Failure, TimePercentiles};
 use crate::units::{format_count, format_seconds};
 
 /// The result of a run. Field names end in their unit: `_s` for seconds, `_ms` for milliseconds.
@@ -74,7 +73,6 @@ impl PeakMemory {
     }
 }
 
-/// Number of process restarts.
 #[derive(Debug, Serialize)]
 pub(super) struct Restarts {
     pub(super) server: usize,
@@ -131,11 +129,9 @@ impl fmt::Display for Summary {
         }
         let widths = rows.iter().map(|(name, _)| name.chars().count());
         let width = widths.max().unwrap_or(0);
-        for (index, (name, value)) in rows.iter().enumerate() {
-            let end = if index + 1 < rows.len() { "\n" } else { "" };
-            let name = name.replace('_', " ");
-            write!(f, "{name:width$}  {value}{end}")?;
-        }
+        let line =
+            |(name, value): &(&str, String)| format!("{:width$}  {value}", name.replace('_', " "));
+        f.write_str(&Vec::from_iter(rows.iter().map(line)).join("\n"))?;
         if let Some(chaos) = &self.chaos {
             write!(f, "\n\n{chaos}")?;
         }
@@ -146,9 +142,8 @@ impl fmt::Display for Summary {
 impl fmt::Display for Restarts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stations = (1..).zip(&self.stations).filter(|(_, count)| **count > 0);
-        let mut parts: Vec<_> = stations
-            .map(|(number, count)| format!("station {number}: {count}"))
-            .collect();
+        let parts = stations.map(|(number, count)| format!("station {number}: {count}"));
+        let mut parts = Vec::from_iter(parts);
         if self.server > 0 {
             parts.push(format!("page server: {}", self.server));
         }

@@ -17,7 +17,6 @@ const MAX_RATE_BUCKETS: u32 = 20_000;
 /// Thread id for a lane's marks and process lifecycle spans.
 const MAIN_THREAD: usize = 1;
 
-/// Returns the timeline as trace JSON.
 pub(super) fn trace(timeline: &Timeline) -> String {
     let mut events = Vec::new();
     let us = |at: Timestamp| at.since(timeline.begin).as_nanos() as f64 / 1e3;

@@ -25,7 +25,6 @@ const stay=()=>{const scale=box.querySelector('svg').viewBox.baseVal.width/box.q
 fixed.forEach(g=>g.setAttribute('transform',`translate(${box.scrollLeft*scale} 0)`))};
 box.addEventListener('scroll',stay);document.querySelector('#fit').addEventListener('change',stay);";
 
-/// Returns the timeline as an HTML document.
 pub(super) fn page(timeline: &Timeline) -> String {
     // A job's report is an overview of hours or days.
     let is_job = timeline.tracks.contains_key(&Lane::Job);

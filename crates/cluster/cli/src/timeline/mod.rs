@@ -23,7 +23,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser, ValuePars
 
 use tempfile::{Builder, NamedTempFile};
 
-pub(crate) use model::{Details, Lane, MarkKind, SpanKind, Timeline, details};
+pub(crate) use model::{Details, Lane, MarkKind, SpanKind, Timeline, Track, details};
 
 /// Permissions of the output file before the umask is applied, as for any new file.
 const MODE: u32 = 0o666;
@@ -46,15 +46,13 @@ impl ValueParserFactory for TimelineFile {
     type Parser = ValueParser;
 
     fn value_parser() -> ValueParser {
-        PathBufValueParser::new().try_map(Self::try_from).into()
+        PathBufValueParser::new().try_map(Self::new).into()
     }
 }
 
-impl TryFrom<PathBuf> for TimelineFile {
-    type Error = String;
-
+impl TimelineFile {
     /// Selects the format by the file extension.
-    fn try_from(path: PathBuf) -> Result<Self, String> {
+    fn new(path: PathBuf) -> Result<Self, String> {
         let text = path.display();
         let format = match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => Format::Chrome,
@@ -69,9 +67,7 @@ impl TryFrom<PathBuf> for TimelineFile {
         };
         Ok(Self { path, format })
     }
-}
 
-impl TimelineFile {
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -129,11 +125,11 @@ mod tests {
             ("b/c.html", Format::Html),
             ("d.e.svg", Format::Svg),
         ] {
-            let file = TimelineFile::try_from(PathBuf::from(name)).unwrap();
+            let file = TimelineFile::new(name.into()).unwrap();
             assert_eq!(file.format, format, "{name}");
         }
         for name in ["", "json", "a.png", "a.JSON", "a.html/"] {
-            let file = TimelineFile::try_from(PathBuf::from(name));
+            let file = TimelineFile::new(name.into());
             assert!(file.is_err() || name.ends_with('/'), "{name}");
         }
     }
@@ -141,10 +137,7 @@ mod tests {
     #[test]
     fn check_detects_unwritable_path() {
         let directory = tempfile::tempdir().unwrap();
-        let file = |name: &str| -> TimelineFile {
-            let path = directory.path().join(name);
-            path.try_into().unwrap()
-        };
+        let file = |name: &str| TimelineFile::new(directory.path().join(name)).unwrap();
         file("a.svg").check().unwrap();
         assert!(file("missing/a.svg").check().is_err());
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);

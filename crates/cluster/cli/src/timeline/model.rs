@@ -46,7 +46,6 @@ impl Lane {
     }
 }
 
-/// The kind of a span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SpanKind {
     /// A stage of the program: setup, work or finish.
@@ -86,7 +85,6 @@ pub(super) struct Span {
     pub(super) details: Details,
 }
 
-/// The kind of an instantaneous event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MarkKind {
     /// A fault was injected.
@@ -121,9 +119,66 @@ pub(super) struct Mark {
 
 /// The events of one lane.
 #[derive(Debug, Default)]
-pub(super) struct Track {
+pub(crate) struct Track {
     pub(super) spans: Vec<Span>,
     pub(super) marks: Vec<Mark>,
+}
+
+impl Track {
+    pub(crate) fn open(&mut self, kind: SpanKind, name: &str, at: Timestamp, details: Details) {
+        self.spans.push(Span {
+            kind,
+            name: name.to_owned(),
+            begin: at,
+            end: None,
+            details,
+        });
+    }
+
+    /// Adds a span that has ended.
+    pub(crate) fn span(&mut self, kind: SpanKind, name: &str, time: Range<Timestamp>) {
+        self.spans.push(Span {
+            kind,
+            name: name.to_owned(),
+            begin: time.start,
+            end: Some(time.end.max(time.start)),
+            details: Details::new(),
+        });
+    }
+
+    /// Closes all open spans, and opens the next one.
+    pub(crate) fn switch(&mut self, kind: SpanKind, name: &str, at: Timestamp, details: Details) {
+        self.close(at);
+        self.open(kind, name, at, details);
+    }
+
+    /// Closes all open spans.
+    pub(crate) fn close(&mut self, at: Timestamp) {
+        for span in self.spans.iter_mut().filter(|span| span.end.is_none()) {
+            span.end = Some(at.max(span.begin));
+        }
+    }
+
+    /// Closes the latest open [`SpanKind::Reported`] span with this name, and adds `details` to it.
+    pub(crate) fn close_reported(&mut self, name: &str, at: Timestamp, details: Details) {
+        let is_match = |span: &&mut Span| {
+            span.kind == SpanKind::Reported && span.end.is_none() && span.name == name
+        };
+        // Ignore an end event whose begin event was not recorded.
+        if let Some(span) = self.spans.iter_mut().rfind(is_match) {
+            span.end = Some(at.max(span.begin));
+            span.details.extend(details);
+        }
+    }
+
+    pub(crate) fn mark(&mut self, kind: MarkKind, name: &str, at: Timestamp, details: Details) {
+        self.marks.push(Mark {
+            kind,
+            name: name.to_owned(),
+            at,
+            details,
+        });
+    }
 }
 
 /// All recorded events of a run.
@@ -151,97 +206,9 @@ impl Timeline {
         }
     }
 
-    /// Opens a span in `lane`.
-    pub(crate) fn open(
-        &mut self,
-        lane: Lane,
-        kind: SpanKind,
-        name: impl Into<String>,
-        at: Timestamp,
-        details: Details,
-    ) {
-        self.tracks.entry(lane).or_default().spans.push(Span {
-            kind,
-            name: name.into(),
-            begin: at,
-            end: None,
-            details,
-        });
-    }
-
-    /// Adds a span that has ended.
-    pub(crate) fn span(
-        &mut self,
-        lane: Lane,
-        kind: SpanKind,
-        name: String,
-        time: Range<Timestamp>,
-    ) {
-        self.tracks.entry(lane).or_default().spans.push(Span {
-            kind,
-            name,
-            begin: time.start,
-            end: Some(time.end.max(time.start)),
-            details: Details::new(),
-        });
-    }
-
-    /// Closes all open spans in `lane`, and opens the next one.
-    pub(crate) fn switch(
-        &mut self,
-        lane: Lane,
-        kind: SpanKind,
-        name: &str,
-        at: Timestamp,
-        details: Details,
-    ) {
-        self.close(lane, at);
-        self.open(lane, kind, name, at, details);
-    }
-
-    /// Closes all open spans in `lane`.
-    pub(crate) fn close(&mut self, lane: Lane, at: Timestamp) {
-        let spans = &mut self.tracks.entry(lane).or_default().spans;
-        for span in spans.iter_mut().filter(|span| span.end.is_none()) {
-            span.end = Some(at.max(span.begin));
-        }
-    }
-
-    /// Closes the most recent open [`SpanKind::Reported`] span with this name, and adds `details`
-    /// to it.
-    pub(crate) fn close_reported(
-        &mut self,
-        lane: Lane,
-        name: &str,
-        at: Timestamp,
-        details: Details,
-    ) {
-        let spans = self.tracks.entry(lane).or_default().spans.iter_mut();
-        let is_match = |span: &&mut Span| {
-            span.kind == SpanKind::Reported && span.end.is_none() && span.name == name
-        };
-        // Ignore an end event whose begin event was not recorded.
-        if let Some(span) = spans.rev().find(is_match) {
-            span.end = Some(at.max(span.begin));
-            span.details.extend(details);
-        }
-    }
-
-    /// Adds an instantaneous event to `lane`.
-    pub(crate) fn mark(
-        &mut self,
-        lane: Lane,
-        kind: MarkKind,
-        name: impl Into<String>,
-        at: Timestamp,
-        details: Details,
-    ) {
-        self.tracks.entry(lane).or_default().marks.push(Mark {
-            kind,
-            name: name.into(),
-            at,
-            details,
-        });
+    /// Returns the events of `lane`, and adds that lane if it is new.
+    pub(crate) fn track(&mut self, lane: Lane) -> &mut Track {
+        self.tracks.entry(lane).or_default()
     }
 
     /// Adds a sample of the latest commit number. Out-of-order samples are ignored.
@@ -254,8 +221,7 @@ impl Timeline {
     /// Ends the timeline at `at` and closes all open spans.
     pub(crate) fn finish(&mut self, at: Timestamp, title: String, report: Option<String>) {
         (self.end, self.title, self.report) = (at, title, report);
-        let lanes: Vec<_> = self.tracks.keys().copied().collect();
-        lanes.into_iter().for_each(|lane| self.close(lane, at));
+        self.tracks.values_mut().for_each(|track| track.close(at));
     }
 
     pub(super) fn duration(&self) -> Duration {
@@ -287,7 +253,6 @@ impl Timeline {
     }
 }
 
-/// Builds [`Details`] from key-value pairs.
 pub(crate) fn details<const N: usize>(pairs: [(&str, Value); N]) -> Details {
     Details::from(pairs.map(|(name, value)| (name.to_owned(), value)))
 }
@@ -304,19 +269,19 @@ pub(super) mod tests {
         let mut timeline = Timeline::new(begin);
         let (server, station) = (Lane::Server(0), Lane::Station(1));
         let mut open =
-            |lane, kind, name, ms| timeline.switch(lane, kind, name, at(ms), details([]));
+            |lane, kind, name, ms| timeline.track(lane).switch(kind, name, at(ms), details([]));
         open(Lane::Program, SpanKind::Stage, "work", 0);
         open(server, SpanKind::Running, "term 1", 0);
         open(station, SpanKind::Running, "i1", 100);
         open(station, SpanKind::Recovery, "recovery", 500);
         open(station, SpanKind::Running, "i2", 510);
         for (name, from, to) in [("checkpoint", 200, 400), ("collect", 250, 300)] {
-            let pages = details([("pages", 7.into())]);
-            timeline.open(server, SpanKind::Reported, name, at(from), pages);
-            timeline.close_reported(server, name, at(to), Details::new());
+            let (track, pages) = (timeline.track(server), details([("pages", 7.into())]));
+            track.open(SpanKind::Reported, name, at(from), pages);
+            track.close_reported(name, at(to), Details::new());
         }
-        let pid = details([("pid", 77.into())]);
-        timeline.mark(station, MarkKind::Kill, "kill <1>", at(500), pid);
+        let (track, pid) = (timeline.track(station), details([("pid", 77.into())]));
+        track.mark(MarkKind::Kill, "kill <1>", at(500), pid);
         (0..=50).for_each(|n| timeline.commit(at(n * 20), n * 2));
         timeline.finish(at(1000), "a & b".to_owned(), Some("x < y".to_owned()));
         timeline
@@ -335,14 +300,14 @@ pub(super) mod tests {
     fn reported_span_ends_by_name_or_with_its_process() {
         let begin = Timestamp::now();
         let at = |ms| begin.after(Duration::from_millis(ms));
-        let (mut timeline, lane) = (Timeline::new(begin), Lane::Server(0));
+        let mut track = Track::default();
         let mut ends = |ended: Option<&str>| {
-            timeline.open(lane, SpanKind::Reported, "checkpoint", at(1), details([]));
+            track.open(SpanKind::Reported, "checkpoint", at(1), details([]));
             if let Some(name) = ended {
-                timeline.close_reported(lane, name, at(2), details([("pages", 7.into())]));
+                track.close_reported(name, at(2), details([("pages", 7.into())]));
             }
-            timeline.close(lane, at(3));
-            let span = timeline.tracks[&lane].spans.last().unwrap();
+            track.close(at(3));
+            let span = track.spans.last().unwrap();
             (span.end.unwrap(), span.details.len())
         };
         assert_eq!(ends(Some("checkpoint")), (at(2), 1));

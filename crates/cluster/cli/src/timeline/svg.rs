@@ -243,11 +243,8 @@ impl Renderer<'_> {
             x += 17.0 + 5.6 * text.len() as f64 + 20.0;
         }
         out.push_str(&cross("x", x + 5.0, y - 4.0, 4.5));
-        out += &format!(
-            "<text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">{failure}</text>",
-            x + 15.0
-        );
-        out
+        let x = x + 15.0;
+        out + &format!("<text class=\"legend\" x=\"{x:.1}\" y=\"{y:.1}\">{failure}</text>")
     }
 
     fn finish(self) -> String {

@@ -26,7 +26,6 @@ pub(crate) struct HeapSummary {
     pub(crate) miss_latency: Percentiles,
 }
 
-/// Statistics of one station.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct StationRow {
     #[serde(flatten)]
@@ -90,9 +89,7 @@ impl HeapView {
         // Counters restart in each term.
         let before = before.filter(|before| before.term == now.term);
         let previous = before.iter().flat_map(|status| &status.stations);
-        let previous: BTreeMap<u64, &StationStatus> = previous
-            .map(|station| (station.incarnation, station))
-            .collect();
+        let previous = BTreeMap::from_iter(previous.map(|station| (station.incarnation, station)));
         let elapsed_ms = now.uptime_ms - before.map_or(0, |b| b.uptime_ms.min(now.uptime_ms));
         let seconds = elapsed_ms.max(1) as f64 / 1e3;
         let previous_of = |station: &StationStatus| previous.get(&station.incarnation).copied();
@@ -117,7 +114,6 @@ impl HeapView {
         Self { heap, stations }
     }
 
-    /// Sorts the stations by the given column.
     pub(crate) fn sort(&mut self, by: SortColumn) {
         let key = SORT_COLUMNS[by.0].1;
         let order = |a: &StationRow, b: &StationRow| key(b).total_cmp(&key(a));

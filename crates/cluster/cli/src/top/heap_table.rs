@@ -23,7 +23,7 @@ pub(crate) fn lines(view: &HeapView, commits: &[f64]) -> Vec<Line> {
 }
 
 fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
-    let (heap, rates) = (&view.heap, &view.heap.recent);
+    let (heap, status, rates) = (&view.heap, &view.heap.status, &view.heap.recent);
     let line = |kind, text| Line { kind, text };
     let title = format!(
         "heap: {} stations; {} commits/s, {} conflicts/s, {} misses/s, {}/s  {}",
@@ -34,35 +34,28 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         format_bytes(rates.bytes as u64),
         sparkline(commits)
     );
-    let commit = heap.commit_latency;
+    let (commit, miss) = (heap.commit_latency, heap.miss_latency);
+    let [p50, p90, p99] = [commit.p50_us, commit.p90_us, commit.p99_us].map(format_us);
+    let [max, miss_p50, miss_p99] = [commit.max_us, miss.p50_us, miss.p99_us].map(format_us);
     let latency = format!(
-        "commit p50 {}, p90 {}, p99 {}, max {}; miss p50 {}, p99 {}",
-        format_us(commit.p50_us),
-        format_us(commit.p90_us),
-        format_us(commit.p99_us),
-        format_us(commit.max_us),
-        format_us(heap.miss_latency.p50_us),
-        format_us(heap.miss_latency.p99_us)
+        "commit p50 {p50}, p90 {p90}, p99 {p99}, max {max}; miss p50 {miss_p50}, p99 {miss_p99}"
     );
-    let checkpoint = match (&heap.status.checkpoint, heap.checkpoint_age_ms) {
+    let checkpoint = match (&status.checkpoint, heap.checkpoint_age_ms) {
         (Some(it), Some(ms)) => format!("checkpoint {}, {} ago", it.id, format_millis(ms)),
         _ => "no checkpoint".to_owned(),
     };
+    let uptime = format_millis(status.uptime_ms);
+    let log = format_bytes(status.log_bytes);
     let server = format!(
-        "term {}, generation {}, up {}; commit {}, durable {}; log {}; {checkpoint}",
-        heap.status.term,
-        heap.status.generation,
-        format_millis(heap.status.uptime_ms),
-        heap.status.commit,
-        heap.status.durable,
-        format_bytes(heap.status.log_bytes)
+        "term {}, generation {}, up {uptime}; commit {}, durable {}; log {log}; {checkpoint}",
+        status.term, status.generation, status.commit, status.durable
     );
     let mut lines = vec![
         line(LineKind::Title, title.trim_end().to_owned()),
         line(LineKind::Plain, latency),
         line(LineKind::Plain, server),
     ];
-    let servers = heap.status.servers.iter().map(|server| {
+    let servers = status.servers.iter().map(|server| {
         let (address, role) = (&server.address, server.role);
         let lag = server.lag.filter(|_| role != plurix::RaftRole::Leader);
         let lag = lag.map(|records| format!(", {records} records behind"));
@@ -70,9 +63,9 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         line(LineKind::Plain, text)
     });
     lines.extend(servers);
-    let shards = crate::status::describe_shards(&heap.status.shards);
+    let shards = crate::status::describe_shards(&status.shards);
     lines.extend(shards.map(|it| line(LineKind::Plain, format!("shards: {it}"))));
-    let teams = plurix_launcher::cluster::checkpoint_timings(&heap.status);
+    let teams = plurix_launcher::cluster::checkpoint_timings(status);
     lines.extend(teams.map(|it| line(LineKind::Plain, crate::status::describe_timing(it))));
     lines
 }
@@ -136,10 +129,8 @@ mod tests {
         let view = HeapView::new(Some(&status(10, [0, 0], 0)), &status(12, [40, 2], 1));
         let lines = lines(&view, &[1.0, 8.0, 4.0]);
         let kinds: Vec<_> = lines.iter().map(|line| line.kind).collect();
-        assert_eq!(
-            kinds[3..],
-            [LineKind::Header, LineKind::Normal, LineKind::Normal]
-        );
+        use LineKind::{Header, Normal};
+        assert_eq!(kinds[3..], [Header, Normal, Normal]);
         assert!(lines[0].text.contains("21 commits/s"), "{:?}", lines[0]);
         assert!(lines[0].text.ends_with("▂█▅"), "{:?}", lines[0]);
         let cells: Vec<_> = lines[4].text.split_whitespace().collect();

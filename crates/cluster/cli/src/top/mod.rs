@@ -91,7 +91,6 @@ impl View {
         }
     }
 
-    /// Formats the tables of this view.
     fn lines(self, heap: &HeapView, teams: &TeamsView, commits: &[f64]) -> Vec<Line> {
         let (heap, teams) = (heap_table::lines(heap, commits), team_table::lines(teams));
         match self {
@@ -124,8 +123,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (address, credentials) = options.target.resolve()?;
-    let config = observer_options(credentials);
-    let mut observer = Observer::join(address.clone(), config)?;
+    let mut observer = Observer::join(address.clone(), observer_options(credentials))?;
     if options.once {
         // Ignore write errors: the reader may have closed the pipe.
         let _ = print_sample(options, None, &observer.sample()?);

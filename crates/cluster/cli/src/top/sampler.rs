@@ -56,7 +56,6 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    /// Joins the cluster.
     pub(crate) fn join(address: Address, options: plurix::Options) -> plurix::Result<Self> {
         let station = join_running(&address, &options)?;
         Ok(Self {
@@ -76,6 +75,23 @@ impl Observer {
                 // timeout.
                 Err(error) if is_unavailable(&error) => std::thread::sleep(RETRY_DELAY),
                 Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Sends a sample to `events` every `interval`, until one fails or `quit` disconnects.
+    fn run(mut self, interval: Duration, events: &Sender<Event>, quit: &Receiver<()>) {
+        loop {
+            let event = match self.sample() {
+                Ok(sample) => Event::Sample(Box::new(sample)),
+                Err(error) if is_shutdown(&error) => Event::ServerShutdown,
+                Err(error) => Event::Failed(error),
+            };
+            let is_sample = matches!(event, Event::Sample(_));
+            let is_delivered = events.send(event).is_ok();
+            let is_due = matches!(quit.recv_timeout(interval), Err(RecvTimeoutError::Timeout));
+            if !(is_sample && is_delivered && is_due) {
+                return;
             }
         }
     }
@@ -119,7 +135,7 @@ impl Sampler {
         let (running, ended) = mpsc::channel();
         spawn("plurix-watch", move || {
             let _running = running;
-            sample_loop(observer, interval, &events, &quit_rx);
+            observer.run(interval, &events, &quit_rx);
         })?;
         Ok(Self {
             quit: Some(quit),
@@ -132,26 +148,5 @@ impl Drop for Sampler {
     fn drop(&mut self) {
         self.quit = None;
         let _ = self.ended.recv_timeout(STOP_TIMEOUT);
-    }
-}
-
-fn sample_loop(
-    mut observer: Observer,
-    interval: Duration,
-    events: &Sender<Event>,
-    quit: &Receiver<()>,
-) {
-    loop {
-        let event = match observer.sample() {
-            Ok(sample) => Event::Sample(Box::new(sample)),
-            Err(error) if is_shutdown(&error) => Event::ServerShutdown,
-            Err(error) => Event::Failed(error),
-        };
-        let is_sample = matches!(event, Event::Sample(_));
-        let is_delivered = events.send(event).is_ok();
-        let is_due = matches!(quit.recv_timeout(interval), Err(RecvTimeoutError::Timeout));
-        if !(is_sample && is_delivered && is_due) {
-            return;
-        }
     }
 }

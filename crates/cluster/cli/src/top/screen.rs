@@ -24,10 +24,8 @@ use crate::units::format_duration;
 
 /// Timeout for polling the keyboard. It also bounds the delay before a new sample is drawn.
 const TICK: Duration = Duration::from_millis(50);
-/// Number of samples in the sparkline of the commit rate.
 const SPARKLINE_SAMPLES: usize = 40;
 
-/// State of the terminal UI.
 #[derive(Debug, Default)]
 struct Screen {
     address: String,
@@ -83,19 +81,16 @@ pub(super) fn show(
     let _guard = TerminalGuard;
     enable_raw_mode()?;
     execute!(io::stdout(), EnterAlternateScreen, Hide)?;
-    Screen::new(address, options.interval, options.view).run(events)
+    let screen = Screen {
+        address,
+        interval: options.interval,
+        view: options.view,
+        ..Screen::default()
+    };
+    screen.run(events)
 }
 
 impl Screen {
-    fn new(address: String, interval: Duration, view: View) -> Self {
-        Self {
-            address,
-            interval,
-            view,
-            ..Self::default()
-        }
-    }
-
     fn run(mut self, events: &Receiver<Event>) -> io::Result<ExitReason> {
         let mut is_drawn = false;
         loop {
@@ -226,8 +221,12 @@ mod tests {
     use super::*;
 
     fn screen() -> Screen {
-        let interval = Duration::from_secs(1);
-        Screen::new("node-1:7700".to_owned(), interval, View::Teams)
+        Screen {
+            address: "node-1:7700".to_owned(),
+            interval: Duration::from_secs(1),
+            view: View::Teams,
+            ..Screen::default()
+        }
     }
 
     /// Returns a screen that has received two samples of a team and of a heap with two stations.
@@ -240,9 +239,8 @@ mod tests {
     }
 
     fn rows(screen: &Screen) -> Vec<String> {
-        let rows = screen.rows();
         let text = |row: &StyledContent<String>| row.content().trim_end().to_owned();
-        rows.iter().map(text).collect()
+        screen.rows().iter().map(text).collect()
     }
 
     #[test]

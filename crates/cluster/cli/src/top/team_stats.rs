@@ -51,7 +51,6 @@ pub(crate) enum TeamState {
     Finished,
 }
 
-/// One station of a team.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Station {
     pub(crate) rank: u16,
@@ -131,10 +130,8 @@ impl Team {
             false => TeamState::Forming,
         };
         let totals = || stations.iter().filter_map(|station| station.total.as_ref());
-        let recent: Vec<(u64, TeamRates)> = stations
-            .iter()
-            .filter_map(|station| Some((station.total.as_ref()?.workers.into(), station.recent?)))
-            .collect();
+        let rates = |station: &Station| Some((station.total?.workers.into(), station.recent?));
+        let recent = combine(&Vec::from_iter(stations.iter().filter_map(rates)));
         let regions = now.regions.iter().map(|region| Region {
             model: region.consistency.to_string(),
             bytes: region.bytes,
@@ -146,8 +143,8 @@ impl Team {
             phases: totals().map(|total| total.phases).min(),
             workers: totals().map(|total| u64::from(total.workers)).sum(),
             elapsed_ms: totals().map(|total| total.elapsed.as_millis() as u64).max(),
-            imbalance: combine(&recent).and_then(imbalance),
-            recent: combine(&recent),
+            imbalance: recent.and_then(imbalance),
+            recent,
             stations,
             regions: regions.collect(),
         }
@@ -214,12 +211,9 @@ fn combine(stations: &[(u64, TeamRates)]) -> Option<TeamRates> {
     if stations.is_empty() {
         return None;
     }
-    let sum =
-        |of: fn(&TeamRates) -> f64| stations.iter().map(|(_, recent)| of(recent)).sum::<f64>();
-    let max = |of: fn(&TeamRates) -> f64| {
-        let each = stations.iter().map(|(_, recent)| of(recent));
-        each.fold(0.0, f64::max)
-    };
+    let each = |of: fn(&TeamRates) -> f64| stations.iter().map(move |(_, recent)| of(recent));
+    let sum = |of| each(of).sum::<f64>();
+    let max = |of| each(of).fold(0.0, f64::max);
     let computing = sum(|recent| recent.computing);
     Some(TeamRates {
         phases: max(|recent| recent.phases),
@@ -246,13 +240,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Returns the statistics of a station with two workers after `seconds`.
-    fn station_stats(
-        seconds: u64,
-        phases: u64,
-        faults: u64,
-        waited: [u64; 2],
-        busiest: u64,
-    ) -> StationSample {
+    fn sample(seconds: u64, phases: u64, faults: u64, waited: u64, busiest: u64) -> StationSample {
         let mut stats = StationSample::default();
         stats.start_commit = 7;
         stats.elapsed = Duration::from_secs(seconds);
@@ -260,7 +248,7 @@ pub(crate) mod tests {
         stats.workers = 2;
         stats.counts.faults = faults;
         stats.counts.bytes = 4096 * faults;
-        stats.waited = Duration::from_secs(waited[0] + waited[1]);
+        stats.waited = Duration::from_secs(waited);
         stats.busiest = Duration::from_secs(busiest);
         stats
     }
@@ -284,14 +272,8 @@ pub(crate) mod tests {
     /// Returns two samples of a two-station team. Between them, the second station waits half of
     /// the time.
     pub(crate) fn samples() -> [Vec<TeamStatistics>; 2] {
-        let before = [
-            station_stats(10, 100, 1000, [1, 1], 9),
-            station_stats(10, 100, 500, [2, 2], 8),
-        ];
-        let now = [
-            station_stats(12, 140, 1600, [1, 1], 11),
-            station_stats(12, 140, 500, [3, 3], 9),
-        ];
+        let before = [sample(10, 100, 1000, 2, 9), sample(10, 100, 500, 4, 8)];
+        let now = [sample(12, 140, 1600, 2, 11), sample(12, 140, 500, 6, 9)];
         [before, now].map(|reports| vec![team(&reports.map(Some))])
     }
 
@@ -309,16 +291,11 @@ pub(crate) mod tests {
         assert_eq!(team.phases, Some(140));
         assert_eq!(team.workers, 4);
         let [first, second] = [0, 1].map(|at| team.stations[at].recent.unwrap());
-        assert_eq!(first.phases, 20.0);
-        assert_eq!(first.faults, 300.0);
-        assert_eq!(first.wait_fraction, 0.0);
-        assert_eq!(second.phases, 20.0);
-        assert_eq!(second.faults, 0.0);
-        assert_eq!(second.wait_fraction, 0.5);
         let all = team.recent.unwrap();
-        assert_eq!(all.phases, 20.0);
-        assert_eq!(all.faults, 300.0);
-        assert_eq!(all.wait_fraction, 0.25);
+        let rates = |it: TeamRates| (it.phases, it.faults, it.wait_fraction);
+        assert_eq!(rates(first), (20.0, 300.0, 0.0));
+        assert_eq!(rates(second), (20.0, 0.0, 0.5));
+        assert_eq!(rates(all), (20.0, 300.0, 0.25));
         assert_eq!(all.bytes, 300.0 * 4096.0);
         // On average three of the four workers compute, and the busiest never waits.
         assert_eq!(team.imbalance, Some(0.25));
@@ -336,17 +313,15 @@ pub(crate) mod tests {
     #[test]
     fn rates_restart_when_the_team_restarts() {
         let [before, _] = samples();
-        let mut again = station_stats(11, 30, 110, [0, 0], 11);
+        let mut again = sample(11, 30, 110, 0, 11);
         again.start_commit = 8;
         again.first_phase = 8;
         let now = team(&[Some(again), before[0].stations[1].sample]);
         let team = only(&before, &[now]);
         let recent = team.stations[0].recent.unwrap();
         assert_eq!((recent.faults, recent.phases), (10.0, 2.0));
-        assert_eq!(
-            team.stations[1].recent, None,
-            "no new statistics were published"
-        );
+        let recent = team.stations[1].recent;
+        assert_eq!(recent, None, "no new statistics were published");
         assert_eq!(team.phases, Some(30));
     }
 
@@ -363,7 +338,7 @@ pub(crate) mod tests {
         let mut forming = team(&[None; 4]);
         forming.stations[0].incarnation = None;
         forming.stations[1].is_alive = false;
-        forming.stations[3].sample = Some(station_stats(1, 1, 1, [0, 0], 1));
+        forming.stations[3].sample = Some(sample(1, 1, 1, 0, 1));
         let shown = only(&[], &[forming.clone()]);
         assert_eq!(shown.state, TeamState::Forming);
         let states: Vec<_> = shown.stations.iter().map(|it| it.state).collect();

@@ -5,7 +5,6 @@ use crate::table;
 use crate::units::{format_bytes, format_count, format_millis, or_dash};
 
 const NO_TEAMS: &str = "no team has run in this heap yet";
-/// Placeholder for an unknown value.
 pub(super) const UNKNOWN: &str = "-";
 
 /// A line of output, with the kind that selects its style.
@@ -47,7 +46,6 @@ pub(super) fn table_lines(
     lines.map(|(kind, text)| Line { kind, text }).collect()
 }
 
-/// Formats the tables of all teams.
 pub(crate) fn lines(overview: &TeamsView) -> Vec<Line> {
     if overview.teams.is_empty() {
         return vec![Line::plain(NO_TEAMS)];
@@ -157,13 +155,10 @@ mod tests {
         let kinds: Vec<_> = lines.iter().map(|line| line.kind).collect();
         use LineKind::{Header, Normal, Title};
         assert_eq!(kinds, [Title, Header, Normal, Normal, Normal]);
-        let cells = |at: usize| lines[at].text.split_whitespace().collect::<Vec<_>>();
-        assert_eq!(
-            cells(2)[..7],
-            ["0", "running", "140", "0", "%", "20", "300"]
-        );
-        assert_eq!(cells(3)[..7], ["1", "running", "140", "50", "%", "20", "0"]);
-        assert_eq!(cells(4)[..6], ["all", "140", "25", "%", "20", "300"]);
+        let cells = |at: usize| Vec::from_iter(lines[at].text.split_whitespace());
+        assert_eq!(cells(2)[..7].join(" "), "0 running 140 0 % 20 300");
+        assert_eq!(cells(3)[..7].join(" "), "1 running 140 50 % 20 0");
+        assert_eq!(cells(4)[..6].join(" "), "all 140 25 % 20 300");
         assert!(lines[0].text.contains("imbalance 25 %"), "{:?}", lines[0]);
     }
 

@@ -325,10 +325,8 @@ impl Destination {
     fn write_some(&self, bytes: &[u8], timeout: Option<Timespec>) -> io::Result<usize> {
         // A writable pipe accepts only this much without blocking.
         let limit = self.history.path.as_ref().map_or(PIPE_BUF, |_| bytes.len());
-        let ready = poll(
-            &mut [PollFd::new(&self.file, PollFlags::OUT)],
-            timeout.as_ref(),
-        );
+        let mut writable = [PollFd::new(&self.file, PollFlags::OUT)];
+        let ready = poll(&mut writable, timeout.as_ref());
         let written = match (ready, &self.pipe) {
             (Ok(1..), Some(pipe)) => rustix::io::write(pipe, bytes),
             (Ok(1..), None) => rustix::io::write(&self.file, &bytes[..bytes.len().min(limit)]),
@@ -378,10 +376,8 @@ impl Destination {
 
     /// Skips the output that the file already has from `offset` on. See [`Overlap::new`].
     fn expect_output(&mut self, offset: u64, is_confirmed: bool) -> io::Result<()> {
-        if let Some(contents) = self
-            .contents
-            .as_ref()
-            .filter(|_| offset < self.initial_length)
+        if let Some(contents) = &self.contents
+            && offset < self.initial_length
         {
             let range = offset..self.initial_length;
             self.overlap = Some(Overlap::new(contents.try_clone()?, range, is_confirmed)?);
@@ -411,10 +407,8 @@ impl Destination {
     fn checksum(&self, length: u64) -> Option<u32> {
         let start = length.saturating_sub(CHECKED_BYTES);
         let mut bytes = vec![0; (length - start) as usize];
-        self.contents
-            .as_ref()?
-            .read_exact_at(&mut bytes, start)
-            .ok()?;
+        let contents = self.contents.as_ref()?;
+        contents.read_exact_at(&mut bytes, start).ok()?;
         Some(crc32fast::hash(&bytes))
     }
 }

@@ -249,9 +249,8 @@ impl Delivery {
 
     fn sync(&mut self) -> Result<(), AppError> {
         for (destination, name) in self.destinations.iter_mut().zip(NAMES) {
-            destination
-                .sync(self.record.is_some())
-                .map_err(AppError::file(name))?;
+            let synced = destination.sync(self.record.is_some());
+            synced.map_err(AppError::file(name))?;
         }
         self.synced_at = Instant::now();
         Ok(())
@@ -260,15 +259,12 @@ impl Delivery {
     /// Updates the record, and allows the job's worker to free the output that has been synced.
     fn store(&mut self, station: &mut Station, number: u64, stage: Stage) -> plurix::Result<()> {
         let is_closed = stage == Stage::Closed;
-        let is_due = self
-            .changed_at
-            .is_some_and(|it| it.elapsed() >= REVISION_PERIOD);
+        let is_old = |it: Instant| it.elapsed() >= REVISION_PERIOD;
+        let is_due = self.changed_at.is_some_and(is_old);
         let is_new_revision = (stage != Stage::Printing || is_due) && self.record.is_some();
         let histories = || self.destinations.iter().map(|it| &it.history);
-        let synced = histories()
-            .map(|it| it.synced.position.entry)
-            .min()
-            .unwrap_or(0);
+        let synced = histories().map(|it| it.synced.position.entry);
+        let synced = synced.min().unwrap_or(0);
         let record = self.record.as_ref().map(|old| Record {
             histories: histories().cloned().collect(),
             is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),

@@ -105,13 +105,9 @@ impl Overlap {
     fn skip_interrupted(&mut self, expected: &[u8]) -> io::Result<usize> {
         self.file.seek(SeekFrom::Start(self.range.start))?;
         let pairs = (&mut self.file).bytes().zip(expected);
-        let common = pairs
-            .take_while(|(a, b)| a.as_ref().ok() == Some(b))
-            .count();
-        for count in (1..expected.len().min(common + 1))
-            .rev()
-            .take(COINCIDENCE_BYTES_MAX + 1)
-        {
+        let common = pairs.take_while(|(a, b)| a.as_ref().ok() == Some(b));
+        let counts = 1..expected.len().min(common.count() + 1);
+        for count in counts.rev().take(COINCIDENCE_BYTES_MAX + 1) {
             self.file.seek(SeekFrom::Start(self.range.start))?;
             if let Some(rest) = self.find(&expected[count..])? {
                 self.range.start = self.file.seek(SeekFrom::Start(rest.start))?;

@@ -105,15 +105,12 @@ impl<'m> Measurer<'m> {
         configuration: &Configuration,
     ) -> anyhow::Result<Outcome> {
         let program = configuration.sized_program(self.size(configuration)?);
-        let expected = match (
-            journal.checksum(&program, configuration.stations),
-            self.executable(&program),
-        ) {
+        let stations = configuration.stations;
+        let checksum = journal.checksum(&program, stations);
+        let expected = match (checksum, self.executable(&program)) {
             _ if program.check.is_some() => None,
             (Some(checksum), _) => Some(checksum.to_owned()),
-            (None, Some(path)) => {
-                Some(self.native_checksum(path, &program, configuration.stations)?)
-            }
+            (None, Some(path)) => Some(self.native_checksum(path, &program, stations)?),
             (None, None) => None,
         };
         let checkpoints = configuration.checkpoints.as_ref();
@@ -168,12 +165,9 @@ impl<'m> Measurer<'m> {
         } else if !must_verify {
             options.push("--no-verify".to_owned());
         }
-        let ssh = self
-            .options
-            .ssh
-            .iter()
-            .filter(|_| configuration.network == HOSTS);
-        options.extend(ssh.map(|ssh| format!("--ssh={ssh}")));
+        if configuration.network == HOSTS {
+            options.extend(self.options.ssh.iter().map(|ssh| format!("--ssh={ssh}")));
+        }
         let context = Context {
             seed: self.plan.seed,
             executable,
@@ -254,10 +248,8 @@ fn calibrate(
 /// the recorded one. Results of different versions of a program are not comparable.
 fn check_unchanged(path: &str, file: &Path, out: &Path) -> anyhow::Result<()> {
     let contents = fs::read(file).with_context(|| format!("cannot read {path}"))?;
-    let (checksum, list) = (
-        crc32fast::hash(&contents),
-        out.join("programs/checksums.json"),
-    );
+    let checksum = crc32fast::hash(&contents);
+    let list = out.join("programs/checksums.json");
     let mut known: BTreeMap<String, u32> = load_json(&list)?;
     ensure!(
         *known.entry(path.to_owned()).or_insert(checksum) == checksum,
@@ -290,11 +282,8 @@ fn build(runner: &Runner, program: &Program, path: &str, out: &Path) -> anyhow::
     }
     let executable = dir.join(format!("{:08x}", crc32fast::hash(path.as_bytes())));
     let mut compile = Command::new("cc");
-    compile
-        .args(["-O2", "-fopenmp", "-o"])
-        .args([&executable, &source])
-        .arg("-lm");
-    let compiled = runner.run(&mut compile)?;
+    compile.args(["-O2", "-fopenmp", "-o"]);
+    let compiled = runner.run(compile.args([&executable, &source]).arg("-lm"))?;
     compiled.map_err(|reason| anyhow!("cannot compile {path} with 'cc -fopenmp': {reason}"))?;
     check_unchanged(path, &source, out)?;
     text(&executable)
@@ -309,10 +298,8 @@ mod tests {
         for (start_up, unit) in [(0.0, 1e-4), (1.0, 0.01), (0.1, 2.0)] {
             let time = |size| start_up + unit * size as f64;
             let seconds = time(calibrate(2, 10.0, |size| Ok(time(size))).unwrap());
-            assert!(
-                (9.99..12.0).contains(&seconds),
-                "{start_up}, {unit}: {seconds}"
-            );
+            let is_reached = (9.99..12.0).contains(&seconds);
+            assert!(is_reached, "{start_up}, {unit}: {seconds}");
         }
         assert!(calibrate(2, 10.0, |_| Ok(0.5)).is_err());
     }

@@ -7,7 +7,7 @@ mod simulate;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
@@ -16,7 +16,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::checkpoint::{calendar, with_progress};
+use crate::checkpoint::with_progress;
+use crate::units::format_date;
 use crate::{Exit, output};
 use measure::Measurer;
 use runner::{Interrupted, Runner};
@@ -219,7 +220,6 @@ fn describe_machine() -> Machine {
     let model = model.map_or("unknown", |name| name.trim_start_matches(['\t', ' ', ':']));
     let system = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cores = processors();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
     Machine {
         hardware: format!("{cores} × {model}, Linux {}", system.trim()),
         processors: cores,
@@ -227,7 +227,7 @@ fn describe_machine() -> Machine {
             true => format!("{}, built with assertions", env!("CARGO_PKG_VERSION")),
             false => env!("CARGO_PKG_VERSION").to_owned(),
         },
-        date: calendar::format_date(now.unwrap_or_default()),
+        date: format_date(UNIX_EPOCH.elapsed().unwrap_or_default()),
     }
 }
 

@@ -40,7 +40,6 @@ impl Runner {
         })
     }
 
-    /// Returns a command that runs `plurix`.
     pub(super) fn plurix(&self) -> Command {
         let mut command = Command::new(&self.plurix);
         // Hide any Slurm allocation, so that `plurix demo` uses only the hosts that it is given.
@@ -60,10 +59,8 @@ impl Runner {
     /// [`Interrupted`] after a signal, or if the command cannot be started.
     pub(super) fn run(&self, command: &mut Command) -> anyhow::Result<Result<String, String>> {
         command.stdin(Stdio::null());
-        let child = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn();
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child = command.spawn();
         let child =
             child.with_context(|| format!("cannot execute {}", command.get_program().display()))?;
         self.child_pid.store(child.id() as i32, Ordering::SeqCst);
@@ -79,21 +76,15 @@ impl Runner {
         }
         let stderr = String::from_utf8_lossy(&finished.stderr);
         let summary: Value = serde_json::from_slice(&finished.stdout).unwrap_or_default();
-        let excluded = summary
-            .get("excluded_hosts")
-            .map(|it| format!("the run started without the hosts {it}"));
-        let error = match finished.status.success() {
-            // A job survives the loss of a host, but its times are not those of the planned hosts.
-            true => excluded.as_deref(),
+        if !finished.status.success() {
             // The last line of a usage error is only a hint.
-            false => stderr
-                .lines()
-                .rfind(|line| line.starts_with("error: "))
-                .or(stderr.lines().last())
-                .or(Some("no error message")),
-        };
-        Ok(match error {
-            Some(error) => Err(error.to_owned()),
+            let error = stderr.lines().rfind(|line| line.starts_with("error: "));
+            let error = error.or(stderr.lines().last());
+            return Ok(Err(error.unwrap_or("no error message").to_owned()));
+        }
+        Ok(match summary.get("excluded_hosts") {
+            // A job survives the loss of a host, but its times are not those of the planned hosts.
+            Some(hosts) => Err(format!("the run started without the hosts {hosts}")),
             None => Ok(String::from_utf8_lossy(&finished.stdout).into_owned()),
         })
     }

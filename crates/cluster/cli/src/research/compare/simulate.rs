@@ -89,21 +89,16 @@ fn simulate(
 ) -> anyhow::Result<Result<Simulation, String>> {
     let mut command = runner.plurix();
     command.args(["trace", "simulate", "--json", trace]);
-    command.args(
-        case.network
-            .as_deref()
-            .map(network_arguments)
-            .unwrap_or_default(),
-    );
+    if let Some(network) = &case.network {
+        command.args(network_arguments(network));
+    }
     let speeds = json_field(runner.json(&mut command)?, "speeds");
     let mut estimates = Ok(Vec::new());
     if case.network.is_none() {
         let mut command = runner.plurix();
         command.args(["trace", "estimate", "--json", trace]);
-        command.args([
-            format!("--checkpoints={CHECKPOINTS}"),
-            format!("--failures={FAILURES}"),
-        ]);
+        command.arg(format!("--checkpoints={CHECKPOINTS}"));
+        command.arg(format!("--failures={FAILURES}"));
         estimates = json_field(runner.json(&mut command)?, "estimates");
     }
     Ok(speeds.and_then(|speeds| {
@@ -131,7 +126,6 @@ fn network_arguments(network: &str) -> Vec<String> {
     arguments
 }
 
-/// Deserializes one field of a subprocess's JSON output.
 fn json_field<T: DeserializeOwned>(
     printed: Result<Value, String>,
     name: &str,
@@ -144,26 +138,16 @@ fn cases(study: &Study) -> Vec<(Simulation, &Program)> {
     if study.simulated_stations.is_empty() {
         return Vec::new();
     }
-    let mut clusters: Vec<_> = study
-        .simulated_stations
-        .iter()
-        .map(|count| (*count, None))
-        .collect();
+    let mut clusters = Vec::from_iter(study.simulated_stations.iter().map(|it| (*it, None)));
     // The simulator has no model of a shared link.
     for network in study.networks.iter().filter(|it| !it.ends_with("-shared")) {
-        let counts = study
-            .stations
-            .iter()
-            .filter_map(|it| u16::try_from(*it).ok());
+        let counts = study.stations.iter().flat_map(|it| u16::try_from(*it));
         clusters.extend(counts.filter(|it| *it > 1).map(|it| (it, Some(network))));
     }
     // Only built-in apps with a fixed size can be recorded as they run.
-    let programs = study
-        .programs
-        .iter()
-        .filter(|it| it.path.is_none() && it.size.is_none());
+    let is_recordable = |it: &&Program| it.path.is_none() && it.size.is_none();
     let mut all = Vec::new();
-    for program in programs {
+    for program in study.programs.iter().filter(is_recordable) {
         all.extend(clusters.iter().map(|(stations, network)| {
             let case = Simulation {
                 study: study.name.clone(),

@@ -161,10 +161,9 @@ fn print_text(result: &Output) {
             format!("{:.0} %", 100.0 * it.restart_fraction),
         ]
     });
-    table::print(
-        "strategy|checkpoints/station|forced|saved|logged|stations rolled back|work lost|to start",
-        rows,
-    );
+    let header =
+        "strategy|checkpoints/station|forced|saved|logged|stations rolled back|work lost|to start";
+    table::print(header, rows);
     print_line(
         "Averages over all failures. Work lost is in checkpoint intervals of all stations.\n\
          'to start' is the share of failures that roll a station back to the start of the run.",

@@ -27,33 +27,21 @@ pub(super) fn record(
     let (records, input) = (directory.join("records"), tell(io::stdin()));
     fs::create_dir(&records)?;
     let mut native = Command::new(&program[0]);
-    native
-        .args(&program[1..])
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
+    native.args(&program[1..]);
+    native.stdout(Stdio::null()).stderr(Stdio::null());
     let Some(untraced_time) = run(native, workers)? else {
         return Ok(None);
     };
     let cpu_time = children_cpu_time()?;
     // Only a file can be read again.
-    input
-        .and_then(|it| seek(io::stdin(), SeekFrom::Start(it)))
-        .ok();
+    let _ = input.and_then(|it| seek(io::stdin(), SeekFrom::Start(it)));
     let mut recorded = Command::new(env::current_exe()?);
-    recorded.args([
-        "run",
-        "--quiet",
-        "--always-distribute",
-        "--checkpoint-interval=1000h",
-    ]);
-    recorded
-        .arg(format!("--stations={workers}"))
-        .arg("--dir")
-        .arg(directory.join("job"));
-    recorded
-        .arg("--")
-        .args(program)
-        .env(RECORDING_VARIABLE, &records);
+    recorded.args(["run", "--quiet", "--always-distribute"]);
+    recorded.arg("--checkpoint-interval=1000h");
+    recorded.arg(format!("--stations={workers}"));
+    recorded.arg("--dir").arg(directory.join("job"));
+    recorded.arg("--").args(program);
+    recorded.env(RECORDING_VARIABLE, &records);
     let Some(traced_time) = run(recorded, workers)? else {
         return Ok(None);
     };
@@ -91,10 +79,8 @@ fn run(mut command: Command, workers: u16) -> Result<Option<Duration>> {
 fn children_cpu_time() -> Result<Duration> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     // `cutime` is field 16. The second field is a name in parentheses, which may contain spaces.
-    let field = stat
-        .rsplit(')')
-        .next()
-        .and_then(|it| it.split_whitespace().nth(13));
+    let after_name = stat.rsplit(')').next().unwrap_or_default();
+    let field = after_name.split_whitespace().nth(13);
     let ticks: u32 = field.unwrap_or_default().parse()?;
     Ok(Duration::from_secs(ticks.into()) / rustix::param::clock_ticks_per_second() as u32)
 }
@@ -172,33 +158,30 @@ mod tests {
     #[test]
     fn phases_are_aligned_and_pages_are_compacted() {
         use Record::{Compute, Phase, Read, Write};
+        let (low, high) = (0x5000, 0x9000);
         let nodes = [
             vec![
-                Read(0x5000),
-                Read(0x9000),
-                Read(0x5000),
+                Read(low),
+                Read(high),
+                Read(low),
                 Phase(7),
-                Write(0x9000),
+                Write(high),
                 Compute(30),
             ],
-            vec![Phase(3), Phase(7), Read(0x9000), Compute(10), Phase(8)],
+            vec![Phase(3), Phase(7), Read(high), Compute(10), Phase(8)],
             vec![Compute(0)],
         ];
         let trace = merge(&nodes, Duration::from_micros(20));
         use Event::EndPhase;
+        let (read, write, compute) = (Event::Read, Event::Write, Event::Compute);
         let first = [
-            Event::Read(0, 8192),
+            read(0, 8192),
             EndPhase,
-            Event::Write(4096, 4096),
-            Event::Compute(15),
-            EndPhase,
-        ];
-        let second = [
-            EndPhase,
-            Event::Read(4096, 4096),
-            Event::Compute(5),
+            write(4096, 4096),
+            compute(15),
             EndPhase,
         ];
+        let second = [EndPhase, read(4096, 4096), compute(5), EndPhase];
         assert_eq!(trace.workers, [&first[..], &second]);
     }
 }

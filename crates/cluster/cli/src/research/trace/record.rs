@@ -78,9 +78,8 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     let encoded = recorded.trace.encode();
     let mut private = fs::File::options();
     private.write(true).create(true).truncate(true).mode(0o600);
-    let written = private
-        .open(&out)
-        .and_then(|mut it| it.write_all(&encoded).and_then(|()| output::sync(it)));
+    let write = |mut it: fs::File| it.write_all(&encoded).and_then(|()| output::sync(it));
+    let written = private.open(&out).and_then(write);
     written.with_context(|| format!("cannot write {}", out.display()))?;
     let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
     let untraced = recorded.untraced_time.as_secs_f64();

@@ -143,14 +143,11 @@ impl Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (models, cluster) = (options.models(), options.cluster());
     if models.is_empty() {
-        let reason = match options.model {
-            Some(ModelArg::Weak | ModelArg::Sequential) => {
-                "--coherence needs --model transactional"
-            }
-            _ => {
-                "checkpoints are not simulated for transactions; omit --checkpoint or choose \
-                 another --model"
-            }
+        let reason = if matches!(options.model, Some(ModelArg::Weak | ModelArg::Sequential)) {
+            "--coherence needs --model transactional"
+        } else {
+            "checkpoints are not simulated for transactions; omit --checkpoint or choose another \
+             --model"
         };
         return Err(UsageError(reason.to_owned()).into());
     }
@@ -190,18 +187,14 @@ fn not_validated(
     let network = cluster.network;
     let is_usual_network = (1e7..=1.3e9).contains(&network.bandwidth)
         && (20e-6..=100e-6).contains(&network.round_trip);
+    let is_scaled = stations != recorded;
+    let invalidates = models.contains(&Model::Invalidate);
     let aspects = [
         (stations > 2, "times with more than 2 stations"),
         (stations > 16, "traffic with more than 16 stations"),
-        (
-            stations != recorded,
-            "a different number of workers than recorded",
-        ),
+        (is_scaled, "a different number of workers than recorded"),
         (!is_usual_network, "this network"),
-        (
-            models.contains(&Model::Invalidate),
-            "the invalidate protocol",
-        ),
+        (invalidates, "the invalidate protocol"),
         (cluster.checkpoints.is_some(), "checkpoints"),
     ];
     let present = aspects.into_iter().filter(|aspect| aspect.0);

@@ -24,7 +24,6 @@ const STALL_PERCENT: Range<u64> = 90..130;
 const STATION_REPEAT_DELAY_MAX: Duration = Duration::from_millis(5);
 const SERVER_REPEAT_DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// The kind of an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::run) enum FaultKind {
@@ -244,10 +243,8 @@ mod tests {
                 _ => 1,
             };
             assert_eq!((victims.len(), fault.victims.len()), (expected, expected));
-            assert_eq!(
-                fault.repeat_after.is_some(),
-                fault.kind == FaultKind::Repeated
-            );
+            let is_repeated = fault.kind == FaultKind::Repeated;
+            assert_eq!(fault.repeat_after.is_some(), is_repeated);
             if expected == 1 {
                 hit.extend(victims);
             }

@@ -42,7 +42,7 @@ pub(crate) struct ChaosOptions {
         long, global = true, value_name = "TIME", help_heading = "Chaos",
         value_parser = parse_duration
     )]
-    chaos: Option<Duration>,
+    pub(super) chaos: Option<Duration>,
     /// Inject one fault at a random time in each interval of this length [default: 1s].
     #[arg(
         long, global = true, value_name = "TIME", help_heading = "Chaos",
@@ -55,11 +55,6 @@ pub(crate) struct ChaosOptions {
 }
 
 impl ChaosOptions {
-    /// Returns the length of the chaos period, or `None` without `--chaos`.
-    pub(super) fn duration(&self) -> Option<Duration> {
-        self.chaos
-    }
-
     /// Validates the options and creates the fault schedule for a cluster of this size. Returns
     /// `None` without `--chaos`.
     pub(super) fn schedule(
@@ -76,18 +71,15 @@ impl ChaosOptions {
                 )),
             };
         };
+        let [period, length, min] = [interval, duration, MIN_INTERVAL].map(format_duration);
         if interval < MIN_INTERVAL {
             return Err(UsageError(format!(
-                "--chaos-interval {}: expected at least {}, so that processes can recover",
-                format_duration(interval),
-                format_duration(MIN_INTERVAL)
+                "--chaos-interval {period}: expected at least {min}, so that processes can recover"
             )));
         }
         if duration < interval {
             return Err(UsageError(format!(
-                "--chaos {}: too short for one fault every {}; reduce --chaos-interval",
-                format_duration(duration),
-                format_duration(interval)
+                "--chaos {length}: too short for one fault every {period}; reduce --chaos-interval"
             )));
         }
         // A random seed is kept short enough to type.
