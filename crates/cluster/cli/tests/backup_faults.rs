@@ -12,17 +12,13 @@ use crate::common::http::metric;
 use crate::common::ledger::Ledger;
 use crate::common::{
     Member, Scratch, TestPath, assert_contains, assert_fails, copy_dir, fails, files_in, flip_bit,
-    json, output, plurix, server_args, socket_address, stderr_text, text, wait_until,
+    json, output, plurix, server_args, socket_address, stderr_text, succeeds, text, wait_until,
 };
 
 /// Data directories that back up to one location.
 struct Site(Scratch);
 
 impl Site {
-    fn new() -> Self {
-        Self(Scratch::new())
-    }
-
     fn path(&self, name: &str) -> TestPath {
         self.0.join(name)
     }
@@ -78,7 +74,7 @@ fn with_metrics(heap: &Path, options: &str) -> Command {
 
 #[test]
 fn restore_skips_abandoned_timeline() {
-    let site = Site::new();
+    let site = Site(Scratch::new());
     site.run_until("original", 4);
     let older = site.list().last().unwrap()["id"].clone();
     site.run_until("original", 5);
@@ -110,7 +106,7 @@ fn restore_skips_abandoned_timeline() {
 
 #[test]
 fn directory_reset_to_snapshot_starts_new_timeline() {
-    let site = Site::new();
+    let site = Site(Scratch::new());
     site.run_until("heap", 4);
     copy_dir(&site.path("heap"), &site.path("snapshot"));
     for changes in [5, 6, 7] {
@@ -122,7 +118,7 @@ fn directory_reset_to_snapshot_starts_new_timeline() {
 
 #[test]
 fn deleted_and_truncated_objects_are_uploaded_again() {
-    let site = Site::new();
+    let site = Site(Scratch::new());
     site.run_until("heap", 4);
     let (server, ready) = Member::spawn_ready(with_metrics(&site.path("heap"), &site.options()));
     let newest = || metric(&ready, "plurix_backup_checkpoint_commit_number");
@@ -138,7 +134,7 @@ fn deleted_and_truncated_objects_are_uploaded_again() {
         let before = repaired();
         inject();
         wait_until("the repair", || {
-            repaired() > before && output(&site.command("--verify")).status.success()
+            repaired() > before && succeeds(&site.command("--verify"))
         });
     }
     let (_, errors) = server.stop_with(Signal::KILL);
@@ -148,7 +144,7 @@ fn deleted_and_truncated_objects_are_uploaded_again() {
 
 #[test]
 fn list_and_verify_report_broken_backups() {
-    let site = Site::new();
+    let site = Site(Scratch::new());
     let verify = site.command("--verify --json");
     fails(&verify, 1, &["no backup"]);
     site.run_until("heap", 4);
@@ -169,7 +165,7 @@ fn list_and_verify_report_broken_backups() {
 
 #[test]
 fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
-    let site = Site::new();
+    let site = Site(Scratch::new());
     // The kernel accepts connections on this socket, but no request is ever answered.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", silent.local_addr().unwrap());
@@ -195,8 +191,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
                 metric(&ready, "plurix_backups_failing") == Some(1.0)
             });
         }
-        let (code, errors) = server.stop_with(Signal::TERM);
-        assert_eq!(code, Some(1), "{errors}");
+        let errors = server.assert_stops(Signal::TERM, 1);
         assert_contains(&errors, "final backup failed");
 
         let mut list = plurix(&format!("restore --from {location} --list --timeout 200ms"));

@@ -8,8 +8,8 @@ use rustix::process::Signal;
 
 use crate::common::ledger::{Ledger, status, wait_for_checkpoint};
 use crate::common::{
-    Member, Scratch, assert_contains, assert_fails, fails, files_in, flip_bit, items, json, output,
-    page_servers, text, wait_until,
+    Member, Scratch, TestPath, assert_contains, assert_fails, fails, files_in, flip_bit, items,
+    json, output, page_servers, text, wait_until,
 };
 use crate::replication::Servers;
 
@@ -27,6 +27,15 @@ fn backup_commits(location: &str) -> Vec<u64> {
     let found = json(&format!("restore --from {location} --list --json"));
     let commits = items(&found).map(|backup| backup["commit"].as_u64().unwrap());
     commits.collect()
+}
+
+/// Restores the latest backup into `heap`, whose ledger must then have this number of `changes`.
+#[track_caller]
+fn assert_restores(location: &str, heap: &TestPath, changes: u64) {
+    text(&format!("restore --from {location} --dir {heap}"));
+    let (server, address) = Member::server(heap, "");
+    assert_eq!(Ledger::join(&address).unwrap().check().unwrap(), changes);
+    server.stop_with(Signal::TERM);
 }
 
 #[test]
@@ -63,10 +72,7 @@ fn heap_is_restored_after_its_directory_is_lost() {
     drop(ledger);
     server.terminate();
 
-    text(&format!("restore --from {location} --dir {third}"));
-    let (server, address) = Member::server(&third, "");
-    assert_eq!(Ledger::join(&address).unwrap().check().unwrap(), 60);
-    server.stop_with(Signal::TERM);
+    assert_restores(&location, &third, 60);
 }
 
 #[test]
@@ -162,8 +168,5 @@ fn latest_backup_reflects_rollback() {
     let first = known[0]["id"].as_u64().unwrap();
     let (server, _) = Member::server(&heap, &format!("{options} --restore {first}"));
     server.stop_with(Signal::TERM);
-    text(&format!("restore --from {location} --dir {restored}"));
-    let (server, address) = Member::server(&restored, "");
-    assert_eq!(Ledger::join(&address).unwrap().check().unwrap(), 10);
-    server.stop_with(Signal::TERM);
+    assert_restores(&location, &restored, 10);
 }

@@ -8,8 +8,8 @@ use plurix::checkpoints::{ShardReader, ShardSource as _, inspect};
 use rustix::process::Signal;
 
 use crate::common::{
-    Member, Scratch, TestPath, assert_contains, fails, files_in, flip_bit, items, json, text,
-    verified, wait_until,
+    Member, Scratch, TestPath, assert_contains, assert_resumed, assert_succeeds, fails, files_in,
+    flip_bit, items, json, text, verified, wait_until,
 };
 
 /// Runs a job in `dir/heap`, and preempts it with SIGTERM once its team has started. Returns the
@@ -25,10 +25,8 @@ fn preempt(dir: &TestPath, options: &str, address: &str) -> String {
             run.signal(Signal::TERM);
         }
         let (code, errors) = run.wait();
-        assert!(
-            code != Some(1) && !errors.contains("final backup"),
-            "{errors}"
-        );
+        assert_ne!(code, Some(1), "{errors}");
+        assert!(!errors.contains("final backup"), "{errors}");
         if code == Some(85) && has_phases_left(dir, &job, options) {
             return job;
         }
@@ -42,29 +40,16 @@ fn preempt(dir: &TestPath, options: &str, address: &str) -> String {
 /// backup, and a finished team only reports its first run when it is resumed.
 fn has_phases_left(dir: &TestPath, job: &str, options: &str) -> bool {
     let (heap, copy) = (dir.join("heap"), Scratch::new());
-    let copied = Command::new("cp")
-        .args(["-a", &heap.to_string(), &copy.to_string()])
-        .status();
-    assert!(copied.unwrap().success());
+    assert_succeeds(Command::new("cp").arg("-a").args([&heap, &*copy]));
     let servers = options.split("--backup-to").next().unwrap();
     json(&format!("{job} --dir {copy}/heap {servers}"))["facts"]["first_phase"] != 0
 }
 
 /// Returns whether a station of the cluster at `address` has reported that it runs a team.
 fn has_started(address: &str) -> bool {
-    let status = plurix::status(
-        &address.parse().unwrap(),
-        plurix::net::Credentials::default(),
-    );
+    let status = plurix::status(&address.parse().unwrap(), None);
     let status = serde_json::to_value(status.unwrap_or_default()).unwrap();
     items(&status["stations"]).any(|it| it["stats"]["team"]["checkpoints"].is_object())
-}
-
-/// Asserts that `job` resumes from a team checkpoint in `heap` and computes the right checksum.
-#[track_caller]
-fn assert_resumes(job: &str, heap: &TestPath) {
-    let facts = &verified(&format!("{job} --dir {heap}"))["facts"];
-    assert!(facts["first_phase"].as_u64() > Some(0), "{facts}");
 }
 
 fn shard_files(dir: &Path) -> Vec<PathBuf> {
@@ -73,9 +58,8 @@ fn shard_files(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the ids of the shards of the latest checkpoint in `heap` that are in this `state`.
 fn shards_in_state(heap: &TestPath, state: &str) -> Vec<String> {
-    let verified = json(&format!(
-        "cluster checkpoint verify --dir {heap} --local --json"
-    ));
+    let line = format!("cluster checkpoint verify --dir {heap} --local --json");
+    let verified = json(&line);
     let latest = &items(&verified["checkpoints"]).last().unwrap()["id"];
     let shards = items(&verified["shards"]).filter(|it| it["state"] == state);
     let shards = shards.filter(|it| items(&it["checkpoints"]).any(|id| id == latest));
@@ -90,10 +74,8 @@ fn job_resumes_from_a_backup_only_if_its_shards_are_intact() {
     let options = format!("--backup-to {backup} --backup-keep 1");
     let job = preempt(&dir, &options, &format!("unix:{heap}/socket"));
     let id = shards_in_state(&heap, "intact").pop().unwrap();
-    let (restore, verify) = (
-        format!("restore --from {backup} --dir {restored}"),
-        format!("restore --from {backup} --verify"),
-    );
+    let restore = format!("restore --from {backup} --dir {restored}");
+    let verify = format!("restore --from {backup} --verify");
     text(&verify);
 
     let mut objects = shard_files(&backup).into_iter();
@@ -115,7 +97,7 @@ fn job_resumes_from_a_backup_only_if_its_shards_are_intact() {
     assert!(object.exists() && !unneeded.exists());
     fs::remove_dir_all(&heap).unwrap();
     text(&restore);
-    assert_resumes(&job, &restored);
+    assert_resumed(&verified(&format!("{job} --dir {restored}")));
 }
 
 #[test]
@@ -130,27 +112,25 @@ fn slow_backups_of_replicas_include_the_shards_of_other_servers() {
     let options = format!("--page-servers 3 --replicas 1 --backup-to {backup}");
     let job = preempt(&dir, &format!("{options} --backup-interval 60min"), &peers);
 
-    let incomplete = servers
-        .iter()
-        .find(|it| !shards_in_state(it, "absent").is_empty());
-    let verify = format!("cluster checkpoint verify --dir {}", incomplete.unwrap());
+    let is_incomplete = |it: &&TestPath| !shards_in_state(it, "absent").is_empty();
+    let incomplete = servers.iter().find(is_incomplete).unwrap();
+    let verify = format!("cluster checkpoint verify --dir {incomplete}");
     fails(&verify, 1, &["shards are missing", "--local"]);
-    let in_state = |state| shards_in_state(incomplete.unwrap(), state);
+    let in_state = |state| shards_in_state(incomplete, state);
     let mut expected = ["intact", "absent"].map(in_state).concat();
     expected.sort();
     fs::remove_dir_all(&heap).unwrap();
 
     for number in 1..=3 {
         let restored = dir.join(format!("restored-{number}"));
-        text(&format!(
-            "restore --from {backup}/server-{number} --dir {restored}"
-        ));
+        let line = format!("restore --from {backup}/server-{number} --dir {restored}");
+        text(&line);
         let mut found = shards_in_state(&restored, "intact");
         found.sort();
         assert_eq!(found, expected);
         assert!(shards_in_state(&restored, "absent").is_empty());
     }
-    assert_resumes(&job, &dir.join("restored-2"));
+    assert_resumed(&verified(&format!("{job} --dir {dir}/restored-2")));
 }
 
 #[test]
@@ -160,11 +140,8 @@ fn damaged_shard_is_reported_and_not_offered_to_a_backup() {
     preempt(&dir, "", &format!("unix:{heap}/socket"));
     let id = shards_in_state(&heap, "intact").pop().unwrap();
     flip_bit(&heap.join(format!("shards/{id}.shard")), |_| 5000);
-    fails(
-        &format!("cluster checkpoint verify --dir {heap}"),
-        1,
-        &["damaged"],
-    );
+    let verify = format!("cluster checkpoint verify --dir {heap}");
+    fails(&verify, 1, &["damaged"]);
 
     let inspector = inspect(heap.to_path_buf()).unwrap();
     let mut reader = ShardReader::new(heap.to_path_buf(), None);
@@ -186,6 +163,7 @@ fn slow_job_resumes_from_an_older_heap_checkpoint() {
     let checkpoints = json(&format!("cluster checkpoint list --dir {heap} --json"));
     let older = &items(&checkpoints).last().unwrap()["id"];
     // Supersede the shards, so that only the older heap checkpoint needs them.
-    assert_resumes(&format!("{job} {keep} --checkpoint-interval 10ms"), &heap);
-    assert_resumes(&format!("{job} --restore {older}"), &heap);
+    let resume = |options: &str| verified(&format!("{job} {options} --dir {heap}"));
+    assert_resumed(&resume(&format!("{keep} --checkpoint-interval 10ms")));
+    assert_resumed(&resume(&format!("--restore {older}")));
 }

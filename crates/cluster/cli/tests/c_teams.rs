@@ -21,9 +21,7 @@ fn run(program: &str, fault: &str) -> (Output, String) {
 #[ignore = "slow"]
 fn slow_callbacks_recover_the_state_or_report_their_error() {
     let dir = Scratch::new();
-    let Some(program) = job::compile_c_team("tests/data/team.c", &dir, &[]) else {
-        return;
-    };
+    let program = job::compile_c_team("tests/data/team.c", &dir, &[]);
     let sum = |index| (0..=8).fold(0, |sum, phase| 3 * sum + phase + index);
     let phases = String::from_iter((0..=8).map(|phase| format!("phase {phase}\n")));
     let expected = format!("before\n{phases}sums {} {}\nafter\n", sum(0), sum(1));
@@ -34,10 +32,8 @@ fn slow_callbacks_recover_the_state_or_report_their_error() {
         let errors = stderr_text(&output);
         assert!(output.status.success(), "{errors}");
         assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
-        assert!(
-            starts.starts_with("00") && starts.ends_with(&checkpoint.repeat(2)),
-            "{starts}"
-        );
+        assert!(starts.starts_with("00"), "{starts}");
+        assert!(starts.ends_with(&checkpoint.repeat(2)), "{starts}");
         if fault == "save" {
             assert_contains(&errors, "checkpoint canceled, because worker 1");
             assert_contains(&errors, "the device is busy");

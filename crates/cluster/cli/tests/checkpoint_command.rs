@@ -50,10 +50,17 @@ impl Heap {
     }
 
     fn checkpoint_now(&self) -> Value {
-        json(&format!(
-            "cluster checkpoint now --json --join {}",
-            self.address()
-        ))
+        let address = self.address();
+        json(&format!("cluster checkpoint now --json --join {address}"))
+    }
+
+    /// Runs a subcommand of `plurix cluster checkpoint` on the heap's directory.
+    fn inspect(&self, subcommand: &str) -> Value {
+        let line = format!(
+            "cluster checkpoint {subcommand} --json --dir {}",
+            self.dir()
+        );
+        json(&line)
     }
 
     /// Backs up the heap, whose page server must be stopped. Returns the backup location.
@@ -130,13 +137,11 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     increment(&mut station);
     assert_eq!(heap.checkpoint_now()["id"], 2);
     let dir = heap.dir();
-    let listed = json(&format!("cluster checkpoint list --json --dir {dir}"));
-    assert_eq!(ids(&listed), [1, 2]);
-    let shown = json(&format!("cluster checkpoint show 1 --json --dir {dir}"));
+    assert_eq!(ids(&heap.inspect("list")), [1, 2]);
+    let shown = heap.inspect("show 1");
     assert_eq!(shown["commit"], taken["commit"]);
     assert_eq!(shown["files"].as_array().unwrap().len(), 1);
-    let verified = json(&format!("cluster checkpoint verify --json --dir {dir}"));
-    assert_eq!(verified["is_intact"], true);
+    assert_eq!(heap.inspect("verify")["is_intact"], true);
     // Human-readable output fits an 80-column terminal.
     for subcommand in ["list", "show", "verify"] {
         let printed = text(&format!("cluster checkpoint {subcommand} --dir {dir}"));
@@ -161,10 +166,7 @@ fn restore_rolls_back_heap_and_notifies_stations() {
     let error = wait_for("the old station to fail", || station.latest().err());
     let is_rollback = matches!(error.kind(), ErrorKind::RolledBack { .. });
     assert!(is_rollback, "{error}");
-    let listed = json(&format!(
-        "cluster checkpoint list --json --dir {}",
-        heap.dir()
-    ));
+    let listed = heap.inspect("list");
     assert_eq!(ids(&listed), [1, 2, 3]);
     assert_eq!(listed[2]["strategy"], "restored");
     assert_eq!(listed[2]["commit"], listed[0]["commit"]);
@@ -183,11 +185,7 @@ fn run_resumes_from_checkpoint() {
     let heap = Heap::new();
     let run = format!("demo bank --transfers 300 --json --dir {}", heap.dir());
     verified(&run);
-    let listed = json(&format!(
-        "cluster checkpoint list --json --dir {}",
-        heap.dir()
-    ));
-    let newest = ids(&listed).pop().unwrap();
+    let newest = ids(&heap.inspect("list")).pop().unwrap();
     verified(&format!("{run} --restore {newest}"));
 }
 
@@ -216,8 +214,7 @@ fn backup_moves_a_heap() {
     let restore = format!("restore --from {} --segment-bytes 20MiB", heap.back_up());
     let restored = json(&format!("{restore} --json --dir {copy}"));
     assert_eq!(restored["checkpoint"]["strategy"], "imported");
-    let original = json(&format!("cluster checkpoint show --json --dir {dir}"));
-    assert_eq!(restored["cluster"], original["cluster"]);
+    assert_eq!(restored["cluster"], heap.inspect("show")["cluster"]);
     let (server, ready) = Member::start_ready(&format!("{} {SETTINGS}", server_args(&copy)));
     // The restored heap starts a new generation, but does not report a rollback.
     assert_eq!(ready["generation"], 1);
@@ -263,18 +260,12 @@ fn usage_errors_suggest_a_fix() {
     assert!(!heap.path("nowhere").exists());
     let empty = Heap::new();
     let server = Member::server(&empty.path("heap"), SETTINGS);
-    let listed = json(&format!(
-        "cluster checkpoint list --json --dir {}",
-        empty.dir()
-    ));
-    assert_eq!(listed, Value::Array(vec![]));
+    assert_eq!(empty.inspect("list"), Value::Array(vec![]));
     let none = output(&format!("cluster checkpoint show --dir {}", empty.dir()));
     assert_fails(&none, 1, &["no checkpoint yet", "cluster checkpoint now"]);
     drop(server);
-    let gone = output(&format!(
-        "cluster checkpoint now --join unix:{missing}.socket"
-    ));
-    assert_fails(&gone, 1, &["nowhere.socket"]);
+    let gone = format!("cluster checkpoint now --join unix:{missing}.socket");
+    fails(&gone, 1, &["nowhere.socket"]);
     for line in ["show 0", "now"] {
         let wrong = output(&format!("cluster checkpoint {line} --dir {dir}"));
         assert_eq!(wrong.status.code(), Some(2), "{line}");
@@ -296,9 +287,7 @@ fn full_disk_is_reported_and_leaves_no_partial_file() {
     let refused = namespace.output(&format!("restore --from {backup} --dir {disk}/copy"));
     assert_fails(&refused, 1, &["not enough space", "free some disk space"]);
     for path in files_in(&inside) {
-        assert!(
-            path.ends_with("ballast") || path.ends_with("copy"),
-            "{path:?}"
-        );
+        let is_expected = path.ends_with("ballast") || path.ends_with("copy");
+        assert!(is_expected, "{path:?}");
     }
 }

@@ -105,10 +105,8 @@ impl KilledHeap {
         wait_for_checkpoint(&address);
         let errors = server.terminate();
         let (_server, address) = Member::server(&self.heap(), "");
-        assert_eq!(
-            Ledger::join(&address).unwrap().check().unwrap(),
-            CHANGES + 1
-        );
+        let changes = Ledger::join(&address).unwrap().check().unwrap();
+        assert_eq!(changes, CHANGES + 1);
         errors
     }
 

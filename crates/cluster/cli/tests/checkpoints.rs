@@ -202,9 +202,8 @@ fn slow_results_are_correct_with_small_page_cache() {
         (&wordcount, 64, Some(true)),
     ] {
         let options = format!("{FREQUENT_CHECKPOINTS} --cache-bytes {cache}KiB");
-        let summary = json(&format!(
-            "demo {app} --stations 2 --json --timeout 60s {options}"
-        ));
+        let line = format!("demo {app} --stations 2 --json --timeout 60s {options}");
+        let summary = json(&line);
         assert_eq!(summary["verified"].as_bool(), verified, "{app}");
     }
 }

@@ -119,11 +119,8 @@ fn failed_runs_are_reported_and_retried() {
 #[ignore = "slow"]
 fn slow_recovery_on_an_emulated_network_is_measured_in_stages() {
     let line = "demo jacobi --side 1000 --iterations 300 --model sequential --json --timeout 60s --emulate-network";
-    fails(
-        &format!("{line} 1gbit --page-servers 3"),
-        2,
-        &["--page-servers"],
-    );
+    let replicated = format!("{line} 1gbit --page-servers 3");
+    fails(&replicated, 2, &["--page-servers"]);
     if Namespace::new(Kind::Network).is_none() {
         return;
     }
@@ -132,19 +129,11 @@ fn slow_recovery_on_an_emulated_network_is_measured_in_stages() {
         "100mbit",
         "100mbit-shared --shard-servers 1 --message-logging",
     ] {
-        let run = verified(&format!(
-            "{line} {options} --checkpoint-interval 50ms --kill 1@300ms"
-        ));
-        for stage in [
-            "detection_ms",
-            "restart_ms",
-            "restore_ms",
-            "recomputation_ms",
-        ] {
-            assert!(
-                run["failures"][0][stage].as_f64() > Some(0.0),
-                "{stage}: {run}"
-            );
+        let command = format!("{line} {options} --checkpoint-interval 50ms --kill 1@300ms");
+        let run = verified(&command);
+        for stage in ["detection", "restart", "restore", "recomputation"] {
+            let ms = run["failures"][0][format!("{stage}_ms")].as_f64();
+            assert!(ms > Some(0.0), "{stage}: {run}");
         }
         // The boundary rows alone need more.
         assert!(run["facts"]["wire_bytes"].as_u64() > Some(1 << 20), "{run}");

@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use crate::common::ledger::{is_checkpointed, wait_for_checkpoint};
 use crate::common::namespace::{Kind, Namespace};
 use crate::common::{
-    Member, Scratch, assert_contains, assert_fails, join, json, json_of, output, wait_for,
-    wait_until,
+    Member, Scratch, assert_contains, assert_fails, files_in, join, json, json_of, output,
+    wait_for, wait_until,
 };
 use crate::shards::Team;
 
@@ -76,7 +76,11 @@ impl Disk {
     }
 
     fn server(&self) -> Member {
-        Member::spawn_ready(self.namespace.plurix(&self.server_line(NO_CHECKPOINTS))).0
+        self.server_with(NO_CHECKPOINTS)
+    }
+
+    fn server_with(&self, options: &str) -> Member {
+        Member::spawn_ready(self.namespace.plurix(&self.server_line(options))).0
     }
 
     fn station(&self) -> Station {
@@ -168,9 +172,7 @@ fn leader_with_full_disk_exits_and_fails_over() {
         let filled = station.transaction(|tx| tx.get_mut(bytes).map(|it| it.fill(round as u8)));
         filled.unwrap();
     }
-    let (code, errors) = leader.wait();
-    assert_eq!(code, Some(1), "{errors}");
-    assert_contains(&errors, "another page server takes over");
+    assert_contains(&leader.assert_exits(1), "another page server takes over");
 }
 
 #[test]
@@ -214,8 +216,7 @@ fn full_disk_stops_checkpoints_before_commits() {
     let Some(disk) = Disk::new(DISK_MIB + 8) else {
         return;
     };
-    let line = disk.server_line(&format!("{SEGMENT_SIZE} --checkpoint-interval 20ms"));
-    let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
+    let server = disk.server_with(&format!("{SEGMENT_SIZE} --checkpoint-interval 20ms"));
     let mut station = disk.station();
     let counter = Counter::open(&mut station);
     let address = disk.address();
@@ -233,8 +234,7 @@ fn full_disk_stops_checkpoints_before_commits() {
     wait_for_checkpoint(&address);
     wait_until("WAL truncation", || {
         acked += u64::from(counter.increment(&mut station).is_ok());
-        let first = disk.file("heap/log/0000000000000001.log");
-        !first.exists()
+        !disk.file("heap/log/0000000000000001.log").exists()
     });
     // With checkpoints, the server commits much more data than the disk holds.
     for _ in 0..2 * DISK_MIB {
@@ -256,8 +256,7 @@ fn wal_leaves_space_for_checkpoints() {
         return;
     };
     let options = format!("{SEGMENT_SIZE} --checkpoint-interval 60min --compress none");
-    let line = disk.server_line(&options);
-    let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
+    let server = disk.server_with(&options);
     let mut station = disk.station();
     let counter = Counter::open(&mut station);
     let commits = 3 * DISK_MIB as u64;
@@ -346,10 +345,9 @@ fn startup_on_full_disk_fails_without_data_loss() {
     drop(station);
     server.stop_with(Signal::KILL);
     // Remove any preallocated or temporary segment, because the server would free it at startup.
-    for file in std::fs::read_dir(disk.file("heap/log")).unwrap() {
-        let file = file.unwrap();
-        if file.file_name() != "0000000000000001.log" {
-            std::fs::remove_file(file.path()).unwrap();
+    for file in files_in(&disk.file("heap/log")) {
+        if !file.ends_with("0000000000000001.log") {
+            std::fs::remove_file(file).unwrap();
         }
     }
     assert!(disk.add_ballast(DISK_MIB) < DISK_MIB * MIB);

@@ -104,11 +104,8 @@ impl Run {
         let (text, errors) = job.wait_with_output();
         let (expected_text, expected_files) = expected(self.example);
         assert_eq!(text.replace(&self.out.to_string(), ""), *expected_text);
-        assert!(
-            files(&self.out) == *expected_files,
-            "{}: {errors}",
-            self.line
-        );
+        let is_equal = files(&self.out) == *expected_files;
+        assert!(is_equal, "{}: {errors}", self.line);
     }
 }
 
@@ -177,10 +174,8 @@ fn render_uses_the_model_and_textures_of_the_user() {
 #[ignore = "run by cargo xtask gpu"]
 fn a_missing_adapter_is_an_error() {
     let mut heat = standalone("heat", "");
-    let output = heat
-        .env("VK_ICD_FILENAMES", "/missing")
-        .env_remove("VK_DRIVER_FILES");
-    let output = output.output().unwrap();
+    heat.env("VK_ICD_FILENAMES", "/missing");
+    let output = heat.env_remove("VK_DRIVER_FILES").output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert_contains(&stderr_text(&output), "no Vulkan adapter");
 }
@@ -191,9 +186,8 @@ fn a_job_without_an_adapter_resumes_once_a_driver_is_installed() {
     let (dir, out) = (Scratch::new(), Scratch::new());
     let (drivers, arguments) = (out.join("drivers"), arguments("heat", &out));
     let run = |options: &str| {
-        let mut run = plurix(&format!(
-            "run --dir {dir} {options} {PROGRAMS}/gpu-heat {arguments}"
-        ));
+        let line = format!("run --dir {dir} {options} {PROGRAMS}/gpu-heat {arguments}");
+        let mut run = plurix(&line);
         run.env("VK_ICD_FILENAMES", &drivers)
             .env_remove("VK_DRIVER_FILES");
         run
@@ -202,20 +196,15 @@ fn a_job_without_an_adapter_resumes_once_a_driver_is_installed() {
     assert_fails(&output, 1, &["no host can run the job: no Vulkan adapter"]);
     std::os::unix::fs::symlink("/usr/share/vulkan/icd.d", &drivers).unwrap();
     assert_succeeds(&mut run(""));
-    assert_eq!(
-        fs::read(out.join("heat.png")).unwrap(),
-        expected("heat").1[0]
-    );
+    let image = fs::read(out.join("heat.png")).unwrap();
+    assert_eq!(image, expected("heat").1[0]);
 }
 
 #[test]
 #[ignore = "run by cargo xtask gpu"]
 fn the_opencl_example_builds_and_reports_a_missing_driver() {
     let (dir, source) = (Scratch::new(), "../../../examples/c/opencl_heat.c");
-    let Some(program) = job::compile_c_team(source, &dir, &["-lOpenCL"]) else {
-        return;
-    };
-    let mut heat = Command::new(program);
+    let mut heat = Command::new(job::compile_c_team(source, &dir, &["-lOpenCL"]));
     let output = heat.arg("1").env("OCL_ICD_VENDORS", &*dir).output();
     assert_fails(&output.unwrap(), 1, &["no OpenCL driver"]);
 }

@@ -90,12 +90,7 @@ impl Fixture {
 
     /// Connects to `address` with valid keys and the cluster secret.
     fn connect_authenticated(&self, address: &str) -> Option<AuthenticatedPeer> {
-        let client = Client {
-            credentials: &self.keys,
-            cluster: None,
-            shm_transport: false,
-            timeout: WAIT_TIMEOUT,
-        };
+        let client = Client::new(&self.keys, None, WAIT_TIMEOUT);
         let (connection, _) = connect(&address.parse().unwrap(), &client).ok()?;
         Some(AuthenticatedPeer(connection))
     }

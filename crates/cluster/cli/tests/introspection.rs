@@ -52,9 +52,8 @@ fn inspect_lists_roots_and_pages() {
 
     let page = table.offset() / 4096;
     let range = format!("{page}..{}", page + 1);
-    let pages = json(&format!(
-        "cluster inspect pages {address} --range {range} --json"
-    ));
+    let line = format!("cluster inspect pages {address} --range {range} --json");
+    let pages = json(&line);
     let [extent] = pages.as_array().unwrap().as_slice() else {
         panic!("{pages}")
     };
@@ -110,9 +109,8 @@ fn false_sharing_is_reported_with_its_root() {
     assert_contains(&table, "false sharing");
     assert_contains(&table, "root cells");
     assert_contains(&table, "repr(align(64))");
-    let reported = json(&format!(
-        "cluster inspect conflicts {address} --json --reset"
-    ));
+    let command = format!("cluster inspect conflicts {address} --json --reset");
+    let reported = json(&command);
     let line = &reported["cache_lines"][0];
     assert_eq!(line["kind"], "false_sharing");
     assert!(line["count"].as_u64() >= Some(10), "{reported}");

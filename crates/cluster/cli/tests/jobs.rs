@@ -6,11 +6,12 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use crate::common::cgroup::Cgroup;
 use crate::common::job::program;
+use crate::common::signals::children;
 use crate::common::{
     Member, Scratch, TestPath, after_shell_setup, assert_contains, assert_fails, concurrently,
     items, join, json, json_of, output, plurix, proc_status, status_json, stderr_text, text,
@@ -27,6 +28,11 @@ fn job(address: &str, number: u64) -> Value {
     let jobs = json(&format!("cluster jobs --join {address} --json"));
     let mut jobs = items(&jobs);
     jobs.find(|job| job["number"] == number).unwrap().clone()
+}
+
+/// Returns the output of a job after waiting for its end.
+fn logs(address: &str, number: u64) -> String {
+    text(&format!("cluster logs {number} --follow --join {address}"))
 }
 
 fn wait_for_progress(address: &str, number: u64) {
@@ -52,11 +58,8 @@ fn follow(dir: &TestPath, address: &str, number: u64) -> (Member, [TestPath; 2])
     let files = ["out", "err"].map(|name| dir.join(name));
     let [out, err] = &files;
     let setup = format!("exec >{out} 2>{err}");
-    let command = after_shell_setup(
-        &setup,
-        &format!("cluster logs {number} --follow --join {address}"),
-    );
-    (Member::spawn(command), files)
+    let line = format!("cluster logs {number} --follow --join {address}");
+    (Member::spawn(after_shell_setup(&setup, &line)), files)
 }
 
 /// Checks the output of the job `count`: no line is missing or repeated.
@@ -68,15 +71,10 @@ fn assert_counted(printed: &str) {
     }
 }
 
-fn workers_of(station: &Member) -> Vec<Pid> {
-    let threads = fs::read_dir(format!("/proc/{}/task", station.pid().as_raw_nonzero()));
-    let lists = threads.unwrap().map(|thread| {
-        fs::read_to_string(thread.unwrap().path().join("children")).unwrap_or_default()
-    });
-    let list: String = lists.collect();
-    let pids = list.split_whitespace();
-    pids.filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
-        .collect()
+/// Submits the job `count`, which runs until the file `stop` exists.
+fn submit_count(address: &str, options: &str, stop: &TestPath) -> u64 {
+    let job = format!("--checkpoint-interval 20ms {} count {stop}", program());
+    submit(address, &format!("{options} {job}"))
 }
 
 #[test]
@@ -93,12 +91,10 @@ fn worker_startup_failure_fails_job_with_cause() {
 
 #[test]
 fn job_reports_waiting_for_station() {
-    let program = program();
     let dir = Scratch::new();
     let (_server, address) = Member::server(&dir.join("heap"), "");
     let stop = dir.join("stop");
-    let line = format!("--checkpoint-interval 20ms {program} count {stop}");
-    let first = submit(&address, &line);
+    let first = submit_count(&address, "", &stop);
     let (follower, [out, err]) = follow(&dir, &address, first);
     assert!(text(&format!("cluster jobs --join {address}")).contains("waiting for a station"));
     wait_until("a report", || {
@@ -113,45 +109,36 @@ fn job_reports_waiting_for_station() {
 
 #[test]
 fn stopped_worker_is_replaced_and_failed_station_taken_over() {
-    let program = program();
     let dir = Scratch::new();
     let (_server, address) = Member::server(&dir.join("heap"), "");
     let (survivor, victim) = (Member::station(&address), Member::station(&address));
     let stop = dir.join("stop");
-    let line = format!("--workers 3 --checkpoint-interval 20ms {program} count {stop}");
-    let number = submit(&address, &line);
+    let number = submit_count(&address, "--workers 3", &stop);
     wait_for_progress(&address, number);
-    let stopped = [workers_of(&survivor), workers_of(&victim)].concat()[0];
+    let workers = || [children(survivor.pid()), children(victim.pid())].concat();
+    let stopped = workers()[0];
     kill_process(stopped, Signal::STOP).unwrap();
-    wait_until("the end of the stopped worker", || {
-        !workers_of(&survivor).contains(&stopped) && !workers_of(&victim).contains(&stopped)
-    });
+    wait_until("the worker's end", || !workers().contains(&stopped));
     wait_for_progress(&address, number);
     drop(victim);
-    wait_until("the takeover", || workers_of(&survivor).len() == 3);
+    wait_until("the takeover", || children(survivor.pid()).len() == 3);
     fs::write(stop, "").unwrap();
-    assert_counted(&text(&format!(
-        "cluster logs {number} --follow --join {address}"
-    )));
+    assert_counted(&logs(&address, number));
 }
 
 #[test]
 fn job_survives_the_loss_of_all_stations() {
-    let program = program();
     concurrently(["update", "invalidate"], |coherence| {
         let (_server, address) = Member::temporary_server(&format!("--coherence {coherence}"));
         let start = || [Member::station(&address), Member::station(&address)];
         let (stations, dir) = (start(), Scratch::new());
         let stop = dir.join("stop");
-        let line = format!("--workers 2 --checkpoint-interval 20ms {program} count {stop}");
-        let number = submit(&address, &line);
+        let number = submit_count(&address, "--workers 2", &stop);
         wait_for_checkpoint(&address);
         drop(stations);
         let _stations = start();
         fs::write(stop, "").unwrap();
-        assert_counted(&text(&format!(
-            "cluster logs {number} --follow --join {address}"
-        )));
+        assert_counted(&logs(&address, number));
     });
 }
 
@@ -165,8 +152,7 @@ fn slow_job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
         let start = || Member::server(&heap, "--failure-timeout 1s");
         let (server, address) = start();
         let station = Member::station(&address);
-        let line = format!("--workers 2 --checkpoint-interval 20ms {program} count {stop}");
-        let number = submit(&address, &line);
+        let number = submit_count(&address, "--workers 2", &stop);
         wait_for_checkpoint(&address);
         station.stop_with(Signal::TERM);
         server.terminate();
@@ -180,14 +166,11 @@ fn slow_job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
             fs::rename(&away, heap.join("shards")).unwrap();
             let _server = start();
             fs::write(&stop, "").unwrap();
-            assert_counted(&text(&format!(
-                "cluster logs {number} --follow --join {address}"
-            )));
+            assert_counted(&logs(&address, number));
         } else {
             text(&format!("cluster cancel {number} --join {address}"));
             let next = submit(&address, &format!("{program} fill 4 next"));
-            let printed = text(&format!("cluster logs {next} --follow --join {address}"));
-            assert_eq!(printed, "filled\nnext\n");
+            assert_eq!(logs(&address, next), "filled\nnext\n");
         }
     });
 }
@@ -201,8 +184,7 @@ fn slow_clients_continue_when_the_leader_fails() {
     let address = servers.addresses();
     let _station = Member::station(&address);
     let stop = dir.join("stop");
-    let line = format!("--checkpoint-interval 20ms {program} count {stop}");
-    let number = submit(&address, &line);
+    let number = submit_count(&address, "", &stop);
     let (follower, [out, err]) = follow(&dir, &address, number);
     let mut top = Member::start(&format!("cluster top {address} --json --interval 250ms"));
     top.next_json();
@@ -214,8 +196,7 @@ fn slow_clients_continue_when_the_leader_fails() {
         servers.members[leader].as_ref().unwrap().signal(signal);
         // This job is submitted during the election.
         let other = submit(&address, &format!("{program} fill 4 other"));
-        let printed = text(&format!("cluster logs {other} --follow --join {address}"));
-        assert_eq!(printed, "filled\nother\n");
+        assert_eq!(logs(&address, other), "filled\nother\n");
         servers.members[leader] = None;
         servers.launch(leader);
         servers.wait_for_catch_up();
@@ -230,9 +211,8 @@ fn slow_clients_continue_when_the_leader_fails() {
 fn only_the_programs_output_is_printed_unless_verbose() {
     let program = program();
     for (option, has_summary) in [("", false), ("--verbose", true)] {
-        let run = output(&format!(
-            "run --stations 1 {option} {program} fill 4 --json"
-        ));
+        let line = format!("run --stations 1 {option} {program} fill 4 --json");
+        let run = output(&line);
         let errors = stderr_text(&run);
         assert_eq!(run.stdout, b"filled\n--json\n", "{errors}");
         assert_eq!(!errors.is_empty(), has_summary, "{errors}");
@@ -348,8 +328,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [Reso
             last += 1;
             let line = format!("--workers 1 --checkpoint-interval 1ms {program} fill {kib} {last}");
             assert_eq!(submit(&address, &line), last);
-            let printed = text(&format!("cluster logs {last} --follow --join {address}"));
-            assert_eq!(printed, format!("filled\n{last}\n"));
+            assert_eq!(logs(&address, last), format!("filled\n{last}\n"));
         }
         let allocated = wait_for("the collection of the last job", || {
             observer.latest().unwrap();

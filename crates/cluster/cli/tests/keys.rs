@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use crate::common::workload::Workload;
 use crate::common::{
     Member, TestPath, assert_contains, assert_fails, fails, files_in, issue_keys,
-    issue_machine_keys, json, output, port, stderr_text, text, wait_until,
+    issue_machine_keys, json, output, port, set_mode, stderr_text, succeeds, text, wait_until,
 };
 
 #[test]
@@ -62,9 +62,9 @@ fn invalid_keys_are_diagnosed() {
     fs::write(&key, "nothing").unwrap();
     assert_fails(&status(&node), 1, &["machine-key.pem"]);
     fs::write(&key, original).unwrap();
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
+    set_mode(&key, 0o644);
     assert_fails(&status(&node), 1, &["chmod 600"]);
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    set_mode(&key, 0o600);
     // A CA certificate that did not issue the machine's certificate is rejected.
     let elsewhere = dir.join("elsewhere");
     json(&format!("cluster keys init {elsewhere} --json"));
@@ -102,17 +102,13 @@ fn tls_cluster_survives_failure_of_each_member() {
     let (leader, _) = server(&dir, &keys, port);
     bank.wait_for_commits(100);
     // A client without keys gets an error, and does not affect the cluster.
-    fails(
-        &format!("cluster status --join 0.0.0.0:{port}"),
-        1,
-        &["--keys"],
-    );
+    let without_keys = format!("cluster status --join 0.0.0.0:{port}");
+    fails(&without_keys, 1, &["--keys"]);
     bank.finish();
-    text(&format!(
-        "cluster shutdown --join 0.0.0.0:{port} --keys {keys}"
-    ));
-    for (code, errors) in [leader.wait(), first.wait(), second.wait()] {
-        assert_eq!(code, Some(0), "{errors}");
+    let line = format!("cluster shutdown --join 0.0.0.0:{port} --keys {keys}");
+    text(&line);
+    for member in [leader, first, second] {
+        member.assert_exits(0);
     }
 }
 
@@ -125,9 +121,6 @@ fn tls_client_reports_server_without_tls() {
     let refused = output(&format!("cluster status --join {address} --keys {keys}"));
     assert_fails(&refused, 1, &["does not use TLS"]);
     // The server still accepts plain connections.
-    wait_until("the status", || {
-        output(&format!("cluster status --join {address}"))
-            .status
-            .success()
-    });
+    let status = format!("cluster status --join {address}");
+    wait_until("the status", || succeeds(&status));
 }

@@ -43,11 +43,8 @@ fn missing_page_server_is_reported() {
         let refused = output(&format!("{line} {unused_address}"));
         assert_fails(&refused, 1, &["cannot connect", "nobody"]);
     }
-    fails(
-        "cluster status --join nowhere",
-        2,
-        &["nowhere", "HOST:PORT"],
-    );
+    let invalid = "cluster status --join nowhere";
+    fails(invalid, 2, &["nowhere", "HOST:PORT"]);
 }
 
 #[test]
@@ -124,9 +121,7 @@ fn station_does_not_reconnect_to_different_cluster() {
     server.stop_with(Signal::KILL);
     let other = dir.join("other");
     let _other = Member::start_ready(&format!("page-server --dir {other} --listen {address}"));
-    let (code, errors) = station.wait();
-    assert_eq!(code, Some(1));
-    assert_contains(&errors, "different cluster");
+    assert_contains(&station.assert_exits(1), "different cluster");
 }
 
 #[test]

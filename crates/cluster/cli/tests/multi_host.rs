@@ -132,9 +132,9 @@ fn check_kills_and_partition(auth: Auth) {
     let server = hosts.start_server();
     bank.wait_for_commits(100);
     bank.finish();
-    let exits = [server.stop_with(Signal::TERM), first.wait(), second.wait()];
-    for (code, errors) in exits {
-        assert_eq!(code, Some(0), "{errors}");
+    server.signal(Signal::TERM);
+    for member in [server, first, second] {
+        member.assert_exits(0);
     }
 }
 
@@ -171,8 +171,7 @@ fn remote_host_without_secret_is_rejected() {
         for command in ["station", "status", "shutdown"] {
             let line =
                 format!("cluster {command} --insecure-plain --join {SERVER_IP}:{PORT} {secret}");
-            let refused = hosts.output(&line);
-            assert_fails(&refused, 1, &[SERVER_IP, "secret"]);
+            assert_fails(&hosts.output(&line), 1, &[SERVER_IP, "secret"]);
         }
     }
 }
@@ -194,14 +193,11 @@ fn only_keys_from_same_authority_are_accepted() {
     ] {
         for command in ["station", "status", "shutdown"] {
             let line = format!("cluster {command} --join {SERVER_IP}:{PORT} {credentials}");
-            let refused = hosts.output(&line);
-            assert_fails(&refused, 1, &[SERVER_IP, expected]);
+            assert_fails(&hosts.output(&line), 1, &[SERVER_IP, expected]);
         }
     }
-    let line = format!(
-        "cluster shutdown --join {SERVER_IP}:{PORT} {}",
-        hosts.auth_args(1)
-    );
+    let keys = hosts.auth_args(1);
+    let line = format!("cluster shutdown --join {SERVER_IP}:{PORT} {keys}");
     let ended = hosts.output(&line);
     assert!(ended.status.success(), "{}", stderr_text(&ended));
     assert_eq!(server.wait().0, Some(0));

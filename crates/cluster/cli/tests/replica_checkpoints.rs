@@ -1,10 +1,9 @@
 //! Tests that replicated page servers report their checkpoints, and that evicted pages are read
 //! back from them.
 
-use plurix::net::Address;
-use plurix::{Options, Ptr, Station, Transaction};
+use plurix::{Ptr, Station, Transaction};
 
-use crate::common::{Scratch, json, wait_for};
+use crate::common::{Scratch, join, json, wait_for};
 use crate::replication::Servers;
 
 /// Number of values in the heap. They take 8 MiB, of which a page server caches 1 MiB.
@@ -31,23 +30,20 @@ fn replicas_report_checkpoints_and_serve_evicted_pages() {
     let dir = Scratch::new();
     let options = "--checkpoint log --checkpoint-interval 50ms --cache-bytes 1MiB";
     let servers = Servers::start_with(&dir, options);
-    let address: Address = servers.addresses().parse().unwrap();
-    let mut writer = Station::join(&address, Options::default()).unwrap();
-    let numbers = write(&mut writer);
-    drop(writer);
+    let address = servers.addresses();
+    let numbers = write(&mut join(&address));
 
     let summary = wait_for("current checkpoints on all servers", || {
         let summary = json(&format!("cluster status --join {address} --json"));
         let all = summary["servers"].as_array()?;
         let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "log";
-        let is_current = all
-            .iter()
-            .any(|it| it["checkpoint"]["commit"] == summary["commit"]);
+        let has_latest = |it: &serde_json::Value| it["checkpoint"]["commit"] == summary["commit"];
+        let is_current = all.iter().any(has_latest);
         (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(summary)
     });
     assert!(summary["commit"].as_u64() > Some(16), "{summary}");
 
-    let mut reader = Station::join(&address, Options::default()).unwrap();
+    let mut reader = join(&address);
     for at in (0..COUNT).step_by(CHUNK) {
         let read = |tx: &mut Transaction<'_>| {
             let values = tx.get(chunk(numbers, at))?.iter().copied();

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::common::workload::Workload;
 use crate::common::{
     Member, Scratch, TestPath, assert_contains, assert_fails, copy_dir, fails, files_in, flip_bit,
-    join, json, output, page_servers, status_json, text, verified, wait_for, wait_until,
+    join, json, output, page_servers, status_json, succeeds, text, verified, wait_for, wait_until,
 };
 
 /// Three replicated page servers, each with its own directory.
@@ -160,9 +160,8 @@ fn page_server_is_replaced_while_workload_runs() {
     });
     let old = servers.leader();
     let removed = servers.address(old);
-    text(&format!(
-        "cluster members remove {removed} --join {address}"
-    ));
+    let command = format!("cluster members remove {removed} --join {address}");
+    text(&command);
     wait_until("the removal of the old leader", || {
         let list = servers.list();
         list.len() == 3 && list.iter().all(|it| it["address"] != removed)
@@ -237,16 +236,12 @@ fn directory_of_another_member_or_cluster_is_refused() {
         let line = format!("page-server --dir {heap} --listen {listen} --peers {peers}");
         Member::start(&line).assert_fails(1, &[reason]);
     };
-    assert_refused(&copy, &third, &servers.addresses(), &second);
+    let all = servers.addresses();
+    assert_refused(&copy, &third, &all, &second);
     (1..3).for_each(|index| servers.launch(index));
     servers.wait_for_catch_up();
     servers.members[2] = None;
-    assert_refused(
-        &other.join("2"),
-        &third,
-        &servers.addresses(),
-        "data of cluster",
-    );
+    assert_refused(&other.join("2"), &third, &all, "data of cluster");
     // With these peers, only the running original shows that the server has not simply moved.
     assert_refused(&copy, &new, &format!("{first},{new},{third}"), &second);
     servers.launch(2);
@@ -283,12 +278,8 @@ fn last_replica_can_be_forced_to_run_standalone() {
     let (heap, listen) = (servers.heap(2), servers.address(2));
     let line = format!("page-server --dir {heap} --listen {listen}");
     // Standalone mode must be forced, because the other replicas might still be running.
-    let refused = output(&line);
-    assert_fails(
-        &refused,
-        1,
-        &["replicated cluster", "--peers", "--force-new-cluster"],
-    );
+    let parts = ["replicated cluster", "--peers", "--force-new-cluster"];
+    fails(&line, 1, &parts);
     let (standalone, _) = Member::start_ready(&format!("{line} --force-new-cluster"));
     let now = status_json(&servers.address(2));
     // The generation increases, because commits that only the other replicas had may be lost.
@@ -392,13 +383,8 @@ fn leader_without_quorum_steps_down_until_follower_returns() {
         servers.members[*other] = None;
     }
     // Without a quorum, the leader must not acknowledge commits that its successor may lack.
-    wait_until("the leader to step down", || {
-        let status = output(&format!(
-            "cluster status --join {}",
-            servers.address(leader)
-        ));
-        !status.status.success()
-    });
+    let status = format!("cluster status --join {}", servers.address(leader));
+    wait_until("the leader to step down", || !succeeds(&status));
     servers.launch(others[0]);
     bank.wait_for_commits(50);
     bank.finish();

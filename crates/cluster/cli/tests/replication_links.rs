@@ -1,9 +1,7 @@
 //! Tests of links between page servers, and of administrative commands, when hosts fail silently.
 
-use serde_json::Value;
-
 use crate::common::network::Network;
-use crate::common::{Member, assert_fails, wait_for, wait_until};
+use crate::common::{Member, assert_fails, json_or_null, wait_for, wait_until};
 
 /// Three page servers on three hosts.
 struct Cluster {
@@ -45,14 +43,10 @@ impl Cluster {
     /// Returns the role of each host's page server. The result is empty while there is no leader or
     /// a member is catching up.
     fn roles(&self) -> Vec<String> {
-        let list = self
-            .client("cluster members list --json")
-            .output()
-            .unwrap()
-            .stdout;
-        let list: Vec<Value> = serde_json::from_slice(&list).unwrap_or_default();
+        let list = json_or_null(self.client("cluster members list --json"));
         let role = |host| {
-            let member = list.iter().find(|it| it["address"] == self.address(host))?;
+            let mut members = list.as_array()?.iter();
+            let member = members.find(|it| it["address"] == self.address(host))?;
             let role = member["role"].as_str()?;
             (role == "unreachable" || member["lag"] == 0).then(|| role.to_owned())
         };
@@ -141,6 +135,5 @@ fn command_fails_when_page_server_host_crashes() {
     let client = Member::spawn(network.host(1).plurix_with_keys(&command));
     std::thread::sleep(std::time::Duration::from_secs(2));
     network.detach(0);
-    let (code, errors) = client.wait();
-    assert_eq!(code, Some(1), "{errors}");
+    client.assert_exits(1);
 }

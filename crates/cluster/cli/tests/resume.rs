@@ -10,8 +10,9 @@ use serde_json::Value;
 use crate::common::job::{stencil, stencil_output};
 use crate::common::signals::{process_tree, signal_all};
 use crate::common::{
-    KillOnDrop, Member, Scratch, assert_contains, assert_succeeds, concurrently, fails, json,
-    members_of, output, plurix, stderr_text, wait_for, wait_until, write_file,
+    KillOnDrop, Member, Scratch, assert_contains, assert_resumed, assert_succeeds, concurrently,
+    fails, json, members_of, output, plurix, stderr_text, succeeds, wait_for, wait_until,
+    write_file,
 };
 use crate::team_checkpoints::wait_for_timing;
 
@@ -38,11 +39,7 @@ fn run_in_stages(line: &str) -> Option<Value> {
     for (stations, signal) in [(3, Signal::TERM), (1, Signal::KILL), (2, Signal::TERM)] {
         let mut run = Member::start(&format!("{line} --stations {stations}"));
         wait_until("progress on all stations", || {
-            let is_up = || {
-                output(&format!("cluster status --join {address}"))
-                    .status
-                    .success()
-            };
+            let is_up = || succeeds(&format!("cluster status --join {address}"));
             run.has_exited() || (is_up() && phases(&address, stations) > 0)
         });
         let pid = run.pid();
@@ -86,21 +83,13 @@ fn slow_a_team_resumes_on_any_number_of_stations() {
     ];
     concurrently(cases, |options| {
         // Start over with more iterations if this machine finishes the job too early.
-        let lengths = std::iter::successors(Some(2000), |it| Some(it * 3));
-        let run = |length| {
-            Some((
-                length,
-                run_in_stages(&format!("{JACOBI} {length} {options}"))?,
-            ))
-        };
-        let (length, resumed) = lengths.into_iter().find_map(run).unwrap();
+        let mut lengths = std::iter::successors(Some(2000), |it| Some(it * 3));
+        let run = |length| run_in_stages(&format!("{JACOBI} {length} {options}"));
+        let (length, resumed) = lengths.find_map(|it| Some((it, run(it)?))).unwrap();
         let expected = json(&format!("{JACOBI} {length} --stations 1"));
         assert_eq!(resumed["facts"]["checksum"], expected["facts"]["checksum"]);
         assert_eq!(resumed["facts"]["workers"], 3);
-        assert!(
-            resumed["facts"]["first_phase"].as_u64() > Some(0),
-            "{resumed}"
-        );
+        assert_resumed(&resumed);
     });
 }
 

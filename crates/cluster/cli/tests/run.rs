@@ -155,17 +155,15 @@ fn repeatedly_failing_station_ends_run() {
     let secret = tempfile::NamedTempFile::new().unwrap();
     fs::write(secret.path(), "0123456789abcdef0123456789abcdef").unwrap();
     let path = secret.path().display();
-    let run = Member::start(&format!(
-        "demo bank --transfers 1000000000 --timeout 60s --secret-file {path}"
-    ));
+    let line = format!("demo bank --transfers 1000000000 --timeout 60s --secret-file {path}");
+    let run = Member::start(&line);
     wait_for_members(run.pid(), 3);
     let station = find_member(run.pid(), "--station=1").unwrap();
     // From now on, a newly started station fails to read the secret.
     fs::write(secret.path(), "short").unwrap();
     // Ignore errors: a station that had not read the secret yet has already exited.
     let _ = rustix::process::kill_process(station, Signal::KILL);
-    let (code, errors) = run.wait();
-    assert_eq!(code, Some(1), "{errors}");
+    let errors = run.assert_exits(1);
     let last = errors.lines().last().unwrap();
     assert_contains(last, "station ");
     assert_contains(last, "secret");
@@ -179,8 +177,7 @@ fn interrupted_run_leaves_no_processes_and_can_resume() {
     let run = Member::start(&line);
     wait_for_members(run.pid(), 3);
     let pid = run.pid();
-    let (code, errors) = run.stop_with(Signal::INT);
-    assert_eq!(code, Some(130), "{errors}");
+    run.assert_stops(Signal::INT, 130);
     assert_eq!(members_of(pid), []);
     let first = verified(&format!("{line} --json"));
     let again = verified(&format!("{line} --json"));
@@ -236,8 +233,7 @@ fn members_exit_when_supervisor_is_killed() {
     let pid = run.pid();
     run.stop_with(Signal::KILL);
     wait_for_members(pid, 0);
-    let line = format!("demo bank --transfers 3000 --dir {heap} --json");
-    verified(&line);
+    verified(&format!("demo bank --transfers 3000 --dir {heap} --json"));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use plurix::team::{self, Consistency, Phase, Program, Region, RegionOptions, Setup, Worker};
-use rustix::process::{Signal, getpid, getppid, kill_process};
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
 
 const WORKERS: u64 = 3;
 const VALUES: u64 = 3000;
@@ -27,15 +27,10 @@ fn fault(point: &str) -> Result<(), &'static str> {
         match entry.strip_suffix(&format!("@{point}")) {
             Some("kill") if is_first() => kill_process(getpid(), Signal::KILL).unwrap(),
             Some(victim @ ("host" | "launcher")) if is_first() => {
-                let launcher = std::fs::read_to_string("launcher")
-                    .unwrap()
-                    .parse()
-                    .unwrap();
-                let launcher = rustix::process::Pid::from_raw(launcher);
-                let victim = if victim == "host" {
-                    getppid()
-                } else {
-                    launcher
+                let launcher = std::fs::read_to_string("launcher").unwrap();
+                let victim = match victim {
+                    "host" => getppid(),
+                    _ => Pid::from_raw(launcher.parse().unwrap()),
                 };
                 kill_process(victim.unwrap(), Signal::KILL).unwrap();
                 loop {
@@ -91,9 +86,8 @@ fn job_main(phases: u64) -> Result<(), Box<dyn std::error::Error>> {
     let done = team::launch(Count { phases })?;
     println!("job: {} workers", done.output);
     fault("read")?;
-    let [sum, steps] = done
-        .data
-        .map(|region| done.read(region).unwrap().iter().sum::<u64>());
+    let sum_of = |region| done.read(region).unwrap().iter().sum::<u64>();
+    let [sum, steps] = done.data.map(sum_of);
     println!("job: sum {sum}, steps {steps}");
     eprintln!("job: on stderr");
     Ok(fault("end")?)
@@ -147,10 +141,8 @@ fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
 fn run(options: &str, phases: &str, faults: &str) -> Run {
     let dir = tempfile::tempdir().unwrap();
     let run = run_in(dir.path(), options, phases, faults);
-    for entry in faults
-        .split(' ')
-        .filter(|it| it.starts_with(['k', 'h', 's']))
-    {
+    let entries = faults.split(' ');
+    for entry in entries.filter(|it| it.starts_with(['k', 'h', 's'])) {
         let was_injected = dir.path().join(format!("{entry}.done")).exists();
         assert!(was_injected, "{entry}: {:?} {}", run.code, run.stderr);
     }
@@ -166,23 +158,15 @@ fn assert_complete(mut run: Run, phases: u64) {
         expected.extend((0..WORKERS).map(|worker| format!("phase {phase} worker {worker}")));
     }
     let (sum, steps) = (phases * VALUES, (phases + 1) * WORKERS);
-    expected.extend([
-        format!("{WORKERS} workers"),
-        format!("sum {sum}, steps {steps}"),
-    ]);
+    expected.push(format!("{WORKERS} workers"));
+    expected.push(format!("sum {sum}, steps {steps}"));
     assert_eq!(run.lines.len(), expected.len(), "{:?}", run.lines);
     // Within a phase, the workers print in any order.
-    let in_phases = &mut run.lines[1..expected.len() - 2];
-    in_phases
-        .chunks_mut(WORKERS as usize)
-        .for_each(<[String]>::sort);
+    let in_phases = run.lines[1..expected.len() - 2].chunks_mut(WORKERS as usize);
+    in_phases.for_each(<[String]>::sort);
     assert_eq!(run.lines, expected);
-    assert_eq!(
-        run.stderr.matches("job: on stderr").count(),
-        1,
-        "{}",
-        run.stderr
-    );
+    let count = run.stderr.matches("job: on stderr").count();
+    assert_eq!(count, 1, "{}", run.stderr);
 }
 
 #[test]
@@ -216,15 +200,11 @@ fn stopped_process_is_replaced() {
 
 #[test]
 fn errors_and_panics_end_the_job_with_their_message() {
+    let transactional = "--model transactional";
     for (options, fault, code, message) in [
         ("", "error@start", 3, "injected error"),
         ("", "error@phase1-worker2", 3, "injected error"),
-        (
-            "--model transactional",
-            "error@phase1-worker2",
-            3,
-            "injected error",
-        ),
+        (transactional, "error@phase1-worker2", 3, "injected error"),
         ("", "panic@phase1-worker1", 101, "injected panic"),
         ("", "panic@end", 101, "injected panic"),
         // Exit code 75 normally requests a restart, but here it comes from the job itself.
@@ -248,14 +228,10 @@ fn processes_that_build_different_programs_are_refused() {
 fn an_interrupted_job_is_resumed_only_with_the_same_input() {
     let dir = tempfile::tempdir().unwrap();
     let write_input = |text| std::fs::write(dir.path().join("input"), text).unwrap();
-    let run = |phases| run_in(dir.path(), "--dir heap", phases, "launcher@phase3-worker0");
+    let fault = "launcher@phase3-worker0";
+    let run = |phases| run_in(dir.path(), "--dir heap", phases, fault);
     let assert_refused = |run: Run, input: &str| {
-        assert_eq!(
-            (run.code, run.lines),
-            (Some(1), Vec::new()),
-            "{}",
-            run.stderr
-        );
+        assert_eq!((run.code, run.lines.len()), (Some(1), 0), "{}", run.stderr);
         assert!(run.stderr.contains(input), "{}", run.stderr);
     };
     write_input("original");
@@ -265,17 +241,9 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
     let is_unlocked = |run: &Run| !run.stderr.contains("is in use");
     let refused = (0..100).map(|_| run("2")).find(is_unlocked);
     assert_refused(refused.unwrap(), "JOB_PHASES");
-    let resumed = run_in(
-        dir.path(),
-        "--dir heap --stations 2",
-        "6",
-        "launcher@phase3-worker0",
-    );
-    assert!(
-        resumed.stderr.contains("3 workers on 2 stations"),
-        "{}",
-        resumed.stderr
-    );
+    let resumed = run_in(dir.path(), "--dir heap --stations 2", "6", fault);
+    let stderr = &resumed.stderr;
+    assert!(stderr.contains("3 workers on 2 stations"), "{stderr}");
     // The finished job prints its whole output again. The two earlier runs must cover it, and may
     // overlap because the first one was killed.
     let whole = run("6");
@@ -289,9 +257,6 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
 #[test]
 fn unsupported_options_are_refused() {
     let run = run("--hold-output", "1", "");
-    assert!(
-        run.code == Some(2) && run.stderr.contains("--hold-output"),
-        "{}",
-        run.stderr
-    );
+    assert_eq!(run.code, Some(2), "{}", run.stderr);
+    assert!(run.stderr.contains("--hold-output"), "{}", run.stderr);
 }

@@ -52,10 +52,8 @@ impl Team {
         let results = self.run(&stops).into_iter();
         let errors: Vec<_> = results.map(Result::unwrap_err).collect();
         let mut kinds = errors.iter().map(plurix::Error::kind);
-        assert!(
-            kinds.any(|it| matches!(it, ErrorKind::Interrupted)),
-            "{errors:?}"
-        );
+        let is_interrupted = kinds.any(|it| matches!(it, ErrorKind::Interrupted));
+        assert!(is_interrupted, "{errors:?}");
     }
 
     /// Runs the team to its end, and returns the phase from which it has resumed.
@@ -181,12 +179,8 @@ fn corrupt_shard_is_read_from_another_server_and_repaired() {
 #[test]
 #[ignore = "slow"]
 fn slow_team_resumes_from_the_previous_checkpoint_or_fails_if_shards_are_lost() {
-    let cases = [
-        (true, 1),
-        (false, 1),
-        (true, usize::MAX),
-        (false, usize::MAX),
-    ];
+    let all = usize::MAX;
+    let cases = [(true, 1), (false, 1), (true, all), (false, all)];
     concurrently(cases, |(is_deleted, count)| {
         let dir = Scratch::new();
         let heap = dir.join("heap");
@@ -228,8 +222,7 @@ fn slow_run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() 
         let preempt = || {
             let run = Member::start(&line);
             wait_for_timing(&address, |_| true);
-            let (code, errors) = run.stop_with(Signal::TERM);
-            assert_eq!(code, Some(85), "{errors}");
+            run.assert_stops(Signal::TERM, 85);
         };
         preempt();
         write_file(&dir, "checkpointed", b"");

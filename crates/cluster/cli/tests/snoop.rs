@@ -67,9 +67,8 @@ fn capture_snoops_pages_between_hosts() {
     };
     server.run("ip", "link set lo up");
     server.run("ip", "link add br0 type bridge");
-    for (link, station) in [("to1", &first), ("to2", &second)] {
+    for (link, station, last) in [("to1", &first, 2), ("to2", &second, 3)] {
         server.run("ip", &format!("link set {link} master br0"));
-        let last = if link == "to1" { 2 } else { 3 };
         station.run("ip", &format!("addr add 10.78.0.{last}/24 dev uplink"));
     }
     server.run("ip", "addr add 10.78.0.1/24 dev br0");
@@ -92,9 +91,8 @@ fn capture_snoops_pages_between_hosts() {
     };
     let app = parse_app("water --molecules 500 --steps 12", placement);
     Workload::start(app, &address, Some(&secret)).finish();
-    json(&format!(
-        "cluster checkpoint now --json --join {address} {credentials}"
-    ));
+    let line = format!("cluster checkpoint now --json --join {address} {credentials}");
+    json(&line);
     let checkpoints = json(&format!("cluster checkpoint list --json --dir {dir}/heap"));
     let has_snooped = |it: &Value| it["snooped_percent"].as_u64() > Some(0);
     assert!(items(&checkpoints).any(has_snooped), "{checkpoints}");

@@ -58,8 +58,7 @@ fn stopped_station_does_not_block_others() {
     let stopped = find_member(run.pid(), "--station=1").unwrap();
     rustix::process::kill_process(stopped, Signal::STOP).unwrap();
     let pid = run.pid();
-    let (code, errors) = run.wait();
-    assert_eq!(code, Some(0), "{errors}");
+    run.assert_exits(0);
     assert_eq!(members_of(pid), []);
 }
 

@@ -6,26 +6,29 @@ use rustix::process::Signal;
 
 use crate::common::job::stencil;
 use crate::common::{
-    Member, Scratch, assert_contains, fails, files_in, output, socket_address, status_json, text,
-    wait_until, write_file,
+    Member, Scratch, assert_contains, fails, files_in, json_or_null, plurix, socket_address,
+    status_json, text, wait_until, write_file,
 };
 
 const JACOBI: &str = "demo jacobi --side 64 --iterations 100000000 --checkpoint-interval 100ms \
                       --failure-timeout 1s";
+
+/// Starts a job whose page server listens on `leader`, and stops it once it has a checkpoint.
+fn preempt(line: &str, leader: &str) {
+    let run = Member::start(line);
+    let status = format!("cluster status --join {leader} --json");
+    wait_until("a checkpoint", || {
+        json_or_null(plurix(&status))["shards"]["min_copies"] == 1
+    });
+    run.assert_stops(Signal::TERM, 85);
+}
 
 #[test]
 fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
     let dir = Scratch::new();
     let (heap, shards) = (dir.join("heap"), dir.join("shards"));
     let (leader, own) = (socket_address(&heap), socket_address(&shards));
-    let run = Member::start(&format!("{JACOBI} --dir {heap} --listen {leader}"));
-    wait_until("a checkpoint", || {
-        output(&format!("cluster status --join {leader}"))
-            .status
-            .success()
-            && status_json(&leader)["shards"]["min_copies"] == 1
-    });
-    assert_eq!(run.stop_with(Signal::TERM).0, Some(85));
+    preempt(&format!("{JACOBI} --dir {heap} --listen {leader}"), &leader);
     let resized = format!("{JACOBI} --dir {heap} --page-servers 3");
     fails(&resized, 1, &["resume it with --page-servers 1"]);
 
@@ -64,14 +67,7 @@ fn slow_an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable(
         "demo run --dir {heap} --listen {leader} --checkpoint-interval 100ms --failure-timeout 1s \
          --timeout 3min {program}"
     );
-    let run = Member::start(&line);
-    wait_until("a checkpoint", || {
-        output(&format!("cluster status --join {leader}"))
-            .status
-            .success()
-            && status_json(&leader)["shards"]["min_copies"] == 1
-    });
-    assert_eq!(run.stop_with(Signal::TERM).0, Some(85));
+    preempt(&line, &leader);
     fs::remove_file(&*slow).unwrap();
     fs::rename(heap.join("shards"), dir.join("away")).unwrap();
     fails(&line, 1, &["cannot resume the team from its checkpoint"]);
@@ -90,11 +86,8 @@ fn a_run_whose_page_servers_cannot_elect_a_leader_is_refused() {
     };
     text(&run(&heap, 3));
     for servers in [2, 5] {
-        fails(
-            &run(&heap, servers),
-            1,
-            &["resume it with --page-servers 3"],
-        );
+        let resized = run(&heap, servers);
+        fails(&resized, 1, &["resume it with --page-servers 3"]);
     }
     fs::remove_dir_all(heap.join("server-3")).unwrap();
     fs::rename(&heap, &moved).unwrap();

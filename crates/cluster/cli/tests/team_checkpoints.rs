@@ -3,7 +3,9 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{Member, Scratch, items, json, output, text, verified, wait_for};
+use crate::common::{
+    Member, Scratch, assert_resumed, items, json, output, text, verified, wait_for,
+};
 
 /// Waits until the checkpoint timing of the team at `address` satisfies `condition`.
 pub(crate) fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool) -> Value {
@@ -38,14 +40,10 @@ fn slow_sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
     let run = Member::start(&persistent);
     let timing = wait_for_timing(&address, |_| true);
     assert_eq!(timing["interval_ms"], 3_600_000);
-    let (code, errors) = run.stop_with(Signal::TERM);
-    assert_eq!(code, Some(85), "{errors}");
+    run.assert_stops(Signal::TERM, 85);
     let [resumed, expected] = [&persistent, line].map(|it| json(&format!("{it} --stations 1")));
     assert_eq!(resumed["facts"]["checksum"], expected["facts"]["checksum"]);
-    assert!(
-        resumed["facts"]["first_phase"].as_u64() > Some(0),
-        "{resumed}"
-    );
+    assert_resumed(&resumed);
 }
 
 #[test]
@@ -67,10 +65,8 @@ fn automatic_interval_follows_the_cost_and_is_shown() {
         "demo jacobi --side 2000 --iterations 100000000 --listen {address} --checkpoint-overhead 1%"
     ));
     let timing = wait_for_timing(&address, |it| it["cost_ms"].as_u64() > Some(10));
-    assert_eq!(
-        timing["interval_ms"].as_u64().unwrap() / 125,
-        timing["cost_ms"]
-    );
+    let interval_ms = timing["interval_ms"].as_u64().unwrap();
+    assert_eq!(interval_ms / 125, timing["cost_ms"]);
     for command in ["cluster status", "cluster top --once"] {
         let shown = text(&format!("{command} --join {address}"));
         assert!(shown.contains("a failure now would lose"), "{shown}");

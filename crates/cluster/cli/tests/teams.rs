@@ -39,9 +39,8 @@ fn slow_team_of_128_stations_resumes_from_a_checkpoint() {
         "demo jacobi --stations 128 --side 512 --checkpoint-interval 1s --timeout 5min --json";
     // The time until the first checkpoint depends on the machine.
     let is_resumed = [(15, 300), (45, 900)].iter().any(|(seconds, iterations)| {
-        let run = verified(&format!(
-            "{line} --iterations {iterations} --kill 77@{seconds}s"
-        ));
+        let command = format!("{line} --iterations {iterations} --kill 77@{seconds}s");
+        let run = verified(&command);
         run["facts"]["first_phase"].as_u64() > Some(0)
     });
     assert!(
@@ -57,9 +56,8 @@ fn slow_jacobi_resumes_from_last_checkpoint() {
     let expected = json(&format!("{line} --stations 1 --checkpoint none"));
     assert_eq!(expected["facts"]["checkpoints"], 0);
     let resumes = |extra_args: &str| {
-        let run = verified(&format!(
-            "{line} --team-checkpoint-interval 20ms {extra_args}"
-        ));
+        let command = format!("{line} --team-checkpoint-interval 20ms {extra_args}");
+        let run = verified(&command);
         let found = &run["facts"]["checksum"];
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");
         let failures = run["failures"].as_array().unwrap();
@@ -83,13 +81,9 @@ fn slow_jacobi_resumes_from_last_checkpoint() {
     }
     // A run with blocking checkpoints outlasts several of them on any disk, so one of these kills
     // comes after the first checkpoint and before the end.
-    let is_resumed = [150, 75, 300, 600, 1200, 2400, 4800, 9600]
-        .iter()
-        .any(|ms| {
-            resumes(&format!(
-                "--stations 2 --kill 2@{ms}ms --checkpoint blocking"
-            ))
-        });
+    let blocking = |ms| format!("--stations 2 --kill 2@{ms}ms --checkpoint blocking");
+    let kills = [150, 75, 300, 600, 1200, 2400, 4800, 9600].map(blocking);
+    let is_resumed = kills.iter().any(|it| resumes(it));
     assert!(is_resumed, "no team lost a station after a checkpoint");
 }
 

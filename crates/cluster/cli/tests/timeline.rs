@@ -63,9 +63,8 @@ fn svg_and_html_timelines_are_complete() {
     let dir = Scratch::new();
     for (name, end) in [("run.svg", "</svg>\n"), ("run.html", "</html>\n")] {
         let file = dir.join(name);
-        text(&format!(
-            "demo bank --seconds 0.3 --kill 1@100ms --timeline {file}"
-        ));
+        let line = format!("demo bank --seconds 0.3 --kill 1@100ms --timeline {file}");
+        text(&line);
         let chart = fs::read_to_string(&file).unwrap();
         assert!(chart.ends_with(end), "{chart}");
         assert_contains(&chart, "station 1: kill -9");
@@ -82,13 +81,11 @@ fn failed_or_interrupted_run_writes_timeline() {
     assert_eq!(count(&events(&file), "X", "term 1"), 1);
 
     let file = dir.join("interrupted.json");
-    let run = Member::start(&format!(
-        "demo bank --chaos 59min --chaos-interval 100ms --timeline {file}"
-    ));
+    let command = format!("demo bank --chaos 59min --chaos-interval 100ms --timeline {file}");
+    let run = Member::start(&command);
     wait_for_members(run.pid(), 3);
     std::thread::sleep(std::time::Duration::from_millis(500));
-    let (code, errors) = run.stop_with(Signal::INT);
-    assert_eq!(code, Some(130), "{errors}");
+    let errors = run.assert_stops(Signal::INT, 130);
     assert_contains(&errors, "one injection every 100.0 ms");
     assert!(count(&events(&file), "i", "kill") > 0);
 }

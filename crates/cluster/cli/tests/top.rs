@@ -54,9 +54,8 @@ fn running_team_counters_increase() {
     }
     let table = text(&format!("cluster top unix:{heap}/socket --once"));
     assert_contains(&table, "jacobi: running");
-    let teams = text(&format!(
-        "cluster top unix:{heap}/socket --once --view teams"
-    ));
+    let command = format!("cluster top unix:{heap}/socket --once --view teams");
+    let teams = text(&command);
     // A title, and tables of two stations and two regions with their headers.
     assert_eq!(teams.lines().count(), 8, "{teams}");
     drop(run);
@@ -119,13 +118,9 @@ fn top_without_teams_runs_until_page_server_exits() {
 
     let (watching, _) = Member::start_ready(&watch);
     text(&format!("cluster shutdown --join {address}"));
-    let (code, errors) = watching.wait();
-    assert_eq!(code, Some(0), "{errors}");
-    fails(
-        &format!("cluster top {address}"),
-        1,
-        &["page server", &address],
-    );
+    watching.assert_exits(0);
+    let top = format!("cluster top {address}");
+    fails(&top, 1, &["page server", &address]);
 }
 
 #[test]

@@ -47,19 +47,12 @@ fn slow_trace_replays_on_every_model_and_survives_kill() {
 }
 
 fn compile_native(source: &Path, program: &Path) {
-    let mut command = Command::new("cc");
-    assert_succeeds(
-        command
-            .args(["-O2", "-pthread", "-o"])
-            .args([program, source]),
-    );
+    let flags = ["-O2", "-pthread", "-o"];
+    assert_succeeds(Command::new("cc").args(flags).args([program, source]));
 }
 
 #[test]
 fn ordinary_threaded_program_is_recorded_and_replayed() {
-    if !plurix_skip::require_program("cc", &["--version"]) {
-        return;
-    }
     let dir = Scratch::new();
     let path = |name: &str| dir.join(name);
     let (program, trace) = (path("edges"), path("trace"));

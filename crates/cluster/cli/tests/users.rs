@@ -1,11 +1,11 @@
 //! Protection against another user of the same host. Both users share a group and have umask 0.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use crate::common::{Member, PLURIX, Scratch, assert_fails, assert_succeeds, port};
+use crate::common::{
+    Member, PLURIX, Scratch, assert_fails, assert_succeeds, port, require_root, set_mode,
+};
 
 const OWNER: u32 = 4711;
 const OTHER: u32 = 4712;
@@ -16,12 +16,9 @@ struct Node(Scratch);
 
 impl Node {
     fn new() -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            plurix_skip::skip("root", "changing the user needs root");
-            return None;
-        }
+        require_root("changing the user needs root").then_some(())?;
         let dir = Scratch::new();
-        fs::set_permissions(&*dir, PermissionsExt::from_mode(0o777)).unwrap();
+        set_mode(&dir, 0o777);
         assert_succeeds(Command::new("cp").arg(PLURIX).arg(&*dir));
         Some(Self(dir))
     }
@@ -65,14 +62,10 @@ fn data_is_private_but_the_program_keeps_its_umask() {
 #[test]
 fn directory_that_another_user_may_have_filled_is_refused() {
     let Some(node) = Node::new() else { return };
-    node.run(
-        OWNER,
-        &format!("mkdir open target; {BANK} --dir own; chmod -R g=u own"),
-    );
-    node.run(
-        OTHER,
-        &format!("{BANK} --dir left; chmod -R a=u left; cp -r left/* open"),
-    );
+    let script = format!("mkdir open target; {BANK} --dir own; chmod -R g=u own");
+    node.run(OWNER, &script);
+    let script = format!("{BANK} --dir left; chmod -R a=u left; cp -r left/* open");
+    node.run(OTHER, &script);
     node.run(OTHER, "ln -s target link");
     let on_hosts = format!("{BANK} --hosts a --ssh 'sh -s'");
     for command in [
@@ -102,11 +95,8 @@ fn another_user_can_connect_only_with_a_secret() {
         let mut command = node.shell(user, &format!("{script} \"$@\""));
         command.arg("sh");
         let (server, ready) = Member::spawn_ready(command);
-        node.assert_refused(
-            OTHER,
-            "./plurix cluster status --join unix:socket",
-            "denied",
-        );
+        let status = "./plurix cluster status --join unix:socket";
+        node.assert_refused(OTHER, status, "denied");
         node.run(user, "chmod 777 socket");
         for address in ["unix:socket", &format!("127.0.0.1:{}", port(&ready))] {
             let status = format!("./plurix cluster status --join {address} {option}");
@@ -124,12 +114,8 @@ fn another_user_can_connect_only_with_a_secret() {
 fn planted_temporary_entries_are_left_alone() {
     let Some(node) = Node::new() else { return };
     let name = "plurix-temporary-$(uname -n)-000000000000000";
-    node.run(
-        OTHER,
-        &format!("mkdir {name}1; mkfifo {name}1/heap {name}2; ln -s {name}2 {name}3"),
-    );
-    node.run(
-        OWNER,
-        &format!("timeout -s KILL 60 {BANK}; ls {name}1 {name}2 {name}3"),
-    );
+    let script = format!("mkdir {name}1; mkfifo {name}1/heap {name}2; ln -s {name}2 {name}3");
+    node.run(OTHER, &script);
+    let script = format!("timeout -s KILL 60 {BANK}; ls {name}1 {name}2 {name}3");
+    node.run(OWNER, &script);
 }

@@ -6,8 +6,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    Member, Scratch, TestPath, assert_fails, fails, files_in, flip_bit, join, modify_file, output,
-    server_args, socket_address, stations, wait_until,
+    Member, Scratch, TestPath, fails, files_in, flip_bit, join, modify_file, server_args,
+    socket_address, stations, wait_until,
 };
 
 /// Offset of the first record in a segment; see `docs/file-format.md`.
@@ -83,6 +83,13 @@ impl CrashedHeap {
         format!("{line} --durability {durability}")
     }
 
+    /// Asserts that the page server refuses to start because of damage at offset `at` of the WAL.
+    #[track_caller]
+    fn assert_damaged_at(&self, at: usize) {
+        let (segment, byte) = (self.segment().to_string(), format!("byte {at},"));
+        fails(&self.command_line(), 1, &["damaged", &segment, &byte]);
+    }
+
     /// Restarts the page server, and returns its ready message and the counter's value.
     fn restart(&self) -> (Value, u64) {
         let (_server, ready) = Member::start_ready(&self.command_line());
@@ -139,10 +146,7 @@ fn torn_record_after_power_loss_is_truncated() {
 #[test]
 fn torn_record_without_power_loss_is_corruption() {
     let crashed = CrashedHeap::new("durable");
-    let end = crashed.append_torn_record();
-    let segment = crashed.segment().to_string();
-    let refused = output(&crashed.command_line());
-    assert_fails(&refused, 1, &["damaged", &segment, &format!("byte {end},")]);
+    crashed.assert_damaged_at(crashed.append_torn_record());
 }
 
 #[test]
@@ -191,9 +195,7 @@ fn missing_synced_commit_is_corruption_after_power_loss() {
         log[at..next].fill(0);
     });
     simulate_reboot(&crashed.heap());
-    let segment = crashed.segment().to_string();
-    let refused = output(&crashed.command_line());
-    assert_fails(&refused, 1, &["damaged", &segment, &format!("byte {at},")]);
+    crashed.assert_damaged_at(at);
 }
 
 #[test]

@@ -13,15 +13,12 @@ impl Cgroup {
         let own = fs::read_to_string("/proc/self/cgroup")?;
         let v1 = own.lines().find_map(|line| line.split_once(":memory:"));
         let name = format!("plurix-{name}-{}", std::process::id());
-        let (path, limit, swap) = match v1 {
-            Some((_, own)) => (
-                format!("memory{own}/{name}"),
-                "limit_in_bytes",
-                "swappiness",
-            ),
+        let (limit, swap) = v1.map_or(("max", "swap.max"), |_| ("limit_in_bytes", "swappiness"));
+        let path = match v1 {
+            Some((_, own)) => format!("memory{own}/{name}"),
             // With cgroup v2, create the cgroup under the root, because a cgroup that contains
             // processes cannot delegate the memory controller.
-            None => (name, "max", "swap.max"),
+            None => name,
         };
         let cgroup = Self(Path::new("/sys/fs/cgroup").join(path));
         fs::create_dir(&cgroup.0)?;

@@ -29,24 +29,17 @@ pub(crate) fn program() -> &'static str {
     PROGRAM.get_or_init(|| build(&["--example", "test_job"]) + "/examples/test_job")
 }
 
-/// Compiles a team program in C into `dir`, and returns the path of the executable. Returns `None`
-/// after reporting a skip.
-pub(crate) fn compile_c_team(source: &str, dir: &Path, libraries: &[&str]) -> Option<String> {
-    plurix_skip::require_program("cc", &["--version"]).then_some(())?;
+/// Compiles a team program in C into `dir`, and returns the path of the executable.
+pub(crate) fn compile_c_team(source: &str, dir: &Path, libraries: &[&str]) -> String {
     // A test target selects the same features as `cargo test`, and depends on the library.
     let library = build(&["--test", "c_clients"]) + "/deps/libplurix_capi.a";
     let program = format!("{}/team", dir.display());
     let mut cc = Command::new("cc");
-    cc.args([
-        "-Wall",
-        "-Wextra",
-        "-Werror",
-        "-I../../dsm/capi/include",
-        source,
-    ]);
+    cc.args(["-Wall", "-Wextra", "-Werror"]);
+    cc.args(["-I../../dsm/capi/include", source]);
     cc.args([&library, "-lm", "-Wl,--gc-sections", "-s", "-o", &program]);
     assert_succeeds(cc.args(libraries).current_dir(env!("CARGO_MANIFEST_DIR")));
-    Some(program)
+    program
 }
 
 /// Returns the command line of the stencil job, which `dir` controls.

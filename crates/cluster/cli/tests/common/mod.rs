@@ -18,12 +18,13 @@ pub(crate) mod workload;
 
 use std::fs;
 use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use plurix::{Options, Station};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 pub(crate) use scratch::{Scratch, TestPath};
 use serde_json::Value;
 
@@ -65,6 +66,11 @@ pub(crate) fn output(arguments: &str) -> Output {
     plurix(arguments).output().unwrap()
 }
 
+/// Runs `plurix`, and returns whether it has succeeded.
+pub(crate) fn succeeds(arguments: &str) -> bool {
+    output(arguments).status.success()
+}
+
 /// Runs `plurix`, asserts success, and returns its standard output.
 #[track_caller]
 pub(crate) fn text(arguments: &str) -> String {
@@ -79,6 +85,11 @@ pub(crate) fn json(arguments: &str) -> Value {
 /// Like [`json`], for a prepared command.
 pub(crate) fn json_of(mut command: Command) -> Value {
     serde_json::from_slice(&assert_succeeds(&mut command).stdout).unwrap()
+}
+
+/// Runs `command`, which may fail, and returns its JSON output, or null if there is none.
+pub(crate) fn json_or_null(mut command: Command) -> Value {
+    serde_json::from_slice(&command.output().unwrap().stdout).unwrap_or_default()
 }
 
 /// Runs `plurix run --json`, asserts that it has verified its result, and returns the summary.
@@ -147,6 +158,19 @@ fn assert_error(found: Option<i32>, errors: &str, code: i32, parts: &[&str]) {
 #[track_caller]
 pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no '{part}' in: {text}");
+}
+
+/// Asserts that a team has resumed from a checkpoint, judging by the `summary` of its run.
+#[track_caller]
+pub(crate) fn assert_resumed(summary: &Value) {
+    let first_phase = summary["facts"]["first_phase"].as_u64();
+    assert!(first_phase > Some(0), "{summary}");
+}
+
+/// Returns whether this process runs as root, and otherwise reports a skip with `reason`.
+pub(crate) fn require_root(reason: &str) -> bool {
+    let root = geteuid().is_root().then_some(()).ok_or(reason);
+    plurix_skip::or_skip("root", root).is_some()
 }
 
 /// Returns the recent number of runnable threads per processor, up to 5.
@@ -356,6 +380,21 @@ impl Member {
         (status.code(), self.read_stderr())
     }
 
+    /// Waits for the process to exit with `code`, and returns its standard error.
+    #[track_caller]
+    pub(crate) fn assert_exits(self, code: i32) -> String {
+        let (found, errors) = self.wait();
+        assert_eq!(found, Some(code), "{errors}");
+        errors
+    }
+
+    /// Sends `signal`, then [waits](Self::assert_exits) for the process to exit with `code`.
+    #[track_caller]
+    pub(crate) fn assert_stops(self, signal: Signal, code: i32) -> String {
+        self.signal(signal);
+        self.assert_exits(code)
+    }
+
     /// Waits for the process to exit, and checks its failure like [`assert_fails`].
     #[track_caller]
     pub(crate) fn assert_fails(self, code: i32, parts: &[&str]) {
@@ -389,9 +428,8 @@ pub(crate) fn issue_keys() -> (Scratch, TestPath) {
 
 /// Issues keys for the machine `name`, and returns their directory.
 pub(crate) fn issue_machine_keys(authority: &TestPath, name: &str, options: &str) -> TestPath {
-    text(&format!(
-        "cluster keys issue {authority} --name {name} {options}"
-    ));
+    let line = format!("cluster keys issue {authority} --name {name} {options}");
+    text(&line);
     authority.join(name)
 }
 
@@ -432,6 +470,10 @@ pub(crate) fn write_file(dir: &Path, name: &str, text: &[u8]) -> TestPath {
     let path = TestPath(dir.join(name));
     fs::write(&path, text).unwrap();
     path
+}
+
+pub(crate) fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
 }
 
 /// Returns the entries of a directory in sorted order.

@@ -25,12 +25,6 @@ impl Namespace {
         plurix_skip::or_skip("veth", self.0.add_node(number)).map(Self)
     }
 
-    /// A new network namespace whose `uplink` is connected to `device` in this one, or `None` if
-    /// the test must be skipped.
-    pub(crate) fn add_veth_peer(&self, device: &str) -> Option<Self> {
-        plurix_skip::or_skip("veth", self.0.add_veth_peer(device)).map(Self)
-    }
-
     /// The idle process that keeps the namespace alive.
     pub(crate) fn holder(&self) -> Pid {
         Pid::from_raw(self.0.pid().try_into().unwrap()).unwrap()

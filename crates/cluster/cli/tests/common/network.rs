@@ -12,6 +12,7 @@
 //! it, including daemons.
 
 use std::fs;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -76,11 +77,8 @@ impl Network {
             ip,
         };
         let hosts = (0..).zip(lan.hosts).map(|(number, namespace)| {
-            host(
-                namespace,
-                &format!("host-{number}"),
-                Lan::address(number).to_string(),
-            )
+            let ip = Lan::address(number).to_string();
+            host(namespace, &format!("host-{number}"), ip)
         });
         let hosts = hosts.collect();
         let switch = host(lan.switch, "switch", SWITCH_IP.to_owned());
@@ -183,9 +181,10 @@ impl Host {
         command
     }
 
-    /// The path of this host's network namespace, for `nsenter --net=PATH` in a script.
-    pub(crate) fn namespace_path(&self) -> PathBuf {
-        namespace_of(self.namespace.holder())
+    /// Moves the calling thread into this host's network namespace.
+    pub(crate) fn enter(&self) {
+        let namespace = fs::File::open(namespace_of(self.namespace.holder())).unwrap();
+        rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
     }
 
     /// The processes on this host, however they were started. Zombies are not included.

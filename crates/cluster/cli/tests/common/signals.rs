@@ -8,9 +8,13 @@ pub(crate) fn parent(pid: Pid) -> Option<Pid> {
     Pid::from_raw(proc_status(pid, "PPid:")? as i32)
 }
 
+pub(crate) fn children(pid: Pid) -> Vec<Pid> {
+    Vec::from_iter(all_processes().filter(|it| parent(*it) == Some(pid)))
+}
+
 /// Returns the descendants of `root`, children before parents, followed by `root`.
 pub(crate) fn process_tree(root: Pid) -> Vec<Pid> {
-    let children = all_processes().filter(|it| parent(*it) == Some(root));
+    let children = children(root).into_iter();
     children.flat_map(process_tree).chain([root]).collect()
 }
 

@@ -52,11 +52,8 @@ impl Program for Fill {
 
     fn phase(&self, worker: &mut Worker<'_>, bytes: &Region<u8>, phase: u64) -> Result<Phase<()>> {
         if (phase, worker.index()) == (0, 0) {
-            for byte in worker
-                .write(*bytes, 0..self.0 << 10)?
-                .iter_mut()
-                .step_by(512)
-            {
+            let mut bytes = worker.write(*bytes, 0..self.0 << 10)?;
+            for byte in bytes.iter_mut().step_by(512) {
                 assert_eq!(std::mem::replace(byte, 1), 0);
             }
             println!("filled");

@@ -4,15 +4,13 @@ use std::fs;
 
 use super::shell::Hosts;
 use super::{JACOBI, script};
-use crate::common::PLURIX;
 use crate::common::namespace::{Kind, Namespace};
+use crate::common::{PLURIX, require_root};
 
 #[test]
 fn agent_starts_despite_planted_executable_and_unusable_tmpdir() {
-    if !rustix::process::geteuid().is_root() {
-        return plurix_skip::skip("root", "mounts and other users' files need root");
-    }
-    if Namespace::new(Kind::Mounts).is_none() {
+    let is_root = require_root("mounts and other users' files need root");
+    if !is_root || Namespace::new(Kind::Mounts).is_none() {
         return;
     }
     let hosts = Hosts::new();

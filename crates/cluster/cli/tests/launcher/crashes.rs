@@ -1,7 +1,5 @@
 //! One of four hosts crashes silently while `plurix run --hosts` is running.
 
-use std::fs::File;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -81,8 +79,7 @@ fn run_scenario(scenario: Scenario, iterations: u64) -> Value {
 /// Joins the job's cluster from the bridge's network namespace, and returns the times at which the
 /// job's phase count changed. Teams publish that count every 100 ms.
 fn observe(cluster: &Cluster, iterations: u64, is_done: &AtomicBool) -> Vec<Instant> {
-    let namespace = File::open(cluster.network.switch().namespace_path()).unwrap();
-    rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
+    cluster.network.switch().enter();
     let line = format!("jacobi --iterations {iterations}");
     let mut app = parse_app(&line, Placement::new(HOSTS as u32));
     let (mut changes, mut done, mut station) = (Vec::new(), 0, None);

@@ -1,7 +1,6 @@
 //! Two of four hosts are lost silently with their disks, one after the other.
 
-use std::fs::{self, File};
-use std::os::fd::AsFd;
+use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,7 @@ use serde_json::Value;
 
 use super::sshd::{Cluster, HOSTS};
 use super::{JACOBI, Launcher, processes_using};
-use crate::common::{WAIT_TIMEOUT, json};
+use crate::common::{WAIT_TIMEOUT, assert_resumed, json};
 
 /// Returns the value of `option` in the command line of the `command` process on a host.
 fn argument(cluster: &Cluster, host: usize, command: &str, option: &str) -> Option<String> {
@@ -30,26 +29,22 @@ fn while_running(
     mut condition: impl FnMut() -> bool,
 ) -> Option<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let has_ended = loop {
-        let has_ended = run.child.0.try_wait().unwrap().is_some();
-        if has_ended || condition() {
-            break has_ended;
+    while !run.has_exited() {
+        if condition() {
+            return Some(());
         }
         assert!(Instant::now() < deadline, "no {what}: {}", run.log());
         std::thread::sleep(Duration::from_millis(50));
-    };
-    if has_ended {
-        run.summary();
     }
-    (!has_ended).then_some(())
+    run.summary();
+    None
 }
 
 /// Takes one checkpoint, and then destroys the `victims`. Returns the summary, or `None` if the job
 /// finished too early. Moves the calling thread into the network.
 fn lose_hosts(cluster: &Cluster, victims: [usize; 2], iterations: u64) -> Option<Value> {
     let switch = cluster.network.switch();
-    let namespace = File::open(switch.namespace_path()).unwrap();
-    rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
+    switch.enter();
     // No periodic checkpoint replaces the shards, so only re-replication can save them.
     let options = "--dir job --failure-timeout 1s --team-checkpoint-interval 60min";
     let mut run = cluster.run(switch, &format!("{options} {JACOBI} {iterations}"));
@@ -103,7 +98,7 @@ fn assert_survives(victims: [usize; 2]) {
         if let Some(summary) = std::thread::scope(|scope| scope.spawn(run).join().unwrap()) {
             let expected = json(&format!("demo {JACOBI} {iterations} --stations 1"));
             assert_eq!(summary["facts"]["checksum"], expected["facts"]["checksum"]);
-            assert!(summary["facts"]["first_phase"].as_u64() > Some(0));
+            assert_resumed(&summary);
             return;
         }
     }

@@ -26,10 +26,8 @@ fn slow_the_doctor_reports_unreachable_hosts_and_blocked_connections() {
     assert_eq!(doctor("node0,node1"), (Some(0), String::new()));
     cluster.network.partition(0, 1);
     let failed = "node0: TCP to node1, node1: TCP to node0, 10.99.0.1: remote shell";
-    assert_eq!(
-        doctor("node0,node1,10.99.0.1"),
-        (Some(1), failed.to_owned())
-    );
+    let found = doctor("node0,node1,10.99.0.1");
+    assert_eq!(found, (Some(1), failed.to_owned()));
     (0..2).for_each(|it| assert_clean(&cluster.tmp(it)));
 }
 

@@ -22,15 +22,9 @@ fn start(hosts: &Hosts, names: &str) -> Launcher {
 }
 
 #[track_caller]
-fn assert_refused(mut run: Launcher) {
-    assert_eq!(run.wait(), Some(1), "{}", run.log());
-    assert_contains(&run.log(), "in use by another run");
-}
-
-#[track_caller]
 fn assert_ran_once(hosts: &Hosts, mut run: Launcher) {
     fs::write(hosts.dir.join("finish"), "").unwrap();
-    assert_eq!(run.wait(), Some(0), "{}", run.log());
+    run.assert_exits(0);
     assert_eq!(fs::read(hosts.dir.join("starts")).unwrap(), b"started\n");
 }
 
@@ -43,8 +37,9 @@ fn only_one_of_two_simultaneous_runs_starts() {
         let wait = format!("echo >>shells; until [ $(wc -l <shells) -ge {count} ]; do :; done");
         script(&hosts.dir, "shell", &format!("{wait}; exec sh"));
         let mut runs = Vec::from(names.map(|it| start(&hosts, it)));
-        let has_exited = |run: &mut Launcher| run.child.0.try_wait().unwrap().is_some();
-        let loser = wait_for("a refusal", || runs.iter_mut().position(has_exited));
+        let loser = wait_for("a refusal", || {
+            runs.iter_mut().position(Launcher::has_exited)
+        });
         assert_eq!(runs.remove(loser).wait(), Some(1));
         assert_ran_once(&hosts, runs.remove(0));
     }
@@ -56,8 +51,8 @@ fn agents_hold_the_directory_without_their_launcher() {
     let first = start(&hosts, "a,b");
     wait_until("the start", || hosts.dir.join("starts").exists());
     drop(first);
-    for run in ["c,d", ""].map(|it| start(&hosts, it)) {
-        assert_refused(run);
+    for mut run in ["c,d", ""].map(|it| start(&hosts, it)) {
+        assert_contains(&run.assert_exits(1), "in use by another run");
     }
     let mut attached = start(&hosts, "a,b");
     attached.wait_for_log("attaching");
@@ -73,7 +68,6 @@ fn a_second_launcher_replaces_only_an_unresponsive_one() {
     first.signal(Signal::STOP);
     let mut second = start(&hosts, "a,b");
     second.wait_for_log("resuming");
-    first.signal(Signal::CONT);
-    assert_eq!(first.wait(), Some(1), "{}", first.log());
+    first.assert_stops(Signal::CONT, 1);
     assert_ran_once(&hosts, second);
 }

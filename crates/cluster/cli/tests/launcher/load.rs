@@ -1,9 +1,7 @@
 //! A busy host is not a failed host: full CPUs and saturated links must not trigger recovery.
 
-use std::fs::File;
 use std::io::{Write, copy, sink};
 use std::net::{TcpListener, TcpStream};
-use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{available_parallelism, scope, sleep};
 use std::time::{Duration, Instant};
@@ -19,9 +17,8 @@ const ROLLBACK: &str = "re-forming the team";
 
 /// Opens a socket in the network namespace of `host`.
 fn on_host<T: Send>(host: &Host, open: impl FnOnce() -> T + Send) -> T {
-    let namespace = File::open(host.namespace_path()).unwrap();
     let enter_and_open = || {
-        rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
+        host.enter();
         open()
     };
     scope(|scope| scope.spawn(enter_and_open).join().unwrap())

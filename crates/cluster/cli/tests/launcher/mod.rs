@@ -14,7 +14,6 @@ mod slurm;
 pub(crate) mod sshd;
 
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -24,7 +23,7 @@ use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use crate::common::{
-    KillOnDrop, TestPath, all_processes, proc_file, wait_for, wait_until, write_file,
+    KillOnDrop, TestPath, all_processes, proc_file, set_mode, wait_for, wait_until, write_file,
 };
 
 /// Arguments for a Jacobi run that is small enough for a busy machine. Append the iteration count.
@@ -52,10 +51,14 @@ impl Launcher {
         fs::read_to_string(&self.log).unwrap()
     }
 
+    fn has_exited(&mut self) -> bool {
+        self.child.0.try_wait().unwrap().is_some()
+    }
+
     #[track_caller]
     fn wait_for_log(&mut self, text: &str) {
         wait_until(text, || {
-            let has_exited = self.child.0.try_wait().unwrap().is_some();
+            let has_exited = self.has_exited();
             let log = self.log();
             assert!(log.contains(text) || !has_exited, "no '{text}' in: {log}");
             log.contains(text)
@@ -79,10 +82,24 @@ impl Launcher {
         }
     }
 
+    /// Waits for the exit `code`, and returns the log.
+    #[track_caller]
+    fn assert_exits(&mut self, code: i32) -> String {
+        assert_eq!(self.wait(), Some(code), "{}", self.log());
+        self.log()
+    }
+
+    /// Sends `signal`, and waits for the exit `code`.
+    #[track_caller]
+    fn assert_stops(&mut self, signal: Signal, code: i32) {
+        self.signal(signal);
+        self.assert_exits(code);
+    }
+
     /// Waits for a verified result, and returns the summary.
     #[track_caller]
     fn summary(&mut self) -> Value {
-        assert_eq!(self.wait(), Some(0), "{}", self.log());
+        self.assert_exits(0);
         let summary: Value = serde_json::from_slice(&fs::read(&self.output).unwrap()).unwrap();
         assert_eq!(summary["verified"], true, "{summary}");
         summary
@@ -103,7 +120,7 @@ fn start_long_job(start: impl Fn(&str) -> Launcher) -> (Launcher, String) {
         let arguments = format!("--dir job{iterations} {JACOBI} {iterations}");
         let mut run = start(&arguments);
         let done = wait_for("progress", || {
-            if run.child.0.try_wait().unwrap().is_some() {
+            if run.has_exited() {
                 return Some(iterations);
             }
             let log = run.log();
@@ -119,9 +136,9 @@ fn start_long_job(start: impl Fn(&str) -> Launcher) -> (Launcher, String) {
 }
 
 /// Creates an executable shell script.
-fn script(dir: &Path, name: &str, body: &str) -> TestPath {
+pub(crate) fn script(dir: &Path, name: &str, body: &str) -> TestPath {
     let path = write_file(dir, name, format!("#!/bin/sh\n{body}\n").as_bytes());
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    set_mode(&path, 0o755);
     path
 }
 

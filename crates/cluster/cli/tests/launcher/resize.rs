@@ -10,6 +10,7 @@ use super::shell::{ENDLESS, Hosts};
 use super::sshd::Cluster;
 use super::{JACOBI, Launcher, assert_clean, processes_using, words_of};
 use crate::common::job::{stencil, stencil_output};
+use crate::common::signals::children;
 use crate::common::{
     Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, fails, items,
     json_of, status_json, text, wait_for, wait_until, write_file,
@@ -30,10 +31,8 @@ impl Stencil {
         write_file(dir, "slow", b"");
         let starting = write_file(dir, "starting", b"");
         let options = "--dir job --team-checkpoint-interval 1h";
-        let run = run(&format!(
-            "{options} run --workers 4 {}",
-            stencil(dir, STEPS, 500)
-        ));
+        let job = stencil(dir, STEPS, 500);
+        let run = run(&format!("{options} run --workers 4 {job}"));
         wait_until("the program to start", || !starting.exists());
         write_file(dir, "checkpointed", b"");
         let dir = dir.to_owned();
@@ -43,7 +42,7 @@ impl Stencil {
     /// Lets the job end, and compares its output with that of the serial program.
     fn finish(mut self) {
         fs::remove_file(self.dir.join("slow")).unwrap();
-        assert_eq!(self.run.wait(), Some(0), "{}", self.run.log());
+        self.run.assert_exits(0);
         let output = fs::read_to_string(&self.run.output).unwrap();
         assert!(output == stencil_output(STEPS), "{}", self.run.log());
     }
@@ -55,18 +54,15 @@ fn find_station(tmp: &Path, number: u32) -> (Pid, Pid) {
     wait_for(&argument, || {
         let mut all = processes_using(tmp).into_iter();
         let (pid, line) = all.find(|(_, line)| line.contains(&argument))?;
-        let agent = line
-            .iter()
-            .find_map(|it| it.strip_prefix("--supervisor="))?;
+        let mut arguments = line.iter();
+        let agent = arguments.find_map(|it| it.strip_prefix("--supervisor="))?;
         Some((pid, Pid::from_raw(agent.parse().ok()?)?))
     })
 }
 
 /// Returns whether a station runs a worker process of the stencil job.
 fn has_worker(station: Pid) -> bool {
-    let tasks = fs::read_dir(format!("/proc/{station}/task")).unwrap();
-    let children = |task: fs::DirEntry| fs::read_to_string(task.path().join("children"));
-    tasks.flatten().flat_map(children).any(|it| !it.is_empty())
+    !children(station).is_empty()
 }
 
 #[test]
@@ -160,8 +156,7 @@ fn slow_status_and_top_reach_a_job_through_any_of_its_hosts() {
     }
     let other = hosts.command("cluster status --via a --dir other").output();
     assert_fails(&other.unwrap(), 1, &["host a does not run a job"]);
-    run.signal(Signal::INT);
-    assert_eq!(run.wait(), Some(85), "{}", run.log());
+    run.assert_stops(Signal::INT, 85);
     assert_clean(&hosts.tmp);
 }
 
@@ -179,15 +174,13 @@ fn slow_hosts_that_a_job_needs_are_not_drained() {
     refuses("drain a --dir bank", "the only page server");
     assert_succeeds(&mut hosts.command("drain b --dir bank"));
     refuses("drain a --dir bank", "last usable host");
-    run.signal(Signal::INT);
-    assert_eq!(run.wait(), Some(130), "{}", run.log());
+    run.assert_stops(Signal::INT, 130);
 
     let line = format!("--hosts a,b --dir team {JACOBI} 100000000 --checkpoint none");
     let mut run = hosts.run(&line);
     run.wait_for_log("commits/s");
     refuses("drain b --dir team", "takes no checkpoints");
-    run.signal(Signal::INT);
-    assert_eq!(run.wait(), Some(130), "{}", run.log());
+    run.assert_stops(Signal::INT, 130);
     assert_clean(&hosts.tmp);
 }
 

@@ -8,7 +8,9 @@ use rustix::process::{Signal, kill_process};
 
 use super::{JACOBI, Launcher, assert_clean, processes_using, script, start_long_job};
 use crate::common::namespace::{Kind, Namespace};
-use crate::common::{Scratch, TestPath, assert_contains, fails, plurix, text, wait_for};
+use crate::common::{
+    Scratch, TestPath, assert_contains, assert_resumed, fails, plurix, require_root, text, wait_for,
+};
 
 /// Host `down` refuses connections, and host `vax` has another architecture. A host sees the
 /// directory `disk-HOST`, if that exists, as `disk`, and is down while `down-HOST` exists.
@@ -109,8 +111,7 @@ fn slow_a_job_survives_its_launcher_and_its_agents() {
     drop(first);
 
     // A command that does not match the job must not stop it.
-    let mut other = hosts.run(&format!("{line} --accounts 77"));
-    assert_eq!(other.wait(), Some(1), "{}", other.log());
+    hosts.run(&format!("{line} --accounts 77")).assert_exits(1);
 
     let mut second = hosts.run(&line);
     second.wait_for_log("attaching");
@@ -126,8 +127,7 @@ fn slow_a_job_survives_its_launcher_and_its_agents() {
         kill_process(wait_for(argument, || find(argument)), signal).unwrap();
         second.wait_for_log(message);
     }
-    second.signal(Signal::INT);
-    assert_eq!(second.wait(), Some(130), "{}", second.log());
+    second.assert_stops(Signal::INT, 130);
     assert_clean(&hosts.tmp);
 }
 
@@ -155,12 +155,11 @@ fn slow_job_finished_without_launcher_is_collected_from_other_hosts() {
 fn slow_a_stopped_job_resumes_on_fewer_hosts() {
     let hosts = Hosts::new();
     let (mut first, line) = start_long_job(|line| hosts.run(&format!("--hosts a,b,c {line}")));
-    first.signal(Signal::TERM);
-    assert_eq!(first.wait(), Some(85), "{}", first.log());
+    first.assert_stops(Signal::TERM, 85);
     assert_clean(&hosts.tmp);
 
     let mut second = hosts.run(&format!("--hosts x,y {line}"));
-    assert!(second.summary()["facts"]["first_phase"].as_u64() > Some(0));
+    assert_resumed(&second.summary());
     assert_contains(&second.log(), "with 3 workers on 2 stations");
     assert_clean(&hosts.tmp);
 }
@@ -168,10 +167,7 @@ fn slow_a_stopped_job_resumes_on_fewer_hosts() {
 #[test]
 #[ignore = "slow"]
 fn slow_shards_on_private_disks_survive_a_change_of_roles_and_a_failed_resume() {
-    if !rustix::process::geteuid().is_root() {
-        return plurix_skip::skip("root", "bind mounts need root");
-    }
-    if Namespace::new(Kind::Mounts).is_none() {
+    if !require_root("bind mounts need root") || Namespace::new(Kind::Mounts).is_none() {
         return;
     }
     let hosts = Hosts::new();
@@ -186,19 +182,16 @@ fn slow_shards_on_private_disks_survive_a_change_of_roles_and_a_failed_resume() 
         ))
     };
     let (mut first, line) = start_long_job(|line| run("--hosts a,b,c,d", line));
-    first.signal(Signal::TERM);
-    assert_eq!(first.wait(), Some(85), "{}", first.log());
+    first.assert_stops(Signal::TERM, 85);
 
     for (options, error) in [
         ("--hosts d", "no host has their heap"),
         ("--hosts c,a,b", "error: cannot resume the team"),
     ] {
-        let mut failed = run(options, &line);
-        assert_eq!(failed.wait(), Some(1), "{}", failed.log());
-        assert_contains(&failed.log(), error);
+        assert_contains(&run(options, &line).assert_exits(1), error);
     }
     let mut last = run("--hosts d,c,b,a --page-servers 1 --shard-servers 1", &line);
-    assert!(last.summary()["facts"]["first_phase"].as_u64() > Some(0));
+    assert_resumed(&last.summary());
     assert_clean(&hosts.tmp);
 }
 
@@ -207,8 +200,7 @@ fn failed_final_backup_fails_the_run() {
     let hosts = Hosts::new();
     let line = format!("--hosts a,b {JACOBI} 10 --backup-to");
     let mut run = hosts.run(&format!("{line} /dev/null/backup"));
-    assert_eq!(run.wait(), Some(1), "{}", run.log());
-    assert_contains(&run.log(), "final backup failed");
+    assert_contains(&run.assert_exits(1), "final backup failed");
     let backup = hosts.dir.join("backup");
     hosts.run(&format!("{line} {backup}")).summary();
     text(&format!("restore --from {backup} --verify"));
@@ -220,16 +212,12 @@ fn slow_final_backup_includes_the_shards_of_store_only_servers() {
     let hosts = Hosts::new();
     let dir_of = |line: &str| hosts.dir.join(line.split(' ').nth(1).unwrap());
     let (mut run, line) = start_long_job(|line| {
-        let backup = format!(
-            "--backup-to {}.backup --backup-interval 60min",
-            dir_of(line)
-        );
-        hosts.run(&format!(
-            "--hosts a,b,c --page-servers 1 --replicas 1 {line} {backup}"
-        ))
+        let dir = dir_of(line);
+        let backup = format!("--backup-to {dir}.backup --backup-interval 60min");
+        let options = "--hosts a,b,c --page-servers 1 --replicas 1";
+        hosts.run(&format!("{options} {line} {backup}"))
     });
-    run.signal(Signal::TERM);
-    assert_eq!(run.wait(), Some(85), "{}", run.log());
+    run.assert_stops(Signal::TERM, 85);
     assert_clean(&hosts.tmp);
 
     let dir = dir_of(&line);
@@ -237,8 +225,7 @@ fn slow_final_backup_includes_the_shards_of_store_only_servers() {
     text(&format!("restore --from {dir}.backup --dir {dir}"));
     let mut resumed = plurix(&format!("demo {line} --stations 3"));
     resumed.current_dir(&*hosts.dir);
-    let summary = Launcher::spawn(resumed).summary();
-    assert!(summary["facts"]["first_phase"].as_u64() > Some(0));
+    assert_resumed(&Launcher::spawn(resumed).summary());
 }
 
 #[test]

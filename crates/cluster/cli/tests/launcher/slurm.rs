@@ -2,21 +2,20 @@
 //! four nodes each run in their own.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use plurix_skip::{require_program, skip};
+use plurix_skip::require_program;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
-use crate::common::job;
 use crate::common::network::{Host, Network};
 use crate::common::signals::{process_tree, signal_all};
 use crate::common::{
-    KillOnDrop, PLURIX, TestPath, assert_succeeds, proc_file, wait_until, write_file,
+    KillOnDrop, PLURIX, TestPath, assert_succeeds, job, proc_file, require_root, set_mode,
+    wait_until, write_file,
 };
 
 const NODES: usize = 4;
@@ -29,10 +28,7 @@ struct Slurm {
 impl Slurm {
     /// Starts the Slurm daemons. Returns `None` if the test must be skipped.
     fn start() -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            skip("root", "slurmd needs root");
-            return None;
-        }
+        require_root("slurmd needs root").then_some(())?;
         let programs = ["munged", "slurmctld", "slurmd"];
         let has_programs = programs.iter().all(|it| require_program(it, &["-V"]));
         has_programs.then_some(())?;
@@ -56,7 +52,7 @@ impl Slurm {
         config += "PartitionName=all Nodes=ALL Default=YES State=UP\n";
         write_file(&path, "slurm.conf", config.as_bytes());
         let key = write_file(&path, "munge.key", &[7; 32]);
-        fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
+        set_mode(&key, 0o600);
         let mut slurm = Self {
             network,
             daemons: Vec::new(),
@@ -139,7 +135,7 @@ fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let mut steps = process_tree(Pid::from_child(&first.child.0));
     steps.retain(|it| proc_file(*it, "cmdline").starts_with("srun"));
     signal_all(&steps, Signal::TERM);
-    assert_eq!(first.wait(), Some(85), "{}", first.log());
+    first.assert_exits(85);
 
     let (first, line) = start_long_job(launch);
     drop(first);
@@ -178,11 +174,8 @@ fn requeued_array_tasks_outlast_their_time_limit_or_stop_without_progress() {
     let numbers = String::from_iter((1..=180).map(|it| format!("{it}\n")));
     for task in [1, 2] {
         let errors = read("err", task).unwrap();
-        assert_eq!(
-            read("out", task).unwrap(),
-            format!("{numbers}exit 0\n"),
-            "{errors}"
-        );
+        let printed = read("out", task).unwrap();
+        assert_eq!(printed, format!("{numbers}exit 0\n"), "{errors}");
         assert_eq!(read("file", task).unwrap(), numbers, "{errors}");
         assert!(read("allocations", task).unwrap().len() >= 4);
     }

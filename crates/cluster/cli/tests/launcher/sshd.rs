@@ -7,7 +7,9 @@ use plurix_skip::{require_program, skip};
 
 use super::{JACOBI, Launcher, assert_clean, path_with, script, start_long_job};
 use crate::common::network::{Host, Network};
-use crate::common::{KillOnDrop, PLURIX, TestPath, assert_succeeds, wait_until, write_file};
+use crate::common::{
+    KillOnDrop, PLURIX, TestPath, assert_succeeds, require_root, wait_until, write_file,
+};
 
 pub(super) const HOSTS: usize = 4;
 const SSHD: &str = "/usr/sbin/sshd";
@@ -22,10 +24,7 @@ impl Cluster {
     /// Starts the hosts. On host `bare`, the `plurix` executable is hidden. Returns `None` after
     /// reporting a skip.
     pub(crate) fn start(bare: Option<usize>) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            skip("root", "sshd needs root for privilege separation");
-            return None;
-        }
+        require_root("sshd needs root for privilege separation").then_some(())?;
         if !fs::exists(SSHD).unwrap() {
             skip("sshd", format_args!("{SSHD} does not exist"));
             return None;
@@ -38,8 +37,7 @@ impl Cluster {
         let dir = cluster.network.dir().to_owned();
         let key = dir.join("key").to_string();
         let mut keygen = Command::new("ssh-keygen");
-        keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &key]);
-        assert!(keygen.status().unwrap().success());
+        assert_succeeds(keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &key]));
         let mut aliases = String::new();
         for (number, host) in cluster.network.hosts().iter().enumerate() {
             let (tmp, pid_file) = (cluster.tmp(number), dir.join(format!("sshd{number}.pid")));
@@ -137,8 +135,7 @@ fn a_job_runs_over_ssh_and_leaves_nothing_behind() {
     // Give every host the same unroutable address, as a container bridge does. The launcher must
     // not choose it.
     for host in cluster.network.hosts() {
-        let added = host.command("ip", "addr add 10.1.0.1/16 dev lo").status();
-        assert!(added.unwrap().success());
+        assert_succeeds(&mut host.command("ip", "addr add 10.1.0.1/16 dev lo"));
     }
     let mut run = cluster.run(cluster.network.switch(), &format!("{JACOBI} 50"));
     assert_eq!(run.summary()["stations"], HOSTS);

@@ -5,7 +5,7 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{Outcome, RESTORED, Sandbox};
+use super::{Outcome, RESTORED, Run, Sandbox};
 use crate::common::{assert_contains, items, wait_for, wait_until};
 
 /// Replaces a file, and prints a line before and after hold point 1.
@@ -26,6 +26,19 @@ impl Sandbox {
     }
 
     #[track_caller]
+    fn refuses(&self, arguments: &str, text: &str) {
+        self.plurix(arguments).assert_fails(1, text);
+    }
+
+    /// Starts a job, and waits until its program runs.
+    #[track_caller]
+    fn start_running(&self, script: &str) -> Run<'_> {
+        let run = self.start(script);
+        self.wait_for_status("the program", |it| it["state"] == "running");
+        run
+    }
+
+    #[track_caller]
     fn wait_for_status(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         wait_for(what, || {
             let status = self.plurix("status ../heap --json").output;
@@ -42,25 +55,17 @@ impl Sandbox {
 #[test]
 fn a_job_is_watched_stopped_resumed_and_deleted_by_its_directory() {
     let sandbox = Sandbox::new();
-    sandbox
-        .plurix("status ../heap")
-        .assert_fails(1, "does not exist");
+    sandbox.refuses("status ../heap", "does not exist");
     let run = sandbox.start(SCRIPT);
     let status = sandbox.wait_for_status("the program", |it| {
         it["state"] == "running" && items(&it["processes"]).any(|it| it["name"] == "bash")
     });
-    assert_eq!(
-        (&status["is_protected"], &status["checkpoints"]),
-        (&false.into(), &0.into())
-    );
-    assert_contains(
-        &sandbox.succeeds("top ../heap --once"),
-        "NOT protected: it has no checkpoint",
-    );
-    assert_eq!(
-        sandbox.succeeds("checkpoint ../heap"),
-        "checkpoint 1 is stored\n"
-    );
+    assert_eq!(status["is_protected"], false);
+    assert_eq!(status["checkpoints"], 0);
+    let top = sandbox.succeeds("top ../heap --once");
+    assert_contains(&top, "NOT protected: it has no checkpoint");
+    let stored = sandbox.succeeds("checkpoint ../heap");
+    assert_eq!(stored, "checkpoint 1 is stored\n");
     let text = sandbox.succeeds("status ../heap");
     assert!(text.starts_with("The job is protected."), "{text}");
     for word in ["station", "commit", "incarnation"] {
@@ -69,36 +74,23 @@ fn a_job_is_watched_stopped_resumed_and_deleted_by_its_directory() {
     wait_until("the output", || {
         sandbox.succeeds("logs ../heap") == "first\n"
     });
-    sandbox
-        .plurix("resume ../heap")
-        .assert_fails(1, "already running");
-    sandbox
-        .plurix("clean ../heap --force")
-        .assert_fails(1, "stop it first");
+    sandbox.refuses("resume ../heap", "already running");
+    sandbox.refuses("clean ../heap --force", "stop it first");
 
     assert_contains(&sandbox.succeeds("stop ../heap"), "all work saved");
     assert_eq!(run.finish().code, Some(85));
-    sandbox
-        .plurix("checkpoint ../heap")
-        .assert_fails(1, "not running");
-    sandbox.plurix("clean ../heap").assert_fails(1, "--force");
+    sandbox.refuses("checkpoint ../heap", "not running");
+    sandbox.refuses("clean ../heap", "--force");
 
     sandbox.release(1);
     // Bash's executable contains the name of this variable.
     let resumed = sandbox.native("POSIXLY_CORRECT=1 $PLURIX resume ../heap");
-    assert_eq!(
-        (resumed.code, resumed.text()),
-        (Some(0), "last\n"),
-        "{}",
-        resumed.log
-    );
+    resumed.assert_fails(0, "");
+    resumed.assert_prints("last\n");
     let log = sandbox.succeeds("logs ../heap --follow");
     assert_eq!(log, format!("first\nplurix: {RESTORED} 2\nlast\n"));
     let status = sandbox.wait_for_status("the end", |it| it["state"] == "finished");
-    assert_eq!(
-        (&status["exit_code"], &status["recoveries"]),
-        (&0.into(), &0.into())
-    );
+    assert_eq!([&status["exit_code"], &status["recoveries"]], [0, 0]);
     sandbox.succeeds("clean ../heap");
     assert!(!sandbox.0.join("heap").exists());
 }
@@ -106,8 +98,7 @@ fn a_job_is_watched_stopped_resumed_and_deleted_by_its_directory() {
 #[test]
 fn a_killed_job_reports_its_lost_work_and_can_be_discarded() {
     let sandbox = Sandbox::new();
-    let run = sandbox.start(SCRIPT);
-    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    let run = sandbox.start_running(SCRIPT);
     sandbox.succeeds("checkpoint ../heap");
     sandbox.wait_for_status("work", |it| it["at_risk_ms"].as_u64() > Some(1500));
     run.signal(Signal::KILL);
@@ -147,20 +138,15 @@ fn a_killed_job_reports_its_lost_work_and_can_be_discarded() {
 #[test]
 fn a_moved_job_can_be_deleted() {
     let sandbox = Sandbox::new();
-    let run = sandbox.start(SCRIPT);
-    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    let run = sandbox.start_running(SCRIPT);
     wait_until("a backup", || sandbox.backups() > 0);
     sandbox.succeeds("stop ../heap");
     run.finish();
     sandbox.native("mv ../heap ../moved");
-    sandbox
-        .plurix("resume ../moved")
-        .assert_fails(1, "was moved");
+    sandbox.refuses("resume ../moved", "was moved");
     sandbox.succeeds("clean ../moved --force");
-    assert_eq!(
-        (sandbox.0.join("moved").exists(), sandbox.backups()),
-        (false, 0)
-    );
+    assert!(!sandbox.0.join("moved").exists());
+    assert_eq!(sandbox.backups(), 0);
 }
 
 /// Replaces a page's text with its requests, its errors, and the visible parts of its chart.
@@ -181,8 +167,7 @@ fn a_browser_draws_the_report() {
         return;
     }
     let sandbox = Sandbox::new();
-    let mut run = sandbox.start(SCRIPT);
-    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    let mut run = sandbox.start_running(SCRIPT);
     sandbox.succeeds("checkpoint ../heap");
     sandbox.wait_for_status("work", |it| it["at_risk_ms"].as_u64() > Some(1500));
     assert!(run.kill_program());
@@ -209,11 +194,10 @@ fn a_browser_draws_the_report() {
 #[test]
 fn a_job_is_resumed_with_its_standard_input() {
     let sandbox = Sandbox::new();
-    let run = sandbox.start(
+    let run = sandbox.start_running(
         "seq 2 >input; exec $PLURIX run --dir ../heap \
          sh -c 'until [ -e ../1 ]; do sleep 0.05; done; cat' <input",
     );
-    sandbox.wait_for_status("the program", |it| it["state"] == "running");
     sandbox.succeeds("stop ../heap");
     run.finish();
     sandbox.release(1);
@@ -223,19 +207,16 @@ fn a_job_is_resumed_with_its_standard_input() {
 #[test]
 fn a_job_whose_restore_has_failed_is_not_reported_as_saved() {
     let sandbox = Sandbox::new();
-    let run = sandbox.start(SCRIPT);
-    sandbox.wait_for_status("the program", |it| it["state"] == "running");
+    let run = sandbox.start_running(SCRIPT);
     sandbox.succeeds("stop ../heap");
     run.finish();
     sandbox.native("rm ../heap/shards/*.shard");
-    sandbox.plurix("resume ../heap").assert_fails(1, "shard");
+    sandbox.refuses("resume ../heap", "shard");
     let status = sandbox.wait_for_status("the failure", |it| it["state"] == "failed");
     assert_eq!(status["is_protected"], false);
     let text = sandbox.succeeds("status ../heap");
-    assert!(
-        text.starts_with("The job has stopped with an error"),
-        "{text}"
-    );
+    let expected = "The job has stopped with an error";
+    assert!(text.starts_with(expected), "{text}");
 }
 
 #[test]
@@ -247,7 +228,7 @@ fn status_names_the_cause_of_paused_checkpoints() {
     let status = sandbox.wait_for_status("the obstacle", |it| it["obstacle"].is_string());
     assert_eq!(status["is_protected"], false);
     assert_contains(status["cause"].as_str().unwrap(), "fifo");
-    sandbox.plurix("checkpoint ../heap").assert_fails(1, "fifo");
+    sandbox.refuses("checkpoint ../heap", "fifo");
     sandbox.release(1);
     sandbox.wait_for_status("a checkpoint", |it| it["is_protected"] == true);
     sandbox.succeeds("stop ../heap");

@@ -4,7 +4,7 @@ use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{HOSTS, RESTORED, RUN, Run, Sandbox};
+use super::{HOSTS, Outcome, RESTORED, RUN, Run, Sandbox};
 use crate::common::cgroup::Cgroup;
 use crate::common::{
     all_processes, assert_contains, concurrently, proc_file, proc_status, wait_for,
@@ -26,12 +26,7 @@ fn context_switches(pid: Pid) -> u64 {
         let tid = Pid::from_raw(task.file_name().to_str()?.parse().ok()?)?;
         proc_status(tid, "voluntary_ctxt_switches:")
     };
-    tasks
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(count)
-        .sum()
+    tasks.map_or(0, |tasks| tasks.flatten().filter_map(count).sum())
 }
 
 impl Run<'_> {
@@ -50,6 +45,14 @@ impl Run<'_> {
         cluster.network.crash(victim);
     }
 
+    /// Kills the shadow process of one of two stations, and waits for the end of the program.
+    fn kill_shadow_and_finish(mut self, victim: usize) -> Outcome {
+        kill_process(self.shadows(2)[victim], Signal::KILL).unwrap();
+        self.wait_for_log(RESTORED);
+        self.sandbox.release(2);
+        self.finish()
+    }
+
     /// Waits until `count` stations of a local job run threads, and returns their shadow processes.
     fn shadows(&mut self, count: usize) -> Vec<Pid> {
         let plurix = self.sandbox.0.join("plurix");
@@ -60,11 +63,8 @@ impl Run<'_> {
         let mut before = u64::MAX;
         wait_for("threads on every station", || {
             assert!(!self.has_exited(), "{}", self.log());
-            let shadows = Vec::from_iter(
-                all_processes()
-                    .filter(is_own)
-                    .filter(|it| runs_threads(*it)),
-            );
+            let own = all_processes().filter(is_own);
+            let shadows = Vec::from_iter(own.filter(|it| runs_threads(*it)));
             // The shadows also exist while the threads are gathered, but are idle then.
             let switches = shadows.iter().map(|it| context_switches(*it)).sum();
             let is_active = std::mem::replace(&mut before, switches) < switches;
@@ -82,64 +82,54 @@ fn slow_threads_roll_back_when_one_station_loses_its_memory() {
         ("process.c", "-DSHARING=MAP_PRIVATE -static", 1),
     ];
     concurrently(cases, |(source, flags, victim)| {
-        let Some(sandbox) = Sandbox::with_program(source, flags) else {
+        let Some(sandbox) = Sandbox::with_any_program(source, flags) else {
             return;
         };
         let program = format!("../{}", source.split('.').next().unwrap());
         let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 {program}"));
         run.advance();
-        kill_process(run.shadows(2)[victim], Signal::KILL).unwrap();
-        run.wait_for_log(RESTORED);
-        sandbox.release(2);
+        let outcome = run.kill_shadow_and_finish(victim);
         let native = sandbox.native(&format!("OMP_NUM_THREADS=4 {program}"));
-        run.finish().assert_equals(&native);
+        outcome.assert_equals(&native);
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn slow_threads_survive_kills_of_any_station_at_arbitrary_moments() {
-    concurrently(
-        [("openmp.c", "-fopenmp"), ("stencil.f90", STENCIL)],
-        |(source, flags)| {
-            let Some(sandbox) = Sandbox::with_program(source, flags) else {
-                return;
-            };
-            let program = format!("../{}", source.split('.').next().unwrap());
-            let kills = String::from_iter(
-                (1..=4).map(|it| format!(" --kill {}@{}ms", it % 4 + 1, it * 570)),
-            );
-            let prefix = "ulimit -s unlimited; OMP_NUM_THREADS=8";
-            let script = format!("{prefix} STEPS_DELAY=5000 {RUN} {ON} 4 {kills} {program}");
-            let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
-            outcome.assert_equals(&sandbox.native(&format!("{prefix} {program}")));
-        },
-    );
+    let cases = [("openmp.c", "-fopenmp"), ("stencil.f90", STENCIL)];
+    concurrently(cases, |(source, flags)| {
+        let Some(sandbox) = Sandbox::with_any_program(source, flags) else {
+            return;
+        };
+        let program = format!("../{}", source.split('.').next().unwrap());
+        let kill = |it| format!(" --kill {}@{}ms", it % 4 + 1, it * 570);
+        let kills = String::from_iter((1..=4).map(kill));
+        let prefix = "ulimit -s unlimited; OMP_NUM_THREADS=8";
+        let script = format!("{prefix} STEPS_DELAY=5000 {RUN} {ON} 4 {kills} {program}");
+        let outcome = sandbox.run_freely(&script);
+        outcome.assert_equals(&sandbox.native(&format!("{prefix} {program}")));
+    });
 }
 
 #[test]
 #[ignore = "slow"]
 fn slow_threads_survive_the_silent_loss_of_a_host() {
+    let static_stencil = format!("{STENCIL} -fno-automatic -w");
     // Each case has the number of stations, and whether the host of the process itself is lost.
     for (source, flags, stations, loses_home) in [
         ("openmp.c", "-fopenmp", 4, true),
         ("pipeline.cc", "-fopenmp", 2, false),
-        (
-            "stencil.f90",
-            &format!("{STENCIL} -fno-automatic -w"),
-            4,
-            false,
-        ),
+        ("stencil.f90", &static_stencil, 4, false),
     ] {
-        let (Some(sandbox), Some(cluster)) =
-            (Sandbox::with_program(source, flags), Cluster::start(None))
-        else {
+        let (Some(sandbox), Some(cluster)) = (
+            Sandbox::with_any_program(source, flags),
+            Cluster::start(None),
+        ) else {
             return;
         };
-        let (program, threads) = (
-            format!("../{}", source.split('.').next().unwrap()),
-            2 * stations,
-        );
+        let program = format!("../{}", source.split('.').next().unwrap());
+        let threads = 2 * stations;
         let line = format!("{ON} {stations} {program}");
         let mut command = sandbox.command_on(&cluster, "node0,node1,node2,node3", &line);
         command.env("OMP_NUM_THREADS", threads.to_string());
@@ -157,10 +147,8 @@ fn slow_threads_survive_the_silent_loss_of_a_host() {
 fn slow_readme_example_prints_its_native_result_although_a_host_crashes() {
     let source = "../../../../../../examples/openmp/nbody.c";
     for options in [ON, "--stations"] {
-        let (Some(sandbox), Some(cluster)) = (
-            Sandbox::with_program(source, "-fopenmp"),
-            Cluster::start(None),
-        ) else {
+        let sandbox = Sandbox::with_program(source, "-fopenmp");
+        let Some(cluster) = Cluster::start(None) else {
             return;
         };
         let line = format!("{options} 3 ../nbody 2048 600");
@@ -183,9 +171,7 @@ fn slow_readme_example_prints_its_native_result_although_a_host_crashes() {
 #[test]
 #[ignore = "slow"]
 fn slow_atomics_have_no_forbidden_outcomes() {
-    let Some(sandbox) = Sandbox::with_program("litmus.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("litmus.c", "");
     let native = sandbox.native("../litmus");
     assert_eq!(native.text().matches(": 0 forbidden").count(), 6);
     for options in [
@@ -196,63 +182,50 @@ fn slow_atomics_have_no_forbidden_outcomes() {
     ] {
         let outcome = sandbox.native(&format!("$PLURIX demo run {ON} {options} ../litmus"));
         outcome.assert_equals(&native);
-        assert!(!outcome.log.contains("one station"), "{}", outcome.log);
+        outcome.assert_logs("one station", false);
     }
 }
 
 #[test]
 fn openmp_constructs_work_with_the_replaced_synchronization() {
-    let Some(sandbox) = Sandbox::with_program("constructs.c", "-fopenmp") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("constructs.c", "-fopenmp");
     assert_eq!(sandbox.native("../constructs").text(), "replaced: 0\n");
     for options in [format!("{ON} 3"), "--stations 2".to_owned()] {
         let line = format!("$PLURIX run {options} --checkpoint-interval 500ms ../constructs");
         let outcome = sandbox.native(&line);
-        assert_eq!(outcome.text(), "replaced: 1\n", "{}", outcome.log);
+        outcome.assert_prints("replaced: 1\n");
     }
 }
 
 #[test]
 fn posix_barriers_are_messages_and_roll_back() {
-    let Some(sandbox) = Sandbox::with_program("barriers.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("barriers.c", "");
     assert_eq!(sandbox.native("../barriers").text(), "bypassed: 0\n");
     let mut run = sandbox.start(&format!("STEPS_DELAY=5000 exec {RUN} {ON} 2 ../barriers"));
     run.advance();
-    kill_process(run.shadows(2)[1], Signal::KILL).unwrap();
-    run.wait_for_log(RESTORED);
-    sandbox.release(2);
-    let outcome = run.finish();
-    assert_eq!(outcome.text(), "bypassed: 1\n", "{}", outcome.log);
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_prints("bypassed: 1\n");
 }
 
 #[test]
 fn threads_of_a_job_script_are_distributed_and_roll_back() {
-    let Some(sandbox) = Sandbox::with_program("large_stencil.c", "-fopenmp") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp");
     let script =
         "sh -c '(unset STEPS_CONTROL; ../large_stencil 1); ../large_stencil 8 20; echo $?'";
     let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 {script}"));
     run.advance();
     // The second station has uploaded its own pages.
     assert_ne!(sandbox.native("find ../heap -name '*-1.shard'").text(), "");
-    kill_process(run.shadows(2)[1], Signal::KILL).unwrap();
-    run.wait_for_log(RESTORED);
-    sandbox.release(2);
-    run.finish().assert_equals(&sandbox.native(script));
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_equals(&sandbox.native(script));
 }
 
 #[test]
 fn serial_code_follows_its_pages_and_rolls_back() {
-    let Some(sandbox) = Sandbox::with_program("serial.c", "-fopenmp") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("serial.c", "-fopenmp");
     let native = sandbox.native("../serial 4");
     let profiled = sandbox.native("$PLURIX run --stations 2 --profile ../serial 4");
-    assert_eq!(profiled.text(), native.text(), "{}", profiled.log);
+    profiled.assert_prints(native.text());
     // The sweeps dominate the computation, and half of each is on the second station.
     let computed = |station| -> Option<f64> {
         let row = profiled.log.lines().find(|it| it.contains(station))?;
@@ -263,10 +236,8 @@ fn serial_code_follows_its_pages_and_rolls_back() {
 
     let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 ../serial 4"));
     run.advance();
-    kill_process(run.shadows(2)[1], Signal::KILL).unwrap();
-    run.wait_for_log(RESTORED);
-    sandbox.release(2);
-    run.finish().assert_equals(&native);
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_equals(&native);
 }
 
 #[test]
@@ -274,20 +245,14 @@ fn serial_code_follows_its_pages_and_rolls_back() {
 fn slow_program_that_fits_on_no_host_survives_the_loss_of_one() {
     let create = |host| Cgroup::create(&format!("host{host}"), 512 << 20);
     let cgroups: Result<Vec<_>, _> = (0..4).map(create).collect();
-    let (Some(cgroups), Some(sandbox), Some(cluster)) = (
-        &plurix_skip::or_skip("cgroups", cgroups),
-        Sandbox::with_program("large_stencil.c", "-fopenmp"),
-        Cluster::start(None),
-    ) else {
+    let cgroups = plurix_skip::or_skip("cgroups", cgroups);
+    let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp");
+    let (Some(cgroups), Some(cluster)) = (&cgroups, Cluster::start(None)) else {
         return;
     };
     for (host, cgroup) in cluster.network.hosts().iter().zip(cgroups) {
         for pid in host.processes() {
-            fs::write(
-                cgroup.0.join("cgroup.procs"),
-                pid.as_raw_nonzero().to_string(),
-            )
-            .unwrap();
+            fs::write(cgroup.0.join("cgroup.procs"), pid.to_string()).unwrap();
         }
     }
     let start = || {
@@ -316,90 +281,65 @@ fn slow_program_that_fits_on_no_host_survives_the_loss_of_one() {
 
 #[test]
 fn interrupted_writes_and_cpu_timers_behave_as_in_a_native_run() {
-    let Some(sandbox) = Sandbox::with_program("deputies.c", "") else {
-        return;
-    };
-    let outcome = sandbox.native(&format!(
-        "$PLURIX run {ON} 2 --server-option checkpoint=none ../deputies"
-    ));
+    let sandbox = Sandbox::with_program("deputies.c", "");
+    let script = format!("$PLURIX run {ON} 2 --server-option checkpoint=none ../deputies");
+    let outcome = sandbox.native(&script);
     outcome.assert_equals(&sandbox.native("../deputies"));
     assert_contains(&outcome.log, "has a timer for CPU time");
 }
 
 #[test]
 fn handlers_run_on_the_stations_of_their_threads() {
-    let Some(sandbox) = Sandbox::with_program("handlers.c", "-lm") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("handlers.c", "-lm");
     let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 ../handlers"));
-    assert_eq!(outcome.text(), "handled\n", "{}", outcome.log);
+    outcome.assert_prints("handled\n");
 }
 
 #[test]
 fn spin_loops_yield_on_a_station_with_one_core() {
-    let Some(sandbox) = Sandbox::with_program("spinning.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("spinning.c", "");
     let pin = "taskset -c $(taskset -cp $$ | sed 's/.*[ ,-]//')";
     let outcome = sandbox.native(&format!("{pin} $PLURIX run --stations 2 ../spinning"));
-    assert_eq!(outcome.text(), "changed\n", "{}", outcome.log);
+    outcome.assert_prints("changed\n");
 }
 
 #[test]
 fn threads_that_mostly_communicate_return_to_one_station() {
     // Without libgomp, the program would end before it is distributed.
     let flags = "-DROUNDS=1000 -Wl,--no-as-needed -lgomp";
-    let Some(sandbox) = Sandbox::with_program("sharing.c", flags) else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("sharing.c", flags);
     for (options, returns) in [("--stations", true), (ON, false)] {
         let outcome = sandbox.native(&format!("$PLURIX run {options} 2 ../sharing"));
-        assert_eq!(outcome.text(), "8000\n", "{}", outcome.log);
-        let is_reported = outcome.log.contains("one station is faster");
-        assert_eq!(is_reported, returns, "{}", outcome.log);
+        outcome.assert_prints("8000\n");
+        outcome.assert_logs("one station is faster", returns);
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn slow_threads_that_exit_concurrently_cause_no_rollback() {
-    let Some(sandbox) = Sandbox::with_program("joins.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("joins.c", "");
     let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 ../joins"));
-    assert_eq!(outcome.text(), "600 joined\n", "{}", outcome.log);
-    assert!(!outcome.log.contains("the program from"), "{}", outcome.log);
-    assert!(!outcome.log.contains("restarted"), "{}", outcome.log);
+    outcome.assert_prints("600 joined\n");
+    outcome.assert_logs("the program from", false);
+    outcome.assert_logs("restarted", false);
 }
 
 #[test]
 fn only_a_hard_limit_on_the_address_space_prevents_distribution() {
     let sandbox = Sandbox::new();
     for (option, warns) in [("-Sv", false), ("-v", true)] {
-        let outcome = sandbox.native(&format!(
-            "ulimit {option} 8000000; $PLURIX run --stations 2 echo ok"
-        ));
-        assert_eq!(outcome.text(), "ok\n", "{}", outcome.log);
-        assert_eq!(
-            outcome.log.contains("runs on one station"),
-            warns,
-            "{}",
-            outcome.log
-        );
+        let script = format!("ulimit {option} 8000000; $PLURIX run --stations 2 echo ok");
+        let outcome = sandbox.native(&script);
+        outcome.assert_prints("ok\n");
+        outcome.assert_logs("runs on one station", warns);
     }
 }
 
 #[test]
 fn program_that_cannot_be_distributed_runs_on_one_station_with_a_warning() {
-    let Some(sandbox) = Sandbox::with_program("process.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("process.c", "");
     let outcome = sandbox.native(&format!("STEPS_DELAY=2000 $PLURIX run {ON} 2 ../process"));
-    assert_eq!(
-        outcome.text(),
-        sandbox.native("../process").text(),
-        "{}",
-        outcome.log
-    );
+    outcome.assert_prints(sandbox.native("../process").text());
     assert_contains(&outcome.log, "runs on one station while it maps memory");
 }

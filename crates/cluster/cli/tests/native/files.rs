@@ -4,23 +4,18 @@ use std::fs;
 
 use rustix::process::Signal;
 
-use super::{RESTORED, RUN, Sandbox};
+use super::{RESTORED, RUN, Sandbox, kills};
 use crate::common::modify_file;
 use crate::launcher::sshd::Cluster;
 
 #[test]
 fn all_changes_since_the_checkpoint_are_undone() {
-    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("files.c", "");
     let mut run = sandbox.start(&format!("{RUN} ../files"));
     run.advance();
     // An idle writer prevents the removal of appended bytes.
-    let open = |name| {
-        fs::File::options()
-            .append(true)
-            .open(sandbox.0.join("job").join(name))
-    };
+    let job = sandbox.0.join("job");
+    let open = |name| fs::File::options().append(true).open(job.join(name));
     let _writers = ["log", "recent"].map(|it| open(it).unwrap());
     run.kill_and_finish()
         .assert_equals(&sandbox.native("../files"));
@@ -29,14 +24,11 @@ fn all_changes_since_the_checkpoint_are_undone() {
 #[test]
 #[ignore = "slow"]
 fn slow_all_changes_are_undone_without_a_checkpoint() {
-    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("files.c", "");
     let setup = "echo 5 >total; echo old >log; echo old >out.txt;";
     sandbox.release(1);
-    let mut run = sandbox.start(&format!(
-        "{setup} $PLURIX run --server-option checkpoint=none ../files"
-    ));
+    let script = format!("{setup} $PLURIX run --server-option checkpoint=none ../files");
+    let mut run = sandbox.start(&script);
     run.wait_for_log("point 2");
     assert!(run.kill_program());
     sandbox.release(2);
@@ -46,22 +38,16 @@ fn slow_all_changes_are_undone_without_a_checkpoint() {
 #[test]
 #[ignore = "slow"]
 fn slow_files_survive_kills_at_arbitrary_moments() {
-    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
-        return;
-    };
-    let kills: String = (1..=12)
-        .map(|it| format!(" --kill 1@{}ms", it * 130))
-        .collect();
+    let sandbox = Sandbox::with_program("files.c", "");
+    let kills = kills(12, 130);
     let script = format!("STEPS_DELAY=3000 {RUN}{kills} ../files");
-    let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+    let outcome = sandbox.run_freely(&script);
     outcome.assert_equals(&sandbox.native("../files"));
 }
 
 #[test]
 fn data_of_other_processes_survives_a_rollback() {
-    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("files.c", "");
     let mut run = sandbox.start(&format!("{RUN} ../files append rotate rewrite"));
     run.advance();
     let job = sandbox.0.join("job");
@@ -74,51 +60,32 @@ fn data_of_other_processes_survives_a_rollback() {
     let log = fs::read_to_string(job.join("log")).unwrap();
     assert_eq!(log, lines(0..140) + "foreign\n" + &lines(140..200));
     // The program replaces these two files, so the foreign data is preserved in copies.
-    let copies = outcome
-        .files
-        .iter()
-        .filter(|it| it.0.to_str().unwrap().contains(".conflict-"));
-    assert_eq!(
-        copies
-            .filter(|(_, it)| it.1.ends_with(b"foreign\n"))
-            .count(),
-        2,
-        "{}",
-        outcome.log
-    );
+    let mut copies = outcome.files.clone();
+    copies.retain(|path, _| path.to_str().unwrap().contains(".conflict-"));
+    let foreign = copies.values().filter(|it| it.1.ends_with(b"foreign\n"));
+    assert_eq!(foreign.count(), 2, "{}", outcome.log);
     let native = sandbox.native("../files rotate rewrite");
-    assert!(
-        native
-            .files
-            .iter()
-            .all(|(path, file)| outcome.files.get(path) == Some(file))
-    );
+    for (path, file) in &native.files {
+        assert!(outcome.files.get(path) == Some(file), "{path:?}");
+    }
 }
 
 #[test]
 fn two_jobs_append_to_one_file_while_one_is_killed() {
-    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("streams.c", "");
     let script = format!(
         "export STEPS_DELAY=4000; $PLURIX run ../streams log log a & {RUN} --kill 1@300ms --kill \
          1@600ms ../streams log log b; wait; sort log | uniq -u | wc -l; wc -l <log"
     );
-    let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
-    assert!(
-        outcome.text().ends_with("\n400\n400\n"),
-        "{}{}",
-        outcome.text(),
-        outcome.log
-    );
+    let outcome = sandbox.run_freely(&script);
+    let text = outcome.text();
+    assert!(text.ends_with("\n400\n400\n"), "{text}{}", outcome.log);
 }
 
 #[test]
 #[ignore = "slow"]
 fn slow_job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
-    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("files.c", "");
     let native = sandbox.native("../files");
     let mut run = sandbox.start(&format!("exec {RUN} ../files"));
     run.advance();
@@ -151,9 +118,7 @@ fn slow_job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
 
 #[test]
 fn interrupted_job_without_a_directory_leaves_no_backups() {
-    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("files.c", "");
     let mut run =
         sandbox.start("exec $PLURIX run --server-option checkpoint=none ../files directories");
     run.wait_for_log("point 1");
@@ -165,9 +130,8 @@ fn interrupted_job_without_a_directory_leaves_no_backups() {
 #[test]
 #[ignore = "slow"]
 fn slow_program_and_files_survive_the_silent_loss_of_the_host() {
-    let (Some(sandbox), Some(cluster)) =
-        (Sandbox::with_program("files.c", ""), Cluster::start(None))
-    else {
+    let sandbox = Sandbox::with_program("files.c", "");
+    let Some(cluster) = Cluster::start(None) else {
         return;
     };
     let native = sandbox.native("../files");

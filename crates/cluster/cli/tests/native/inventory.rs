@@ -1,14 +1,15 @@
 //! Files that are not as the job has left them. Exchanging a directory simulates another host.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use rustix::process::{Signal, geteuid};
+use rustix::process::Signal;
 
 use super::{Outcome, RESTORED, RUN, Run, Sandbox};
-use crate::common::{all_processes, assert_succeeds, proc_file, wait_until};
+use crate::common::{
+    all_processes, assert_contains, assert_succeeds, proc_file, require_root, set_mode, wait_until,
+};
 
 /// A job whose `TMPDIR` is `node/tmp`, and whose program runs in `directory`.
 struct Job {
@@ -19,8 +20,8 @@ struct Job {
 
 impl Job {
     /// Prepares a program that is started with the shell command `line`.
-    fn new(source: &str, directory: &'static str, line: &str) -> Option<Self> {
-        let sandbox = Sandbox::with_program(source, "")?;
+    fn new(source: &str, directory: &'static str, line: &str) -> Self {
+        let sandbox = Sandbox::with_program(source, "");
         let top = sandbox.0.display();
         let script = format!(
             "export PATH={top}:$PATH; exec {RUN} -- sh -c 'cd ../{directory} && exec {line}'"
@@ -31,7 +32,7 @@ impl Job {
             script,
         };
         job.change("mkdir -p ../node/tmp ../next");
-        Some(job)
+        job
     }
 
     /// Runs a script in the job's directory.
@@ -42,9 +43,8 @@ impl Job {
 
     fn run(&self, temporary: &str) -> Run<'_> {
         let temporary = self.sandbox.0.join(temporary);
-        let mut run = self
-            .sandbox
-            .start(&format!("export TMPDIR={temporary}; {}", self.script));
+        let script = format!("export TMPDIR={temporary}; {}", self.script);
+        let mut run = self.sandbox.start(&script);
         run.directory = self.sandbox.0.join(self.directory).0;
         run
     }
@@ -84,9 +84,8 @@ impl Job {
     #[track_caller]
     fn assert_finishes_like(&self, script: &str) -> String {
         let (outcome, mut native) = (self.finish(), self.sandbox.native(script));
-        native
-            .output
-            .drain(..native.output.len().saturating_sub(outcome.output.len()));
+        let earlier = native.output.len().saturating_sub(outcome.output.len());
+        native.output.drain(..earlier);
         outcome.assert_equals(&native);
         outcome.log
     }
@@ -94,19 +93,13 @@ impl Job {
 
 /// Returns `false` after reporting a skip.
 fn is_root() -> bool {
-    let root = geteuid()
-        .is_root()
-        .then_some(())
-        .ok_or("cannot act as two users");
-    plurix_skip::or_skip("root", root).is_some()
+    require_root("cannot act as two users")
 }
 
 #[test]
 fn scratch_files_move_to_another_host() {
     let cases = "counter rotate links large resize mapped views publish";
-    let Some(job) = Job::new("files.c", "node/tmp", &format!("files {cases}")) else {
-        return;
-    };
+    let job = Job::new("files.c", "node/tmp", &format!("files {cases}"));
     job.start_and_kill();
     job.change("cd ../node; mv tmp first; ln -s ../next tmp; chmod 1777 .");
     job.assert_refuses("not a directory that belongs to you");
@@ -114,23 +107,19 @@ fn scratch_files_move_to_another_host() {
     if is_root() {
         let planted = job.sandbox.0.join("node/tmp");
         fs::create_dir(&planted).unwrap();
-        fs::set_permissions(&planted, PermissionsExt::from_mode(0o777)).unwrap();
+        set_mode(&planted, 0o777);
         job.assert_refuses("not a directory that belongs to you");
     }
     job.change("cd ../node; rm -rf tmp; mkdir tmp; echo foreign >tmp/mapped");
     job.assert_refuses("tmp/mapped: another file");
     job.change("rm -r ../node");
-    assert!(
-        job.assert_finishes_like(&format!("../files {cases}"))
-            .contains("are on host")
-    );
+    let log = job.assert_finishes_like(&format!("../files {cases}"));
+    assert_contains(&log, "are on host");
 }
 
 #[test]
 fn job_survives_being_copied_and_losing_files_that_it_has_moved_to_scratch_space() {
-    let Some(job) = Job::new("staging.c", "job", "staging") else {
-        return;
-    };
+    let job = Job::new("staging.c", "job", "staging");
     job.start_and_kill();
     job.change("rm -r ../node");
     let mut run = job.run("next");
@@ -139,7 +128,7 @@ fn job_survives_being_copied_and_losing_files_that_it_has_moved_to_scratch_space
     job.kill(run);
     job.sandbox.release(2);
     let script = "cd ..; cp -a job copy; rm -r job node; cd copy;".to_owned() + &job.script;
-    let outcome = job.sandbox.start(&script).finish();
+    let outcome = job.sandbox.run(&script);
     outcome.assert_fails(0, RESTORED);
     assert!(!job.sandbox.0.join("job").exists());
 }
@@ -151,9 +140,7 @@ fn slow_old_path_is_only_used_if_it_safely_leads_to_the_job() {
         ("--", "reader link"),
         ("--always-distribute --stations 2 --", "reader $PWD/input"),
     ] {
-        let Some(mut job) = Job::new("reader.c", "job", line) else {
-            return;
-        };
+        let mut job = Job::new("reader.c", "job", line);
         job.script = job.script.replace("-- ", &format!("{options} "));
         job.change("echo mine >input; ln -s $PWD/input link");
         let mut run = job.run("next");
@@ -183,9 +170,7 @@ fn staged_files_move_with_the_job_but_others_may_change_them() {
         ("rm -r ../tmp", "old\n"),
         ("rm -r other; echo new >in/a", "new\n"),
     ] {
-        let Some(job) = Job::new("reader.c", "job", "reader $TMPDIR/link") else {
-            return;
-        };
+        let job = Job::new("reader.c", "job", "reader $TMPDIR/link");
         job.change("cd ../node/tmp; mkdir in other; echo old >in/a; ln -s in/a link");
         job.change("truncate -s 257M ../node/tmp/huge");
         job.start_and_kill();
@@ -196,9 +181,7 @@ fn staged_files_move_with_the_job_but_others_may_change_them() {
 
 #[test]
 fn lost_staged_files_stop_a_program_that_uses_them() {
-    let Some(mut job) = Job::new("reader.c", "job", "reader /dev/null ./next") else {
-        return;
-    };
+    let mut job = Job::new("reader.c", "job", "reader /dev/null ./next");
     job.change("cd ../node/tmp; mkdir in; seq 1000 | xargs touch; >in/a; truncate -s 257M huge");
     job.start_and_kill();
     // A later checkpoint would contain the script of the previous case.
@@ -235,9 +218,7 @@ fn supplementary_group_is_kept_or_reported() {
 
 #[test]
 fn changes_that_cannot_be_undone_or_ruled_out_are_refused() {
-    let Some(job) = Job::new("files.c", "job", "files counter 8<huge 9>>$TMPDIR/link") else {
-        return;
-    };
+    let job = Job::new("files.c", "job", "files counter 8<huge 9>>$TMPDIR/link");
     job.change("truncate -s 257M ../huge; ln -s ../huge; touch ../log; ln ../log ../node/tmp/link");
     job.start_and_kill();
     job.change("rm ../node/tmp/link");
@@ -252,9 +233,7 @@ fn changes_that_cannot_be_undone_or_ruled_out_are_refused() {
 #[ignore = "slow"]
 fn slow_job_returns_to_a_host_with_stale_scratch_files() {
     let cases = "rotate replace directories large mapped";
-    let Some(job) = Job::new("files.c", "node/tmp", &format!("files {cases}")) else {
-        return;
-    };
+    let job = Job::new("files.c", "node/tmp", &format!("files {cases}"));
     job.start_and_kill();
     job.change("mv ../node ../first");
     let mut run = job.run("next");
@@ -271,9 +250,7 @@ fn temporary_directory_of_an_earlier_allocation_is_replaced() {
         return;
     }
     let line = "files append scratch large $(mkdir empty)";
-    let Some(job) = Job::new("files.c", "node/tmp", line) else {
-        return;
-    };
+    let job = Job::new("files.c", "node/tmp", line);
     let node = job.sandbox.0.join("node");
     assert_succeeds(Command::new("chown").arg("0:0").arg(&*node));
     job.start_and_kill();
@@ -287,18 +264,14 @@ fn temporary_directory_of_an_earlier_allocation_is_replaced() {
 #[ignore = "slow"]
 fn slow_changed_files_are_refused_until_they_are_put_back() {
     let cases = "counter large rotate append publish";
-    let Some(job) = Job::new("files.c", "job", &format!("files {cases} 9<input")) else {
-        return;
-    };
+    let job = Job::new("files.c", "job", &format!("files {cases} 9<input"));
     job.change("seq 300000 >input");
     job.start_and_kill();
     let overwrite = "echo x | dd conv=notrunc bs=1 of=$f";
+    let same_time = format!("{overwrite} seek=1000000; touch -r ../saved $f");
     for (name, change) in [
         ("counter", &format!("{overwrite} seek=100")[..]),
-        (
-            "input",
-            &format!("{overwrite} seek=1000000; touch -r ../saved $f"),
-        ),
+        ("input", &same_time),
         ("counter", &format!("{overwrite} seek=50")),
         ("out.25", overwrite),
         ("published", overwrite),
@@ -315,23 +288,17 @@ fn slow_changed_files_are_refused_until_they_are_put_back() {
 
 #[test]
 fn small_open_files_are_recreated_and_other_losses_can_be_accepted() {
-    let Some(job) = Job::new("files.c", "job", "files counter mapped rotate") else {
-        return;
-    };
+    let job = Job::new("files.c", "job", "files counter mapped rotate");
     job.start_and_kill();
     job.change("rm counter mapped out.25; touch plurix-accept-changes");
     let log = job.assert_finishes_like("../files counter mapped rotate; rm out.25");
-    assert!(
-        log.contains("counter is missing") && log.contains("out.25"),
-        "{log}"
-    );
+    assert_contains(&log, "counter is missing");
+    assert_contains(&log, "out.25");
 }
 
 #[test]
 fn another_job_may_roll_back_its_part_of_a_shared_log() {
-    let Some(job) = Job::new("files.c", "job", "files append") else {
-        return;
-    };
+    let job = Job::new("files.c", "job", "files append");
     let mut run = job.run("next");
     run.wait_for_log("point 1");
     job.change("echo withdrawn >>log");
@@ -344,26 +311,14 @@ fn another_job_may_roll_back_its_part_of_a_shared_log() {
 
 #[test]
 fn older_copy_of_the_heap_is_refused() {
-    let Some(job) = Job::new("files.c", "job", "files append") else {
-        return;
-    };
+    let job = Job::new("files.c", "job", "files append");
     job.start_and_kill();
     job.change("cp -a ../heap ../older; cp -a ../heap ../oldest");
-    let modified = || {
-        job.sandbox
-            .0
-            .join("job/log")
-            .metadata()
-            .unwrap()
-            .modified()
-            .unwrap()
-    };
+    let log = job.sandbox.0.join("job/log");
+    let modified = || log.metadata().unwrap().modified().unwrap();
     let (before, run) = (modified(), job.run("next"));
     wait_until("step 139 to be repeated", || {
-        modified() > before
-            && fs::read(run.directory.join("log"))
-                .unwrap()
-                .ends_with(b"139\n")
+        modified() > before && fs::read(&log).unwrap().ends_with(b"139\n")
     });
     job.kill(run);
     job.change("cd ..; mv heap latest; mv older heap");
@@ -377,23 +332,15 @@ fn older_copy_of_the_heap_is_refused() {
 #[test]
 #[ignore = "slow"]
 fn slow_directory_streams_continue_on_another_file_system() {
-    let Some(job) = Job::new("listings.c", "job", "listings") else {
-        return;
-    };
+    let job = Job::new("listings.c", "job", "listings");
     job.start_and_kill();
     let other = tempfile::tempdir_in("/dev/shm").unwrap();
-    fs::set_permissions(&other, PermissionsExt::from_mode(0o777)).unwrap();
-    job.change(&format!("mv ../job ../heap {}", other.path().display()));
+    set_mode(other.path(), 0o777);
+    let other = other.path().display();
+    job.change(&format!("mv ../job ../heap {other}"));
     job.sandbox.release(2);
-    let script = format!(
-        "cd {}/job; rmdir $OLDPWD; {}",
-        other.path().display(),
-        job.script
-    );
-    job.sandbox
-        .start(&script)
-        .finish()
-        .assert_fails(0, RESTORED);
+    let script = format!("cd {other}/job; rmdir $OLDPWD; {}", job.script);
+    job.sandbox.run(&script).assert_fails(0, RESTORED);
 }
 
 #[test]
@@ -402,15 +349,10 @@ fn open_system_file_may_differ_between_hosts() {
         return;
     }
     let cache = tempfile::NamedTempFile::new_in("/var/cache").unwrap();
-    fs::set_permissions(&cache, PermissionsExt::from_mode(0o644)).unwrap();
+    set_mode(cache.path(), 0o644);
     fs::write(&cache, "first host\n").unwrap();
-    let Some(job) = Job::new(
-        "reader.c",
-        "job",
-        &format!("reader <{}", cache.path().display()),
-    ) else {
-        return;
-    };
+    let line = format!("reader <{}", cache.path().display());
+    let job = Job::new("reader.c", "job", &line);
     job.start_and_kill();
     fs::write(&cache, "second\n").unwrap();
     assert_eq!(job.finish().text(), "first host\n");

@@ -16,12 +16,8 @@ fn logged(log: &str, name: &str) -> Vec<u64> {
 }
 
 fn wait_for_snapshots(run: &Run<'_>) {
-    let count = || {
-        logged(&run.log(), "forked")
-            .iter()
-            .filter(|it| **it > 0)
-            .count()
-    };
+    let forks = || logged(&run.log(), "forked");
+    let count = || forks().iter().filter(|it| **it > 0).count();
     let target = count() + 2;
     wait_until("a checkpoint from a snapshot", || count() >= target);
 }
@@ -31,7 +27,7 @@ fn recover(mut run: Run<'_>) {
     run.wait_for_log(RESTORED);
     run.sandbox.release(1);
     let outcome = run.finish();
-    assert_eq!(outcome.text(), "intact\n", "{}", outcome.log);
+    outcome.assert_prints("intact\n");
 }
 
 #[test]
@@ -42,19 +38,16 @@ fn snapshot_is_consistent_and_invisible() {
     ];
     let demo = RUN.replace(" run", " demo run");
     concurrently(commands, |command| {
-        if let Some(sandbox) = Sandbox::with_program("rewriter.c", "") {
-            let run = sandbox.start(&format!("{LOG}; exec {demo} {command}"));
-            wait_for_snapshots(&run);
-            recover(run);
-        }
+        let sandbox = Sandbox::with_program("rewriter.c", "");
+        let run = sandbox.start(&format!("{LOG}; exec {demo} {command}"));
+        wait_for_snapshots(&run);
+        recover(run);
     });
 }
 
 #[test]
 fn killed_snapshot_is_not_committed() {
-    let Some(sandbox) = Sandbox::with_program("rewriter.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("rewriter.c", "");
     let run = sandbox.start(&format!("{LOG}; exec {RUN} ../rewriter 40 40"));
     wait_for_snapshots(&run);
     let program = run.program().unwrap();
@@ -74,12 +67,10 @@ fn killed_snapshot_is_not_committed() {
 
 #[test]
 fn checkpoints_are_incremental_across_restores_and_deleted_at_the_end() {
-    let Some(tools) = Sandbox::with_program("without.c", "") else {
-        return;
-    };
+    let tools = Sandbox::with_program("without.c", "");
     let untracked = format!("{} userfaultfd", tools.0.join("without"));
     concurrently(["", &untracked], |prefix| {
-        let sandbox = Sandbox::with_program("rewriter.c", "").unwrap();
+        let sandbox = Sandbox::with_program("rewriter.c", "");
         let start = || sandbox.start(&format!("{LOG}; exec {prefix} {RUN} ../rewriter 32 1"));
         for generation in 0..3 {
             let mut run = start();

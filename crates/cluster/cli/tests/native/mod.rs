@@ -28,11 +28,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
-use serde_json::Value;
 
+use crate::common::signals::parent;
 use crate::common::{
-    KillOnDrop, PLURIX, Scratch, TestPath, all_processes, assert_succeeds, poll_every, proc_file,
-    proc_status, wait_for, wait_until,
+    KillOnDrop, PLURIX, Scratch, TestPath, all_processes, assert_succeeds, json_or_null,
+    poll_every, proc_file, set_mode, wait_for, wait_until,
 };
 use crate::launcher::sshd::Cluster;
 
@@ -47,13 +47,18 @@ const RESTORED: &str = "restored the program from checkpoint";
 /// The program that imitates restricted hosts, relative to `programs`.
 const RESTRICT: &str = "../../../../../process/process/tests/restrict.c";
 
+/// Returns the options that kill the first station `count` times, every `period_ms`.
+fn kills(count: u32, period_ms: u32) -> String {
+    String::from_iter((1..=count).map(|it| format!(" --kill 1@{}ms", it * period_ms)))
+}
+
 /// A directory that an unprivileged user can use, with a copy of `plurix`.
 struct Sandbox(Scratch);
 
 impl Sandbox {
     fn new() -> Self {
         let sandbox = Self(Scratch::new());
-        fs::set_permissions(&*sandbox.0, PermissionsExt::from_mode(0o777)).unwrap();
+        set_mode(&sandbox.0, 0o777);
         // The build directory may not be accessible to other users.
         let plurix = sandbox.0.join("plurix");
         if fs::hard_link(PLURIX, &plurix).is_err() {
@@ -62,49 +67,45 @@ impl Sandbox {
         sandbox
     }
 
-    /// Creates a sandbox with one of the test programs. Returns `None` after reporting a skip.
-    fn with_program(source: &str, flags: &str) -> Option<Self> {
-        let (name, extension) = source.rsplit('/').next()?.split_once('.').unwrap();
-        let compiler = match extension {
-            "c" => "cc",
-            "cc" => "c++",
+    /// Creates a sandbox with one of the test programs in C.
+    fn with_program(source: &str, flags: &str) -> Self {
+        Self::compile("cc", source, flags)
+    }
+
+    /// Like [`with_program`](Self::with_program), also for C++ and Fortran, whose compilers are
+    /// optional. Returns `None` after reporting a skip.
+    fn with_any_program(source: &str, flags: &str) -> Option<Self> {
+        let compiler = match source.rsplit('.').next() {
+            Some("c") => "cc",
+            Some("cc") => "c++",
             _ => "gfortran",
         };
-        plurix_skip::require_program(compiler, &["--version"]).then_some(())?;
-        let sandbox = Self::new();
-        let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("tests/native/programs")
-            .join(source);
+        let is_installed = plurix_skip::require_program(compiler, &["--version"]);
+        is_installed.then(|| Self::compile(compiler, source, flags))
+    }
+
+    fn compile(compiler: &str, source: &str, flags: &str) -> Self {
+        let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/native/programs");
+        let (sandbox, source) = (Self::new(), programs.join(source));
         let mut command = Command::new(compiler);
-        command
-            .arg(source)
-            .args(["-O1", "-pthread", "-lm", "-o", name]);
-        assert_succeeds(
-            command
-                .args(flags.split_whitespace())
-                .current_dir(&*sandbox.0),
-        );
-        Some(sandbox)
+        command.arg(&source).args(["-O1", "-pthread", "-lm", "-o"]);
+        command.args(source.file_stem()).current_dir(&*sandbox.0);
+        assert_succeeds(command.args(flags.split_whitespace()));
+        sandbox
     }
 
     /// Returns a command that runs a shell script in the subdirectory `name`.
     fn shell(&self, name: &str, script: &str) -> Command {
         let directory = self.0.join(name);
         if fs::create_dir(&directory).is_ok() {
-            fs::set_permissions(&directory, PermissionsExt::from_mode(0o777)).unwrap();
+            set_mode(&directory, 0o777);
         }
         let mut command = Command::new("sh");
-        command
-            .args(["-c", script])
-            .current_dir(directory)
-            .stdin(Stdio::null());
-        command
-            .env("PLURIX", &*self.0.join("plurix"))
-            .env("XDG_STATE_HOME", &*self.0.join("state"))
-            .env("TMPDIR", &*self.0);
-        command
-            .env("OMP_NUM_THREADS", "2")
-            .env("OMP_WAIT_POLICY", "passive");
+        command.args(["-c", script]).stdin(Stdio::null());
+        command.current_dir(directory).env("TMPDIR", &*self.0);
+        command.env("PLURIX", &*self.0.join("plurix"));
+        command.env("XDG_STATE_HOME", &*self.0.join("state"));
+        command.envs([("OMP_NUM_THREADS", "2"), ("OMP_WAIT_POLICY", "passive")]);
         if geteuid().is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }
@@ -114,6 +115,17 @@ impl Sandbox {
     /// Runs a script without Plurix, in the subdirectory `native`.
     fn native(&self, script: &str) -> Outcome {
         self.spawn(self.shell("native", script)).finish()
+    }
+
+    /// Runs a script in the subdirectory `job`, without stopping at hold points.
+    fn run_freely(&self, script: &str) -> Outcome {
+        self.spawn(self.shell("job", script)).finish()
+    }
+
+    /// [Starts](Self::start) a script, and waits for its end.
+    #[track_caller]
+    fn run(&self, script: &str) -> Outcome {
+        self.start(script).finish()
     }
 
     /// Starts a script in the subdirectory `job`. The programs stop at their hold points.
@@ -136,14 +148,10 @@ impl Sandbox {
         }
         line += program;
         let mut command = cluster.command(cluster.network.switch(), &line);
-        command
-            .current_dir(local.get_current_dir().unwrap())
-            .env("STEPS_CONTROL", &*self.0);
-        command.envs(
-            local
-                .get_envs()
-                .filter_map(|(name, value)| Some((name, value?))),
-        );
+        command.current_dir(local.get_current_dir().unwrap());
+        command.env("STEPS_CONTROL", &*self.0);
+        let variables = local.get_envs();
+        command.envs(variables.filter_map(|(name, value)| Some((name, value?))));
         command
     }
 
@@ -201,23 +209,16 @@ impl Run<'_> {
     /// Returns the number of checkpoints of a job that was started with [`RUN`].
     fn checkpoints(&self) -> u64 {
         let script = "$PLURIX cluster jobs --json --join unix:../heap/socket";
-        let output = self.sandbox.shell("native", script).output().unwrap();
-        let jobs: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let jobs = json_or_null(self.sandbox.shell("native", script));
         jobs[0]["checkpoints"].as_u64().unwrap_or(0)
     }
 
     /// Waits until a job on `cluster` has a checkpoint, or has ended.
     fn wait_for_remote_checkpoint(&mut self, cluster: &Cluster) {
-        let line = format!(
-            "cluster status --json --via node1 --dir {}",
-            self.sandbox.0.join("heap")
-        );
+        let heap = self.sandbox.0.join("heap");
+        let line = format!("cluster status --json --via node1 --dir {heap}");
         poll_every(Duration::from_millis(50), "a checkpoint", || {
-            let output = cluster
-                .command(cluster.network.switch(), &line)
-                .output()
-                .unwrap();
-            let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let status = json_or_null(cluster.command(cluster.network.switch(), &line));
             (self.has_exited() || status["shards"]["count"].as_u64() > Some(0)).then_some(())
         });
     }
@@ -252,7 +253,6 @@ impl Run<'_> {
     /// Returns the program's process, which is the child of its companion.
     fn program(&self) -> Option<Pid> {
         let is_worker = |pid: &Pid| proc_file(*pid, "cmdline").contains("native-worker");
-        let parent = |pid: &Pid| Pid::from_raw(proc_status(*pid, "PPid:")? as i32);
         let directory = |pid: &Pid| fs::read_link(format!("/proc/{}/cwd", pid.as_raw_nonzero()));
         all_processes().find(|pid| {
             // A program that has left its directory is recognized by its environment.
@@ -260,7 +260,7 @@ impl Run<'_> {
                 || (directory(pid).is_ok_and(|it| !it.exists() || it.starts_with(&self.directory))
                     && proc_file(*pid, "environ")
                         .contains(&format!("PWD={}\0", self.directory.display()))))
-                && parent(pid).is_some_and(|it| is_worker(&it))
+                && parent(*pid).is_some_and(|it| is_worker(&it))
         })
     }
 
@@ -288,6 +288,13 @@ impl Run<'_> {
     /// Sends a signal to a script that has `exec`uted Plurix.
     fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child.0), signal).unwrap();
+    }
+
+    /// Stops the job with SIGTERM, after which it must be resumable.
+    #[track_caller]
+    fn preempt(self) {
+        self.signal(Signal::TERM);
+        self.finish().assert_fails(85, "");
     }
 
     /// Waits for the end of the script. New output restarts the timeout, because a traced program
@@ -337,16 +344,24 @@ impl Outcome {
         std::str::from_utf8(&self.output).unwrap()
     }
 
+    #[track_caller]
+    fn assert_prints(&self, text: &str) {
+        assert_eq!(self.text(), text, "{}", self.log);
+    }
+
+    /// Asserts that the standard error contains `text` if and only if that `is_expected`.
+    #[track_caller]
+    fn assert_logs(&self, text: &str, is_expected: bool) {
+        assert_eq!(self.log.contains(text), is_expected, "{}", self.log);
+    }
+
     /// Asserts that the exit code, the standard output and the files equal those of `native`.
     #[track_caller]
     fn assert_equals(&self, native: &Self) {
         let log = &self.log;
         assert_eq!(self.code, native.code, "{log}{}", native.log);
-        assert!(
-            !native.output.is_empty() || !native.files.is_empty(),
-            "{}",
-            native.log
-        );
+        let has_result = !native.output.is_empty() || !native.files.is_empty();
+        assert!(has_result, "{}", native.log);
         let show =
             |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(4000)]).into_owned();
         assert!(
@@ -356,37 +371,26 @@ impl Outcome {
             show(&native.output)
         );
         let paths = self.files.keys().chain(native.files.keys());
-        let different: Vec<_> = paths
-            .filter(|it| self.files.get(*it) != native.files.get(*it))
-            .collect();
+        let different =
+            Vec::from_iter(paths.filter(|it| self.files.get(*it) != native.files.get(*it)));
         assert!(different.is_empty(), "{different:?} differ: {log}");
     }
 
     #[track_caller]
     fn assert_fails(&self, code: i32, text: &str) {
-        assert!(
-            self.code == Some(code) && self.log.contains(text),
-            "{:?}: {}",
-            self.code,
-            self.log
-        );
+        assert_eq!(self.code, Some(code), "{}", self.log);
+        self.assert_logs(text, true);
     }
 }
 
 fn read_tree(root: &TestPath) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
     let (mut files, mut directories) = (BTreeMap::new(), vec![root.0.clone()]);
     while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory)
-            .into_iter()
-            .flatten()
-            .map(Result::unwrap)
-        {
+        for entry in fs::read_dir(directory).into_iter().flatten() {
+            let entry = entry.unwrap();
             let (path, metadata) = (entry.path(), entry.metadata().unwrap());
-            let contents = if metadata.is_file() {
-                fs::read(&path).unwrap()
-            } else {
-                Vec::new()
-            };
+            let contents = metadata.is_file().then(|| fs::read(&path).unwrap());
+            let contents = contents.unwrap_or_default();
             let name = path.strip_prefix(root).unwrap().to_owned();
             files.insert(name, (metadata.permissions().mode(), contents));
             directories.extend(metadata.is_dir().then_some(path));

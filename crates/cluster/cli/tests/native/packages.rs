@@ -50,20 +50,16 @@ fn compare(program: (&str, &str), run: impl Fn(&Sandbox, &str) -> Option<Outcome
         write(format!("input-{size}.fa"), 150 * size, 600).unwrap();
         write(format!("input-{size}.txt"), 1500 * size, 1000).unwrap();
         write("small.fa".to_owned(), 12, 400).unwrap();
-        let command = format!(
-            "{} {}",
-            program.0,
-            program.1.replace("SIZE", &size.to_string())
-        );
+        let arguments = program.1.replace("SIZE", &size.to_string());
+        let command = format!("{} {arguments}", program.0);
         let mut native = sandbox.native(&command);
         let Some(mut outcome) = run(&sandbox, &command) else {
             return;
         };
         for outcome in [&mut native, &mut outcome] {
             // RAxML reports timings and paths, except in its trees.
-            outcome
-                .files
-                .retain(|path, _| path.to_str().unwrap().contains("Tree"));
+            let files = &mut outcome.files;
+            files.retain(|path, _| path.to_str().unwrap().contains("Tree"));
             if !outcome.files.is_empty() {
                 outcome.output.clear();
             }
@@ -119,7 +115,8 @@ fn slow_packaged_programs_survive_the_silent_loss_of_their_host() {
 #[test]
 #[ignore = "slow"]
 fn slow_fortran_program_with_a_large_stack_survives_kills() {
-    let Some(sandbox) = Sandbox::with_program("stencil.f90", "-fopenmp -cpp -DSTEPS=6000") else {
+    let flags = "-fopenmp -cpp -DSTEPS=6000";
+    let Some(sandbox) = Sandbox::with_any_program("stencil.f90", flags) else {
         return;
     };
     let outcome = kill_repeatedly(sandbox.start(&format!("ulimit -s unlimited; {RUN} ../stencil")));

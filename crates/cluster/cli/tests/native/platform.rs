@@ -1,11 +1,11 @@
 //! Kernels that lack features, and hosts whose CPUs differ.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use super::{HOSTS, RESTORED, RESTRICT, RUN, Sandbox};
-use crate::common::{PLURIX, assert_contains, assert_succeeds, concurrently, write_file};
+use crate::common::{PLURIX, assert_contains, assert_succeeds, concurrently};
+use crate::launcher::script;
 use crate::launcher::sshd::Cluster;
 
 /// Features whose fallbacks do not depend on each other.
@@ -14,9 +14,7 @@ const OPTIMIZATIONS: &str = "fallocate,sched_setattr,MADV_HUGEPAGE,MADV_POPULATE
 
 #[test]
 fn teams_run_without_optional_kernel_features() {
-    let Some(sandbox) = Sandbox::with_program("without.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("without.c", "");
     for features in [
         "userfaultfd",
         "UFFDIO_CONTINUE",
@@ -35,12 +33,10 @@ fn teams_run_without_optional_kernel_features() {
 
 #[test]
 fn scripts_recover_without_namespaces_and_without_newer_system_calls() {
-    let Some(tools) = Sandbox::with_program(RESTRICT, "") else {
-        return;
-    };
+    let tools = Sandbox::with_program(RESTRICT, "");
     concurrently(["docker", "rhel8"], |profile| {
         let restrict = format!("{} {profile}", tools.0.join("restrict"));
-        let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp").unwrap();
+        let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp");
         // The shell must find itself and its child under their former ids.
         let script = "sh -c 'sleep 999 & ../large_stencil 8 20 | cat >result; kill $!; wait $!; echo $?; \
                       read id rest </proc/$$/stat; sh -c \"test \\$PPID = $id\" && echo parent'";
@@ -50,25 +46,19 @@ fn scripts_recover_without_namespaces_and_without_newer_system_calls() {
         run.roll_back().assert_equals(&native);
         let doctor = sandbox.native(&format!("{restrict} $PLURIX doctor"));
         assert_eq!(doctor.code, Some(0), "{}", doctor.text());
-        assert_eq!(
-            doctor.text().contains("user.max_user_namespaces"),
-            profile == "docker"
-        );
+        let has_advice = doctor.text().contains("user.max_user_namespaces");
+        assert_eq!(has_advice, profile == "docker");
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn slow_executables_recover_without_optional_kernel_features() {
-    let Some(tools) = Sandbox::with_program("without.c", "") else {
-        return;
-    };
-    let (without, last) = (
-        tools.0.join("without"),
-        format!("PAGEMAP_SCAN,{OPTIMIZATIONS}"),
-    );
+    let tools = Sandbox::with_program("without.c", "");
+    let without = tools.0.join("without");
+    let last = format!("PAGEMAP_SCAN,{OPTIMIZATIONS}");
     concurrently(["userfaultfd", "UFFDIO_REGISTER", &last], |features| {
-        let sandbox = Sandbox::with_program("process.c", "-DSPARSE_SHIFT=16").unwrap();
+        let sandbox = Sandbox::with_program("process.c", "-DSPARSE_SHIFT=16");
         let run = sandbox.start(&format!("{without} {features} {RUN} ../process"));
         run.roll_back().assert_equals(&sandbox.native("../process"));
     });
@@ -76,18 +66,14 @@ fn slow_executables_recover_without_optional_kernel_features() {
 
 #[test]
 fn host_that_forbids_tracing_is_refused_with_the_remedy() {
-    let Some(sandbox) = Sandbox::with_program("without.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("without.c", "");
     let outcome = sandbox.native("../without ptrace $PLURIX run true");
     outcome.assert_fails(1, "kernel.yama.ptrace_scope");
 }
 
 #[test]
 fn checkpoint_depends_neither_on_the_xsave_area_nor_on_the_vdso() {
-    let Some(sandbox) = Sandbox::with_program("portable.c", "-Wl,-z,lazy") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("portable.c", "-Wl,-z,lazy");
     let mut run = sandbox.start(&format!("{RUN} ../portable"));
     run.advance();
     run.wait_for_log("is in a signal handler");
@@ -97,29 +83,24 @@ fn checkpoint_depends_neither_on_the_xsave_area_nor_on_the_vdso() {
 
 /// Returns the option for a remote shell with which each host has one additional CPU extension.
 fn with_extensions(sandbox: &Sandbox, extensions: [&str; 3]) -> String {
-    let (cpus, dir) = (
-        fs::read_to_string("/proc/cpuinfo").unwrap(),
-        sandbox.0.join(""),
-    );
+    let cpus = fs::read_to_string("/proc/cpuinfo").unwrap();
+    let dir = sandbox.0.join("");
     for (host, extension) in HOSTS.split(',').zip(extensions) {
         fs::write(dir.join(host), format!("flags : {extension}\n{cpus}")).unwrap();
     }
-    let script = format!(
-        "#!/bin/sh\nhost=$1; shift\n\
+    let body = format!(
+        "host=$1; shift\n\
          printf '%s\\n' \"mount --bind {dir}/$host /proc/cpuinfo; $*\" >{dir}/command-$$\n\
-         exec ssh $host unshare --mount sh {dir}/command-$$\n"
+         exec ssh $host unshare --mount sh {dir}/command-$$"
     );
-    let shell = write_file(&dir, "shell", script.as_bytes());
-    fs::set_permissions(&shell, PermissionsExt::from_mode(0o755)).unwrap();
-    format!("--ssh {shell}")
+    format!("--ssh {}", script(&dir, "shell", &body))
 }
 
 #[test]
 #[ignore = "slow"]
 fn slow_job_on_mixed_cpus_survives_the_loss_of_its_host() {
-    let (Some(sandbox), Some(cluster)) =
-        (Sandbox::with_program("streams.c", ""), Cluster::start(None))
-    else {
+    let sandbox = Sandbox::with_program("streams.c", "");
+    let Some(cluster) = Cluster::start(None) else {
         return;
     };
     let shell = with_extensions(&sandbox, ["avx9000", "avx8000", ""]);
@@ -141,23 +122,18 @@ fn slow_mixed_cpus_are_examined_before_a_failure() {
     };
     let shell = with_extensions(&sandbox, ["avx9000", "avx8000", ""]);
     let line = format!("doctor --hosts node0,node2 {shell}");
-    let outcome = sandbox
-        .spawn(cluster.command(cluster.network.switch(), &line))
-        .finish();
+    let doctor = cluster.command(cluster.network.switch(), &line);
+    let outcome = sandbox.spawn(doctor).finish();
     assert_contains(outcome.text(), "ok       resume from node2");
     assert_contains(outcome.text(), "no check failed");
     let command = sandbox.command_on(&cluster, "node0,node1", &format!("{shell} true"));
-    assert_contains(
-        &sandbox.spawn(command).finish().log,
-        "no other host can take over",
-    );
+    let outcome = sandbox.spawn(command).finish();
+    assert_contains(&outcome.log, "no other host can take over");
 }
 
 #[test]
 fn the_doctor_fails_if_only_a_restore_fails() {
-    let Some(sandbox) = Sandbox::with_program("without.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("without.c", "");
     let outcome = sandbox.native("../without PR_SET_MM $PLURIX doctor");
     assert_contains(outcome.text(), "FAILED   checkpoint and restore");
     assert_contains(outcome.text(), "cannot restore the program break");
@@ -172,12 +148,6 @@ fn executables_run_where_memory_files_are_not_executable_by_default() {
     }
     // The setting applies only to the PID namespace.
     let script = format!("echo 1 >{SETTING} && {PLURIX} run true </dev/null");
-    assert_succeeds(Command::new("unshare").args([
-        "--pid",
-        "--fork",
-        "--mount-proc",
-        "sh",
-        "-c",
-        &script,
-    ]));
+    let arguments = ["--pid", "--fork", "--mount-proc", "sh", "-c", &script];
+    assert_succeeds(Command::new("unshare").args(arguments));
 }

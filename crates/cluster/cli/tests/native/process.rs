@@ -4,46 +4,36 @@ use std::fs;
 
 use rustix::process::Signal;
 
-use super::{RESTORED, RUN, Sandbox};
+use super::{RESTORED, RUN, Sandbox, kills};
 use crate::common::assert_contains;
 
 #[test]
 fn static_executable_is_restored() {
-    let Some(sandbox) = Sandbox::with_program("process.c", "-static") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("process.c", "-static");
     let outcome = sandbox.start(&format!("{RUN} ../process")).roll_back();
     outcome.assert_equals(&sandbox.native("../process"));
 }
 
 #[test]
 fn host_with_a_lower_hard_limit_is_refused_and_the_job_remains() {
-    let Some(sandbox) = Sandbox::with_program("high_descriptor.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("high_descriptor.c", "");
     let start = |limit| sandbox.start(&format!("ulimit -n {limit}; exec {RUN} ../high_descriptor"));
     let mut run = start(256);
     run.wait_for_log("point 1");
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
+    run.preempt();
     (1..=2).for_each(|point| sandbox.release(point));
     start(200).finish().assert_fails(1, "'ulimit -Hn' is 200");
     let outcome = start(256).finish();
-    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
-    assert_contains(&outcome.log, RESTORED);
+    outcome.assert_fails(0, RESTORED);
 }
 
 #[test]
 fn threads_survive_kills_at_arbitrary_moments() {
-    let Some(sandbox) = Sandbox::with_program("process.c", "") else {
-        return;
-    };
-    let kills: String = (1..=6)
-        .map(|it| format!(" --kill 1@{}ms", it * 370))
-        .collect();
+    let sandbox = Sandbox::with_program("process.c", "");
+    let kills = kills(6, 370);
     // The wrapper replaces itself with the program.
     let script = format!("STEPS_DELAY=5000 {RUN}{kills} env A=1 ../process");
-    let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+    let outcome = sandbox.run_freely(&script);
     outcome.assert_equals(&sandbox.native("../process"));
 }
 
@@ -58,15 +48,12 @@ fn worker_of_a_station_that_has_exited_does_not_join() {
 
 #[test]
 fn preempted_job_resumes_with_its_own_code_limits_and_clocks() {
-    let Some(sandbox) = Sandbox::with_program("process.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("process.c", "");
     let native = sandbox.native("../process");
     let mut run =
         sandbox.start("exec $PLURIX run --dir ../heap --checkpoint-interval 1h ../process");
     run.wait_for_log("point 1");
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
+    run.preempt();
     fs::copy("/bin/false", sandbox.0.join("process")).unwrap();
     (1..=2).for_each(|point| sandbox.release(point));
     // The time namespace stands in for a host that was booted at another time.
@@ -74,38 +61,33 @@ fn preempted_job_resumes_with_its_own_code_limits_and_clocks() {
         "ulimit -s unlimited; unshare --map-current-user --time --fork --monotonic 9999999 \
          --boottime 7777777 {RUN} ../process"
     );
-    let outcome = sandbox.start(&script).finish();
+    let outcome = sandbox.run(&script);
     outcome.assert_equals(&native);
     assert_contains(&outcome.log, "continues with its stored copy");
 }
 
 #[test]
 fn job_does_not_resume_on_a_cpu_without_its_features() {
-    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("streams.c", "");
     // Start the job on a CPU that seems to have an extension that this one lacks.
     let start = "sed '/^flags/s/$/ avx9000/' /proc/cpuinfo >cpuinfo; exec unshare --map-root-user \
                  --mount sh -c 'mount --bind cpuinfo /proc/cpuinfo && exec $PLURIX run --dir \
                  ../heap ../streams count'";
     let mut run = sandbox.start(start);
     run.wait_for_log("point 1");
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
-    let outcome = sandbox.start(&format!("{RUN} ../streams count")).finish();
+    run.preempt();
+    let outcome = sandbox.run(&format!("{RUN} ../streams count"));
     outcome.assert_fails(1, "avx9000");
 }
 
 #[test]
 fn crash_is_reported_and_not_retried() {
-    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("streams.c", "");
     for signal in [Signal::SEGV, Signal::KILL, Signal::TERM].map(Signal::as_raw) {
         let script = format!("ulimit -c 0; $PLURIX run ../streams crash {signal}");
         let outcome = sandbox.native(&script);
         outcome.assert_fails(128 + signal, &format!("terminated by signal {signal}"));
-        assert!(!outcome.log.contains("restarted"), "{}", outcome.log);
+        outcome.assert_logs("restarted", false);
     }
 }
 
@@ -128,9 +110,7 @@ fn environment_and_arguments_are_passed_unchanged() {
 
 #[test]
 fn libraries_come_from_the_heap() {
-    let Some(sandbox) = Sandbox::with_program("streams.c", "-Wl,-rpath,$ORIGIN/lib") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("streams.c", "-Wl,-rpath,$ORIGIN/lib");
     // The job waits for a station until its executable and its own copy of libc are gone.
     let script = "mkdir ../lib; cp $(ldd ../streams | grep -o '/.*libc.so.6') ../lib; ../streams \
                   count; $PLURIX page-server --dir heap --listen unix:socket >/dev/null & until \
@@ -139,12 +119,7 @@ fn libraries_come_from_the_heap() {
                   unix:socket >/dev/null & $PLURIX cluster logs 1 --follow --join unix:socket; $PLURIX cluster \
                   shutdown --join unix:socket >&2; wait";
     let outcome = sandbox.native(script);
-    assert_eq!(
-        outcome.text(),
-        "0 items, sum 0\n".repeat(2),
-        "{}",
-        outcome.log
-    );
+    outcome.assert_prints(&"0 items, sum 0\n".repeat(2));
 }
 
 #[test]

@@ -13,12 +13,10 @@ fn location(name: &str) -> String {
 #[test]
 fn the_profile_names_shared_data_and_classifies_the_sharing() {
     for flags in ["-g", "-g -static"] {
-        let Some(sandbox) = Sandbox::with_program("sharing.c", flags) else {
-            return;
-        };
+        let sandbox = Sandbox::with_program("sharing.c", flags);
         let run = sandbox.start("$PLURIX run --stations 2 --profile ../sharing");
         let outcome = run.finish();
-        assert_eq!(outcome.text(), "800\n", "{}", outcome.log);
+        outcome.assert_prints("800\n");
         let log = Vec::from_iter(outcome.log.split_whitespace()).join(" ");
         for part in [
             "worker 1 on".to_owned(),

@@ -1,7 +1,5 @@
 //! Scripts as jobs, and the reports of commands that cannot be protected.
 
-use rustix::process::Signal;
-
 use super::{RESTORED, Sandbox};
 use crate::common::{assert_contains, concurrently};
 
@@ -41,13 +39,10 @@ fn changes_to_running_scripts_do_not_affect_the_job() {
             write bash outer; write sh inner; chmod +x *; exec {JOB} {command}"
         ));
         run.wait_for_log("point 1");
-        sandbox.start(while_running).finish();
-        run.signal(Signal::TERM);
-        run.finish().assert_fails(85, "");
+        sandbox.run(while_running);
+        run.preempt();
         sandbox.release(1);
-        let outcome = sandbox
-            .start(&format!("{while_stopped}; {JOB} {command}"))
-            .finish();
+        let outcome = sandbox.run(&format!("{while_stopped}; {JOB} {command}"));
         outcome.assert_fails(0, RESTORED);
         let outer = command.trim_start_matches("bash ");
         assert_eq!(outcome.text(), format!("end of ./inner\nend of {outer}\n"));
@@ -60,17 +55,14 @@ fn obstacles_are_reported_before_a_checkpoint_is_due() {
     let enter = r#"exec unshare -rm sh -c 'mount --bind /dev/zero /dev/tty; exec "$@"' sh"#;
     let device = "sh -c 'sleep 99 </dev/tty'";
     let remote = "sh -c 'sleep 99; :' ssh node1 orted -mca orte_hnp_uri 1.0";
-    concurrently(
-        [(device, "state of a device"), (remote, "MPI across hosts")],
-        |(command, remedy)| {
-            let sandbox = Sandbox::new();
-            let mut run = sandbox.start(&format!("{enter} {JOB} {command}"));
-            let required = sandbox.native(&format!(
-                "{enter} $PLURIX run --require-checkpoints {command}"
-            ));
-            required.assert_fails(1, remedy);
-            run.wait_for_log(remedy);
-            assert_contains(&run.log(), "warning: checkpoints are paused");
-        },
-    );
+    let cases = [(device, "state of a device"), (remote, "MPI across hosts")];
+    concurrently(cases, |(command, remedy)| {
+        let sandbox = Sandbox::new();
+        let mut run = sandbox.start(&format!("{enter} {JOB} {command}"));
+        let script = format!("{enter} $PLURIX run --require-checkpoints {command}");
+        let required = sandbox.native(&script);
+        required.assert_fails(1, remedy);
+        run.wait_for_log(remedy);
+        assert_contains(&run.log(), "warning: checkpoints are paused");
+    });
 }

@@ -25,6 +25,7 @@ fn read_output(sandbox: &Sandbox) -> String {
 
 #[test]
 fn a_signal_to_any_process_gives_a_final_checkpoint() {
+    let distributed = "--stations 2 --always-distribute ../stops sigwait";
     let cases = [
         ("../stops default", "all", Signal::TERM),
         ("../stops default", "all", Signal::HUP),
@@ -35,16 +36,10 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
         ("../stops sigwait", "program", Signal::TERM),
         ("../stops signalfd", "program", Signal::TERM),
         ("../stops blocked", "program", Signal::TERM),
-        (
-            "--stations 2 --always-distribute ../stops sigwait",
-            "all",
-            Signal::TERM,
-        ),
+        (distributed, "all", Signal::TERM),
     ];
     concurrently(cases, |(program, target, signal)| {
-        let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-            return;
-        };
+        let sandbox = Sandbox::with_program("stops.c", "");
         let script = format!("exec env --default-signal {JOB} {program} >out");
         let mut run = sandbox.start(&script);
         run.wait_for_log("point ");
@@ -62,9 +57,9 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
         sandbox.release(0);
         let stopped = run.finish();
         stopped.assert_fails(85, "the final checkpoint is stored");
-        assert!(!stopped.log.contains("restarted"), "{}", stopped.log);
+        stopped.assert_logs("restarted", false);
         release_all(&sandbox);
-        sandbox.start(&script).finish().assert_fails(0, RESTORED);
+        sandbox.run(&script).assert_fails(0, RESTORED);
         assert_eq!(read_output(&sandbox), steps());
     });
 }
@@ -72,9 +67,8 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
 #[test]
 #[ignore = "slow"]
 fn slow_the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
-    let (Some(sandbox), Some(cluster)) =
-        (Sandbox::with_program("stops.c", ""), Cluster::start(None))
-    else {
+    let sandbox = Sandbox::with_program("stops.c", "");
+    let Some(cluster) = Cluster::start(None) else {
         return;
     };
     let start = || sandbox.start_on(&cluster, "--checkpoint-interval 1h ../stops handler");
@@ -83,11 +77,8 @@ fn slow_the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
         for host in cluster.network.hosts() {
             let mut processes = host.processes();
             processes.retain(|it| {
-                *it == program
-                    || proc_file(*it, "cmdline")
-                        .split('\0')
-                        .next()
-                        .is_some_and(|it| it.ends_with("plurix"))
+                let line = proc_file(*it, "cmdline");
+                *it == program || line.split('\0').next().unwrap().ends_with("plurix")
             });
             if is_all || processes.contains(&program) {
                 signal_all(&processes, Signal::TERM);
@@ -111,6 +102,8 @@ fn slow_the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
 #[test]
 #[ignore = "slow"]
 fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
+    let padded = "truncate -s +8 out; echo step 61 >>out";
+    let torn = "printf 'other\\nstep 60\\nstep 6' >>out";
     let cases = [
         (Signal::TERM, "true", ">>out"),
         (Signal::TERM, "true", "1<>out"),
@@ -119,21 +112,11 @@ fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
         (Signal::TERM, "truncate -s 100 out", ">>out"),
         (Signal::KILL, "truncate -s 100 out", ">>out"),
         (Signal::KILL, "truncate -s +99 out", ">>out 2>&1"),
-        (
-            Signal::KILL,
-            "truncate -s +8 out; echo step 61 >>out",
-            ">>out",
-        ),
-        (
-            Signal::KILL,
-            "printf 'other\\nstep 60\\nstep 6' >>out",
-            ">>out",
-        ),
+        (Signal::KILL, padded, ">>out"),
+        (Signal::KILL, torn, ">>out"),
     ];
     concurrently(cases, |(signal, change, redirection)| {
-        let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-            return;
-        };
+        let sandbox = Sandbox::with_program("stops.c", "");
         let mut run = sandbox.start(&format!("exec {JOB} ../stops default >out"));
         run.wait_for_log("point 1");
         let launcher = Pid::from_child(&run.child.0);
@@ -144,11 +127,10 @@ fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
         // The last two commands repeat the finished job.
         for (change, redirection) in [(change, redirection), ("true", ">>out"), ("true", ">out")] {
             let script = format!("{change}; {JOB} ../stops default {redirection}");
-            sandbox.start(&script).finish().assert_fails(0, "");
+            sandbox.run(&script).assert_fails(0, "");
             let output = read_output(&sandbox);
-            let lines = output
-                .split_inclusive('\n')
-                .filter(|it| it.contains("step"));
+            let lines = output.split_inclusive('\n');
+            let lines = lines.filter(|it| it.contains("step"));
             assert_eq!(String::from_iter(lines), steps(), "{script}");
         }
     });
@@ -156,14 +138,8 @@ fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
 
 #[test]
 fn a_write_error_loses_neither_work_nor_output() {
-    let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-        return;
-    };
-    let run = |rest| {
-        sandbox
-            .start(&format!("{JOB} ../stops default {rest}"))
-            .finish()
-    };
+    let sandbox = Sandbox::with_program("stops.c", "");
+    let run = |rest| sandbox.run(&format!("{JOB} ../stops default {rest}"));
     run(">/dev/full").assert_fails(1, "No space left");
     release_all(&sandbox);
     let resumed = run("| cat");
@@ -181,28 +157,23 @@ fn a_write_error_loses_neither_work_nor_output() {
 #[test]
 fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
     // `sed -i` drops extended attributes, and `--quiet` omits the report of the restore.
-    concurrently(
-        [
-            ("", "sed -i 's/step 99/step 9other\\n9/' out"),
-            ("--quiet", "true"),
-        ],
-        |(option, change)| {
-            let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-                return;
-            };
-            let job = format!("{JOB} {option} ../stops default >>out 2>&1");
-            let run = sandbox.start(&format!("exec {job}"));
-            wait_until("point 1", || read_output(&sandbox).contains("point 1"));
-            run.signal(Signal::TERM);
-            run.finish().assert_fails(85, "");
-            release_all(&sandbox);
-            let script = format!(
-                "cp -a ../heap ../old; echo requeued >>out; {job}; {change}; cp out ../expected; \
+    let cases = [
+        ("", "sed -i 's/step 99/step 9other\\n9/' out"),
+        ("--quiet", "true"),
+    ];
+    concurrently(cases, |(option, change)| {
+        let sandbox = Sandbox::with_program("stops.c", "");
+        let job = format!("{JOB} {option} ../stops default >>out 2>&1");
+        let run = sandbox.start(&format!("exec {job}"));
+        wait_until("point 1", || read_output(&sandbox).contains("point 1"));
+        run.preempt();
+        release_all(&sandbox);
+        let script = format!(
+            "cp -a ../heap ../old; echo requeued >>out; {job}; {change}; cp out ../expected; \
              rm -r ../heap; mv ../old ../heap; {job} && ! diff out ../expected | grep step >&2"
-            );
-            sandbox.start(&script).finish().assert_fails(0, "");
-        },
-    );
+        );
+        sandbox.run(&script).assert_fails(0, "");
+    });
 }
 
 #[test]
@@ -213,8 +184,7 @@ fn an_older_copy_of_the_heap_fails_if_its_output_differs() {
     let start = |change: &str| sandbox.start(&format!("{change}; {job} >>out"));
     let mut run = start("echo one >../result");
     run.wait_for_log("ready");
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
+    run.preempt();
     sandbox.release(1);
     start("cp -a ../heap ../old").finish().assert_fails(0, "");
     for change in ["rm -r ../heap; mv ../old ../heap; echo two >../result", ":"] {
@@ -231,11 +201,8 @@ fn a_copy_from_the_middle_of_a_run_is_recognized_without_extended_attributes() {
     let program = format!("echo first; {}; cat ../result; {}", wait(1), wait(2));
     let start =
         |change: &str| sandbox.start(&format!("{change}; exec {JOB} sh -c '{program}' >>out"));
-    let revision = || {
-        sandbox
-            .native("cat $XDG_STATE_HOME/plurix/outputs/* | cksum")
-            .output
-    };
+    let checksum = "cat $XDG_STATE_HOME/plurix/outputs/* | cksum";
+    let revision = || sandbox.native(checksum).output;
     let run = start("echo one >../result");
     wait_until("output", || read_output(&sandbox) == "first\n");
     sandbox.native("cp -a ../heap ../old");
@@ -260,9 +227,9 @@ fn a_stop_signal_to_the_writer_of_a_pipe_does_not_end_the_input() {
         let writer = format!("seq {count}; until {condition}; do sleep 0.1; done; exec >&-");
         let script =
             format!("mkfifo in; ({writer}; sleep 0.1; kill $$) >in & exec {job} <in 2>err");
-        sandbox.start(&script).finish().assert_fails(85, "");
+        sandbox.run(&script).assert_fails(85, "");
     }
-    let resumed = sandbox.start(&format!("seq 9 | {job}")).finish();
+    let resumed = sandbox.run(&format!("seq 9 | {job}"));
     resumed.assert_fails(0, RESTORED);
     assert_eq!(resumed.text(), "9\n");
 }
@@ -273,18 +240,15 @@ fn a_job_that_has_seen_the_end_of_its_input_refuses_more() {
     let job = format!("{JOB} sh -c 'while read n; do :; done; echo end >&2; while :; do :; done'");
     let mut run = sandbox.start(&format!("mkfifo in; seq 5 >in & exec {job} <in"));
     run.wait_for_log("end\n");
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
-    let resumed = sandbox.start(&format!("seq 9 | {job}")).finish();
+    run.preempt();
+    let resumed = sandbox.run(&format!("seq 9 | {job}"));
     resumed.assert_fails(1, "longer than the 10 bytes");
 }
 
 #[test]
 fn truncation_during_a_run_is_an_error_unless_the_file_is_appended_to() {
     concurrently([(">out", 1), (">>out", 0)], |(redirection, code)| {
-        let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-            return;
-        };
+        let sandbox = Sandbox::with_program("stops.c", "");
         let start = |rest| sandbox.start(&format!("{JOB} ../stops default {rest}"));
         let mut run = start(redirection);
         run.wait_for_log("point 1");
@@ -298,16 +262,13 @@ fn truncation_during_a_run_is_an_error_unless_the_file_is_appended_to() {
 
 #[test]
 fn standard_error_is_complete_after_it_leaves_a_shared_file() {
-    let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("stops.c", "");
     let job = format!("exec {JOB} ../stops default >out");
     let run = sandbox.start(&format!("{job} 2>&1"));
     wait_until("point 1", || read_output(&sandbox).contains("point 1"));
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
+    run.preempt();
     release_all(&sandbox);
-    sandbox.start(&job).finish().assert_fails(0, "point 1");
+    sandbox.run(&job).assert_fails(0, "point 1");
     assert_eq!(read_output(&sandbox), steps());
 }
 

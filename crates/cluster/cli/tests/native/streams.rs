@@ -9,19 +9,13 @@ const SUM: &str = "200000 items, sum 20000100000\n";
 
 #[test]
 fn a_change_to_the_stored_input_and_a_late_kill_are_reported() {
-    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("streams.c", "");
     for (script, is_changed) in [("cat", false), ("echo 2 >>other; cat", true)] {
         let unnamed = "echo 1 >in; exec <in; ln -f in other; rm in";
         let command = format!("{unnamed}; $PLURIX run --kill 1@1h sh -c '{script}'");
-        let log = sandbox.start(&command).finish().log;
-        assert_eq!(
-            log.contains("standard input has changed"),
-            is_changed,
-            "{log}"
-        );
-        assert!(log.contains("ended before these kills"), "{log}");
+        let outcome = sandbox.run(&command);
+        outcome.assert_logs("standard input has changed", is_changed);
+        assert_contains(&outcome.log, "ended before these kills");
     }
 }
 
@@ -33,12 +27,11 @@ fn a_job_that_changes_the_file_on_its_input_reads_the_change_and_resumes() {
     let mut run = sandbox.start(&format!("seq 2 >in; {command}"));
     run.wait_for_log("ready");
     run.wait_for_checkpoint();
-    run.signal(Signal::TERM);
-    assert_eq!(run.finish().code, Some(85));
+    run.preempt();
     sandbox.release(1);
-    let outcome = sandbox.start(&command).finish();
+    let outcome = sandbox.run(&command);
     assert_contains(&outcome.log, super::RESTORED);
-    assert_eq!(outcome.text(), "2\n3\n", "{}", outcome.log);
+    outcome.assert_prints("2\n3\n");
     for change in ["cp in other; exec <other", "sleep 0.1; seq 9 >in; exec <in"] {
         let run = sandbox.start(&format!("{change}; {RUN} sh -c '{script}'"));
         run.finish().assert_fails(1, "standard input");
@@ -71,27 +64,17 @@ fn input_can_be_writable_or_generated_by_the_kernel() {
 
 #[test]
 fn input_is_read_exactly_once() {
-    concurrently(
-        ["(sleep 1; seq 200000) |", "seq 200000 >in; <in"],
-        |input| {
-            let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-                return;
-            };
-            let outcome = sandbox
-                .start(&format!("{input} {RUN} ../streams read"))
-                .roll_back();
-            assert_eq!(outcome.text(), SUM, "{}", outcome.log);
-            let repeat = |input| {
-                sandbox
-                    .start(&format!("{input} {RUN} ../streams read"))
-                    .finish()
-            };
-            assert_eq!(repeat(input).text(), SUM);
-            for other in ["seq 200001 |", "seq 2 200001 |", "seq 9 >in; <in", ""] {
-                repeat(other).assert_fails(1, "standard input");
-            }
-        },
-    );
+    let inputs = ["(sleep 1; seq 200000) |", "seq 200000 >in; <in"];
+    concurrently(inputs, |input| {
+        let sandbox = Sandbox::with_program("streams.c", "");
+        let start = |input| sandbox.start(&format!("{input} {RUN} ../streams read"));
+        start(input).roll_back().assert_prints(SUM);
+        let repeat = |input| start(input).finish();
+        assert_eq!(repeat(input).text(), SUM);
+        for other in ["seq 200001 |", "seq 2 200001 |", "seq 9 >in; <in", ""] {
+            repeat(other).assert_fails(1, "standard input");
+        }
+    });
 }
 
 #[test]
@@ -104,10 +87,8 @@ fn a_job_whose_producer_has_not_written_yet_needs_it_to_resume() {
          $PLURIX stop ../heap; touch ../stopped; wait"
     ));
     (sandbox.native("$PLURIX resume ../heap")).assert_fails(1, "standard input is a pipe");
-    assert_eq!(
-        sandbox.native("seq 30 | $PLURIX resume ../heap").text(),
-        "30\n"
-    );
+    let resumed = sandbox.native("seq 30 | $PLURIX resume ../heap");
+    resumed.assert_prints("30\n");
 }
 
 #[test]
@@ -129,11 +110,8 @@ fn spooled_output_moves_with_the_heap_and_is_verified() {
     let native = sandbox.native("seq 500000");
     run(":", "--dir ../a").assert_equals(&native);
     run("mv ../a ../b", "--dir ../b").assert_equals(&native);
-    run(
-        "cp -a ../b ../c; echo x 1<>../c/output.spool/0",
-        "--dir ../c",
-    )
-    .assert_fails(1, "checksum");
+    let corrupt = "cp -a ../b ../c; echo x 1<>../c/output.spool/0";
+    run(corrupt, "--dir ../c").assert_fails(1, "checksum");
     run(":", "--dir ../b --backup-to ../backup").assert_equals(&native);
     run("rm -r ../b/output.spool", "--dir ../b").assert_equals(&native);
 }
@@ -141,9 +119,7 @@ fn spooled_output_moves_with_the_heap_and_is_verified() {
 #[test]
 fn lines_with_timings_appear_once_and_held_output_is_exact() {
     concurrently(["", "--hold-output"], |option| {
-        let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-            return;
-        };
+        let sandbox = Sandbox::with_program("streams.c", "");
         let mut run = sandbox.start(&format!("{RUN} {option} ../streams times"));
         let outcome = if option.is_empty() {
             run.roll_back()
@@ -154,37 +130,22 @@ fn lines_with_timings_appear_once_and_held_output_is_exact() {
             run.wait_for_log("packet mode");
             run.kill_and_finish()
         };
-        let words: Vec<Vec<_>> = outcome
-            .text()
-            .lines()
-            .map(|it| it.split(' ').collect())
-            .collect();
+        let text = outcome.text();
+        let words = Vec::from_iter(text.lines().map(|it| Vec::from_iter(it.split(' '))));
         let numbers = |column: usize| {
-            words[..200]
-                .iter()
-                .map(move |it| it[column].parse::<u64>().unwrap())
+            let lines = words[..200].iter();
+            lines.map(move |it| it[column].parse::<u64>().unwrap())
         };
-        assert!(
-            numbers(1).eq(0..200) && words.len() == 201,
-            "{}",
-            outcome.text()
-        );
+        assert!(numbers(1).eq(0..200) && words.len() == 201, "{text}");
         let is_exact = numbers(3).sum::<u64>().to_string() == words[200][3];
         assert_eq!(is_exact, !option.is_empty());
-        assert_eq!(
-            outcome.log.contains("--hold-output"),
-            !is_exact,
-            "{}",
-            outcome.log
-        );
+        outcome.assert_logs("--hold-output", !is_exact);
     });
 }
 
 #[test]
 fn different_binary_output_fails_the_job() {
-    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("streams.c", "");
     let mut run = sandbox.start(&format!("{RUN} ../streams binary"));
     run.advance();
     assert!(run.kill_program());
@@ -199,9 +160,7 @@ fn job_waits_for_processes_that_outlive_the_program() {
 
 #[test]
 fn paused_checkpoints_are_reported_and_signals_are_forwarded() {
-    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("streams.c", "");
     sandbox.release(1);
     let mut run = sandbox.start(&format!("exec {RUN} ../streams signal"));
     run.wait_for_log("checkpoints are paused: the program has a pipe in packet mode open");

@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 
 use super::{RESTORED, RUN, Sandbox};
-use crate::common::{assert_contains, concurrently, proc_status};
+use crate::common::signals::parent;
+use crate::common::{assert_contains, concurrently};
 
 const SUM: &str = "549755289600\n";
 
@@ -13,14 +14,11 @@ const SUM: &str = "549755289600\n";
 #[ignore = "slow"]
 fn slow_failure_after_a_restore_returns_to_the_restored_checkpoint() {
     concurrently([(11, 139), (0, 7)], |(signal, code)| {
-        let Some(sandbox) = Sandbox::with_program("fragile.c", "") else {
-            return;
-        };
+        let sandbox = Sandbox::with_program("fragile.c", "");
         let start = || sandbox.start(&format!("ulimit -c 0; exec {RUN} ../fragile {signal}"));
         let mut run = start();
         run.wait_for_log("point 1");
-        run.signal(Signal::TERM);
-        run.finish().assert_fails(85, "");
+        run.preempt();
 
         fs::write(sandbox.0.join("unsuitable"), "").unwrap();
         sandbox.release(1);
@@ -45,14 +43,11 @@ fn slow_failure_after_a_restore_returns_to_the_restored_checkpoint() {
 
 #[test]
 fn crash_of_the_worker_keeps_the_checkpoint() {
-    let Some(sandbox) = Sandbox::with_program("fragile.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("fragile.c", "");
     let start = || sandbox.start(&format!("ulimit -c 0; exec {RUN} ../fragile 0"));
     let mut run = start();
     run.wait_for_log("point 1");
     run.wait_for_checkpoint();
-    let parent = |pid| Pid::from_raw(proc_status(pid, "PPid:")? as i32);
     let worker = run.program().and_then(parent).and_then(parent).unwrap();
     kill_process(worker, Signal::ABORT).unwrap();
     run.finish().assert_fails(134, "the same command");
@@ -64,9 +59,7 @@ fn crash_of_the_worker_keeps_the_checkpoint() {
 
 #[test]
 fn a_new_station_retries_a_submitted_job_that_has_crashed() {
-    let Some(sandbox) = Sandbox::with_program("fragile.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("fragile.c", "");
     let script = r"ulimit -c 0; to='--join unix:socket'
         $PLURIX page-server --dir ../heap --listen unix:socket >&2 &
         until $PLURIX cluster submit $to ../fragile 11 >&2; do sleep 0.1; done
@@ -76,6 +69,6 @@ fn a_new_station_retries_a_submitted_job_that_has_crashed() {
         $PLURIX cluster logs 1 --follow $to; echo $?; rm ../unsuitable; $PLURIX station $to >&2 &
         while $PLURIX cluster jobs $to 2>&1 | grep -q 'new station'; do sleep 0.1; done
         $PLURIX cluster logs 1 --follow $to; $PLURIX cluster shutdown $to >&2; wait";
-    let outcome = sandbox.start(script).finish();
-    assert_eq!(outcome.text(), format!("139\n{SUM}"), "{}", outcome.log);
+    let outcome = sandbox.run(script);
+    outcome.assert_prints(&format!("139\n{SUM}"));
 }

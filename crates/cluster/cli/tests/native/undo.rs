@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::{Outcome, RESTORED, RUN, Sandbox};
-use crate::common::{KillOnDrop, assert_succeeds, modify_file, wait_until};
+use crate::common::{KillOnDrop, assert_succeeds, files_in, modify_file, wait_until};
 
 /// A file system on a subdirectory of the sandbox.
 struct Mount(PathBuf);
@@ -17,15 +17,8 @@ impl Mount {
     /// Runs a script that mounts `$0`. Returns `None` after reporting a skip.
     fn new(sandbox: &Sandbox, name: &str, script: &str) -> Option<Self> {
         let mount = Self(sandbox.0.join(name).to_path_buf());
-        let output = mount
-            .shell(&format!("mkdir -p $0; {script}"))
-            .output()
-            .unwrap();
-        let mounted = output.status.success().then_some(mount);
-        plurix_skip::or_skip(
-            "mounts",
-            mounted.ok_or(String::from_utf8_lossy(&output.stderr)),
-        )
+        let mut shell = mount.shell(&format!("mkdir -p $0; {script}"));
+        plurix_skip::or_skip("mounts", plurix_netns::run(&mut shell)).map(|()| mount)
     }
 
     fn xfs(sandbox: &Sandbox, name: &str) -> Option<Self> {
@@ -48,20 +41,14 @@ impl Drop for Mount {
 
 fn conflict_copies(outcome: &mut Outcome) -> Vec<(u32, Vec<u8>)> {
     let is_copy = |path: &PathBuf, _: &mut _| path.to_str().unwrap().contains(".conflict-");
-    outcome
-        .files
-        .extract_if(.., is_copy)
-        .map(|it| it.1)
-        .collect()
+    Vec::from_iter(outcome.files.extract_if(.., is_copy).map(|it| it.1))
 }
 
 /// The heap loses all unsynced writes. The program's files keep theirs, unless they are in `disks`.
 fn survives_power_failure(disks: &[&str]) -> Option<()> {
-    let sandbox = Sandbox::with_program("undo.c", "")?;
-    let disks: Vec<_> = disks
-        .iter()
-        .map(|it| Mount::xfs(&sandbox, it))
-        .collect::<Option<_>>()?;
+    let sandbox = Sandbox::with_program("undo.c", "");
+    let disks = disks.iter().map(|it| Mount::xfs(&sandbox, it));
+    let disks = disks.collect::<Option<Vec<_>>>()?;
     let script = "exec $PLURIX run --dir ../disk/heap --checkpoint-interval 50ms ../undo writes";
     symlink("disk/heap", sandbox.0.join("heap")).unwrap();
     let mut run = sandbox.start(script);
@@ -72,13 +59,12 @@ fn survives_power_failure(disks: &[&str]) -> Option<()> {
     run.signal(Signal::KILL);
     wait_until("the program to end", || run.program().is_none());
     for disk in &disks {
-        assert_succeeds(
-            &mut disk.shell("umount -l $0; cp $0.img $0.new; mount -o nouuid $0.new $0"),
-        );
+        let remount = "umount -l $0; cp $0.img $0.new; mount -o nouuid $0.new $0";
+        assert_succeeds(&mut disk.shell(remount));
     }
     crate::wal_recovery::simulate_reboot(&sandbox.0.join("heap"));
     sandbox.release(2);
-    let outcome = sandbox.start(script).finish();
+    let outcome = sandbox.run(script);
     outcome.assert_equals(&sandbox.native("../undo writes"));
     assert!(outcome.log.contains(RESTORED), "{}", outcome.log);
     Some(())
@@ -96,9 +82,7 @@ fn power_failure_before_the_files_were_written_back() {
 
 #[test]
 fn entries_of_other_processes_are_not_deleted() {
-    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("undo.c", "");
     let mut run = sandbox.start(&format!("{RUN} ../undo names"));
     run.advance();
     for name in ["link", "fifo", "output0", "temporary"] {
@@ -109,25 +93,19 @@ fn entries_of_other_processes_are_not_deleted() {
     let mut outcome = run.kill_and_finish();
     let mut foreign = conflict_copies(&mut outcome);
     foreign.extend(outcome.files.remove(&PathBuf::from("temporary")));
-    assert_eq!(
-        Vec::from_iter(foreign.iter().map(|it| &it.1)),
-        [b"foreign"; 4]
-    );
+    let contents = Vec::from_iter(foreign.iter().map(|it| &it.1));
+    assert_eq!(contents, [b"foreign"; 4]);
     outcome.assert_equals(&sandbox.native("../undo names"));
 }
 
 #[test]
 fn replaced_backups_are_refused() {
-    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("undo.c", "");
     let script = format!("{RUN} ../undo backups");
     let mut run = sandbox.start(&script);
     run.advance();
-    let paths = fs::read_dir(sandbox.0.join("job"))
-        .unwrap()
-        .map(|it| it.unwrap().path());
-    let mut backups = Vec::from_iter(paths.filter(|it| it.to_str().unwrap().contains(".plurix-")));
+    let mut backups = files_in(&sandbox.0.join("job"));
+    backups.retain(|it| it.to_str().unwrap().contains(".plurix-"));
     backups.retain(|it| !it.to_str().unwrap().contains("position"));
     assert_eq!(backups.len(), 2);
     for backup in &backups {
@@ -150,9 +128,7 @@ fn replaced_backups_are_refused() {
 
 #[test]
 fn bursts_and_copies_between_descriptors_are_rolled_back() {
-    let Some(sandbox) = Sandbox::with_program("bursts.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("bursts.c", "");
     fs::write(sandbox.0.join("endless"), "").unwrap();
     let mut run = sandbox.start(&format!("{RUN} ../bursts"));
     run.advance();
@@ -163,9 +139,7 @@ fn bursts_and_copies_between_descriptors_are_rolled_back() {
 
 #[test]
 fn stores_to_a_large_mapped_file_are_rolled_back() {
-    let Some(sandbox) = Sandbox::with_program("stores.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("stores.c", "");
     let mut run = sandbox.start(&format!("{RUN} ../stores"));
     // Only later checkpoints rely on write tracking.
     (0..2).for_each(|_| run.wait_for_checkpoint());
@@ -175,9 +149,7 @@ fn stores_to_a_large_mapped_file_are_rolled_back() {
 #[test]
 fn a_checkpoint_has_the_earlier_stores_of_another_process() {
     for role in ["store", "receive"] {
-        let Some(sandbox) = Sandbox::with_program("neighbor.c", "") else {
-            return;
-        };
+        let sandbox = Sandbox::with_program("neighbor.c", "");
         let command = format!("exec ../neighbor {role}");
         let start = || KillOnDrop(sandbox.shell("other", &command).spawn().unwrap());
         let receiver = (role == "receive").then(start);
@@ -189,18 +161,15 @@ fn a_checkpoint_has_the_earlier_stores_of_another_process() {
         let _neighbor = receiver.unwrap_or_else(start);
         fs::write(sandbox.0.join("go"), "").unwrap();
         wait_until("the store", || sandbox.0.join("stored").exists());
-        let Outcome {
-            code, output, log, ..
-        } = run.roll_back();
-        assert_eq!((code, &output[..]), (Some(0), &b"7\n"[..]), "{role}: {log}");
+        let outcome = run.roll_back();
+        outcome.assert_fails(0, "");
+        outcome.assert_prints("7\n");
     }
 }
 
 #[test]
 fn torn_append_is_removed() {
-    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("undo.c", "");
     let mut run = sandbox.start(&format!("{RUN} ../undo settled"));
     run.advance();
     // An NFS client that fails may have written back any subset of its pages.
@@ -214,17 +183,14 @@ fn torn_append_is_removed() {
 
 #[test]
 fn read_only_files_mappings_and_clones_are_rolled_back() {
-    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("undo.c", "");
     let Some(disk) = Mount::xfs(&sandbox, "job") else {
         return;
     };
     // New files get a group that the user namespace does not map.
     assert_succeeds(&mut disk.shell("chmod g+s $0"));
-    let outcome = sandbox
-        .start(&format!("{RUN} ../undo indirect"))
-        .roll_back();
+    let run = sandbox.start(&format!("{RUN} ../undo indirect"));
+    let outcome = run.roll_back();
     outcome.assert_equals(&sandbox.native("../undo indirect"));
 }
 
@@ -232,9 +198,7 @@ fn read_only_files_mappings_and_clones_are_rolled_back() {
 #[ignore = "slow"]
 fn slow_backups_do_not_exhaust_space_or_inodes() {
     const FILL: &str = "for i in $(seq 0 19); do fallocate -l 1M in$i; done;";
-    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
-        return;
-    };
+    let sandbox = Sandbox::with_program("undo.c", "");
     let native = sandbox.native(&format!("{FILL} ../undo convert"));
     for limit in ["size=23000k", "nr_inodes=23"] {
         for (option, is_protected) in [("", true), ("--server-option checkpoint=none", false)] {
@@ -243,14 +207,9 @@ fn slow_backups_do_not_exhaust_space_or_inodes() {
                 return;
             };
             let script = format!("{FILL} $PLURIX run {option} ../undo convert");
-            let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+            let outcome = sandbox.run_freely(&script);
             outcome.assert_equals(&native);
-            assert_eq!(
-                outcome.log.contains("cannot recover"),
-                !is_protected,
-                "{}",
-                outcome.log
-            );
+            outcome.assert_logs("cannot recover", !is_protected);
         }
     }
 }
@@ -263,6 +222,6 @@ fn a_job_remains_resumable_if_its_heap_fills_the_disk() {
     };
     let job = "$PLURIX run --dir heap dd if=/dev/zero of=out bs=1M count=10";
     let script = format!("fallocate -l 75M other && ! {job} && rm other && {job}");
-    let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+    let outcome = sandbox.run_freely(&script);
     outcome.assert_fails(0, "short of space");
 }

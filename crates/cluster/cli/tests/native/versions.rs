@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::{RESTORED, Sandbox, read_tree};
-use crate::common::assert_contains;
 
 const RESUME: &str = "$PLURIX run --dir state ./stopped";
 
@@ -36,9 +35,7 @@ fn a_job_of_the_current_format_is_resumed() {
     let path = sandbox.0.join("native/result");
     // The program has written a random number, and writes it again from its memory.
     let first = fs::read(&path).unwrap();
-    let outcome = sandbox.native(RESUME);
-    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
-    assert_contains(&outcome.log, RESTORED);
+    sandbox.native(RESUME).assert_fails(0, RESTORED);
     assert_eq!(fs::read(path).unwrap(), first.repeat(2));
 }
 

@@ -28,15 +28,9 @@ enum Failure {
 
 fn sandbox() -> Sandbox {
     let (sandbox, mut copy) = (Sandbox::new(), Command::new("cp"));
-    copy.args([
-        "-r",
-        "tests/native/programs/workloads.sh",
-        "../../../examples/job/.",
-    ]);
-    assert_succeeds(
-        copy.arg(&*sandbox.0)
-            .current_dir(env!("CARGO_MANIFEST_DIR")),
-    );
+    copy.args(["-r", "tests/native/programs/workloads.sh"]);
+    copy.arg("../../../examples/job/.").arg(&*sandbox.0);
+    assert_succeeds(copy.current_dir(env!("CARGO_MANIFEST_DIR")));
     sandbox
 }
 
@@ -48,10 +42,8 @@ fn progress(directory: &Path) -> Vec<String> {
 /// Returns the highest number of a checkpoint, which is the third part of a shard's name.
 fn latest_checkpoint(path: &Path) -> Option<u64> {
     if let Ok(entries) = fs::read_dir(path) {
-        return entries
-            .flatten()
-            .filter_map(|it| latest_checkpoint(&it.path()))
-            .max();
+        let entries = entries.flatten();
+        return entries.filter_map(|it| latest_checkpoint(&it.path())).max();
     }
     let name = path.file_name()?.to_str()?.strip_suffix(".shard")?;
     name.split('-').nth(2)?.parse().ok()
@@ -91,9 +83,7 @@ fn finish(mut run: Run<'_>) -> (Outcome, Vec<String>) {
 fn survives(command: &str, native: &Outcome, failure: Failure, units: [usize; 2]) -> bool {
     let (sandbox, mut line, mut tools) = (sandbox(), format!("{RUN} {command}"), None);
     if let Failure::Restricted(profile) = failure {
-        let Some(built) = Sandbox::with_program(RESTRICT, "") else {
-            return true;
-        };
+        let built = Sandbox::with_program(RESTRICT, "");
         let restrict = tools.insert(built).0.join("restrict");
         line = line.replacen("exec", &format!("exec {restrict} {profile}"), 1);
     }
@@ -128,25 +118,11 @@ fn survives(command: &str, native: &Outcome, failure: Failure, units: [usize; 2]
     }
     let (outcome, after) = finish(run);
     outcome.assert_equals(native);
-    let (done, kept) = (
-        before.len(),
-        before
-            .iter()
-            .zip(&after)
-            .take_while(|it| it.0 == it.1)
-            .count(),
-    );
-    eprintln!(
-        "{command}: {failure:?} repeated {} of {done} units",
-        done - kept
-    );
-    assert!(
-        kept >= if failure == Failure::Stop {
-            done
-        } else {
-            saved
-        }
-    );
+    let unchanged = before.iter().zip(&after).take_while(|it| it.0 == it.1);
+    let (done, kept) = (before.len(), unchanged.count());
+    let repeated = done - kept;
+    eprintln!("{command}: {failure:?} repeated {repeated} of {done} units");
+    assert!(kept >= saved && (failure != Failure::Stop || repeated == 0));
     outcome.log.contains(RESTORED)
 }
 
@@ -198,9 +174,6 @@ workloads! {
 #[ignore = "group 7 of .ci/run"]
 fn readme_example_survives_the_loss_of_its_host_in_each_step() {
     let failures = [25, 50, 75].map(|step| (Failure::HostLoss, [step; 2]));
-    test(
-        "command -v python3 && command -v xz",
-        "../job.sh",
-        &failures,
-    );
+    let requirement = "command -v python3 && command -v xz";
+    test(requirement, "../job.sh", &failures);
 }

@@ -10,7 +10,9 @@ use serde_json::Value;
 
 use super::cluster::{Cluster, Outage};
 use crate::common::workload::{Workload, parse_app};
-use crate::common::{Member, Scratch, concurrently, find_member, output, wait_for, wait_until};
+use crate::common::{
+    Member, Scratch, concurrently, find_member, json_or_null, plurix, wait_for, wait_until,
+};
 
 /// The options for each consistency model, and for message logging.
 const MODELS: [&str; 4] = [
@@ -111,9 +113,8 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
         "demo jacobi --side {side} --iterations {iterations} --stations 2 --dir {dir} --json"
     ));
     let is_running = wait_for("the first phases", || {
-        let top = output(&format!("cluster top unix:{dir}/socket --json --once"));
-        let top: Value = serde_json::from_slice(&top.stdout).unwrap_or_default();
-        let is_running = top["teams"][0]["state"] == "running";
+        let top = plurix(&format!("cluster top unix:{dir}/socket --json --once"));
+        let is_running = json_or_null(top)["teams"][0]["state"] == "running";
         (is_running || run.has_exited()).then_some(is_running)
     });
     let Some(pid) = find_member(run.pid(), "--station=2").filter(|_| is_running) else {
