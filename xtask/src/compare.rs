@@ -7,8 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use crate::metadata;
-use crate::shell::{cargo, command, run_checked, text_of};
+use crate::shell::{build_plurix, command, text_of};
 
 /// Options of `cargo xtask compare`.
 #[derive(Debug, Clone, clap::Args)]
@@ -72,14 +71,9 @@ struct Run {
 
 /// Runs the comparison, and returns an error if any results differ.
 pub(crate) fn compare(root: &Path, options: &Options) -> Result<()> {
-    let mut build = cargo(root, "build --quiet --workspace --bin plurix");
-    run_checked(&mut build, "plurix could not be built")?;
-    let plurix = metadata(root)?.target_directory.join("debug/plurix");
-    let directory = std::env::temp_dir().join(format!("plurix-compare-{}", std::process::id()));
-    std::fs::create_dir_all(&directory)?;
-    let compared = print_table(options, plurix.as_std_path(), &directory);
-    std::fs::remove_dir_all(&directory)?;
-    compared
+    let plurix = build_plurix(root)?;
+    let directory = tempfile::TempDir::with_prefix("plurix-compare-")?;
+    print_table(options, &plurix, directory.path())
 }
 
 fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()> {
@@ -136,9 +130,8 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
 }
 
 fn run(plurix: &Path, command_line: &str) -> Result<Run> {
-    let output = command(plurix, Path::new("."))
-        .args(command_line.split_whitespace())
-        .output()?;
+    let mut plurix = command(plurix, Path::new("."));
+    let output = plurix.args(command_line.split_whitespace()).output()?;
     let ([stdout, stderr], succeeded) = (text_of(&output), output.status.success());
     ensure!(succeeded, "plurix {command_line} failed: {stderr}");
     let run: Value = serde_json::from_str(&stdout)?;

@@ -46,10 +46,8 @@ pub(crate) fn build(root: &Path) -> Result<[PathBuf; 3]> {
     );
     let mut package = command(root.join("deploy/package.sh"), &out);
     package.arg(binary).arg(version.to_string());
-    run_checked(
-        &mut package,
-        "cannot build the tarball or the Debian package",
-    )?;
+    let error_message = "cannot build the tarball or the Debian package";
+    run_checked(&mut package, error_message)?;
 
     let packages = [
         format!("plurix-{version}-py3-none-{PLATFORM}_x86_64.whl"),

@@ -34,13 +34,11 @@ pub(crate) struct Options {
 /// Builds the targets and runs them in sequence, stopping at the first failure.
 pub(crate) fn fuzz(root: &Path, options: &Options) -> Result<()> {
     let all = targets(root)?;
+    let names = all.join(", ");
     let chosen = match &options.target {
         None => all,
         Some(name) if all.contains(name) => vec![name.clone()],
-        Some(name) => bail!(
-            "unknown fuzz target '{name}'; available targets: {}",
-            all.join(", ")
-        ),
+        Some(name) => bail!("unknown fuzz target '{name}'; available targets: {names}"),
     };
     if options.if_possible && !has_cpp_compiler() {
         plurix_skip::skip("c++", "libFuzzer cannot be built without a C++ compiler");

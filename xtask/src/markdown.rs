@@ -20,9 +20,7 @@ pub(crate) struct DocumentedCommand {
 /// Checks that every relative link points to an existing file, and its fragment to a heading.
 pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
     let documents = || repository.files_under("", ".md");
-    let headings: BTreeMap<&str, Vec<String>> = documents()
-        .map(|(path, text)| (path, anchors(text)))
-        .collect();
+    let headings = BTreeMap::from_iter(documents().map(|(path, text)| (path, anchors(text))));
     let mut violations = Vec::new();
     for (path, text) in documents() {
         for (line, link) in links(text) {
@@ -104,13 +102,10 @@ fn line_of(node: &Node) -> usize {
 
 fn links(text: &str) -> Vec<(usize, String)> {
     let nodes: Vec<_> = nodes(text).collect();
-    let definitions: BTreeMap<_, _> = nodes
-        .iter()
-        .filter_map(|node| match node {
-            Node::Definition(definition) => Some((&definition.identifier, definition.url.as_str())),
-            _ => None,
-        })
-        .collect();
+    let definitions = BTreeMap::from_iter(nodes.iter().filter_map(|node| match node {
+        Node::Definition(definition) => Some((&definition.identifier, definition.url.as_str())),
+        _ => None,
+    }));
     let mut links = Vec::new();
     for node in &nodes {
         let url = match node {
@@ -130,13 +125,8 @@ fn links(text: &str) -> Vec<(usize, String)> {
 fn anchors(text: &str) -> Vec<String> {
     let mut anchors = Vec::new();
     for heading in nodes(text).filter(|node| matches!(node, Node::Heading(_))) {
-        let slug: String = heading
-            .to_string()
-            .to_lowercase()
-            .chars()
-            .filter(|c| c.is_alphanumeric() || " -_".contains(*c))
-            .map(|c| if c == ' ' { '-' } else { c })
-            .collect();
+        let mut slug = heading.to_string().to_lowercase().replace(' ', "-");
+        slug.retain(|c| c.is_alphanumeric() || "-_".contains(c));
         let mut names = std::iter::once(slug.clone()).chain((1..).map(|n| format!("{slug}-{n}")));
         anchors.extend(names.find(|name| !anchors.contains(name)));
     }
@@ -152,9 +142,7 @@ fn resolve(path: &str, link: &str) -> Option<String> {
     for part in link.split('/') {
         match part {
             "" | "." => {}
-            ".." => {
-                parts.pop()?;
-            }
+            ".." => _ = parts.pop()?,
             _ => parts.push(part),
         }
     }

@@ -27,16 +27,14 @@ impl Repository {
     #[cfg(test)]
     pub(crate) fn from_files<const N: usize>(files: [(&str, &str); N]) -> Self {
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
-        Self {
-            files: files.into(),
-        }
+        let files = files.into();
+        Self { files }
     }
 
     /// Returns all files, sorted by path.
     pub(crate) fn files(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.files
-            .iter()
-            .map(|(path, text)| (path.as_str(), text.as_str()))
+        let files = self.files.iter();
+        files.map(|(path, text)| (path.as_str(), text.as_str()))
     }
 
     /// Returns the files whose path starts with `prefix` and ends with `suffix`.
@@ -85,9 +83,8 @@ impl Repository {
 
 /// Returns the 1-based number of the first line that starts with `word`, or 1 if there is none.
 pub(crate) fn line_starting_with(text: &str, word: &str) -> usize {
-    text.lines()
-        .position(|line| line.starts_with(word))
-        .map_or(1, |index| index + 1)
+    let index = text.lines().position(|line| line.starts_with(word));
+    index.map_or(1, |index| index + 1)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 
 use crate::metadata;
-use crate::shell::{KillOnDrop, cargo, run_checked};
+use crate::shell::{KillOnDrop, cargo, create_empty_dir, run_checked};
 
 const STORE: &str = "s3s-fs";
 const VERSION: &str = "0.14.1";
@@ -29,10 +29,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     run_checked(install, "the object store could not be built")?;
 
     let objects = tools.join("objects");
-    if objects.exists() {
-        fs::remove_dir_all(&objects)?;
-    }
-    fs::create_dir_all(objects.join(BUCKET))?;
+    create_empty_dir(&objects)?;
+    fs::create_dir(objects.join(BUCKET))?;
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     let mut store = Command::new(tools.join("bin").join(STORE));
     store.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
@@ -41,8 +39,9 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let _store = KillOnDrop(store.context("the object store could not be started")?);
     let started = Instant::now();
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
+        let is_in_time = started.elapsed() < STARTUP_TIMEOUT;
         ensure!(
-            started.elapsed() < STARTUP_TIMEOUT,
+            is_in_time,
             "timed out waiting for the object store to start"
         );
         std::thread::sleep(Duration::from_millis(20));

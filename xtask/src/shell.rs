@@ -1,10 +1,12 @@
 //! Helpers for running external commands.
 
 use std::ffi::OsStr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
+
+use crate::metadata;
 
 /// Prefixes of the environment variables that `cargo run` sets for this package. Some build scripts
 /// depend on them, so a nested cargo that inherited them would rebuild many dependencies.
@@ -28,6 +30,21 @@ pub(crate) fn cargo(root: &Path, arguments: &str) -> Command {
     let mut cargo = command("cargo", root);
     cargo.args(arguments.split(' '));
     cargo
+}
+
+/// Builds `plurix` in the `dev` profile, and returns the path of the executable.
+pub(crate) fn build_plurix(root: &Path) -> Result<PathBuf> {
+    let mut build = cargo(root, "build --quiet --workspace --bin plurix");
+    run_checked(&mut build, "plurix could not be built")?;
+    Ok(metadata(root)?.target_directory.join("debug/plurix").into())
+}
+
+/// Creates a directory, or deletes its contents if it exists.
+pub(crate) fn create_empty_dir(path: &Path) -> Result<()> {
+    if path.exists() {
+        std::fs::remove_dir_all(path)?;
+    }
+    Ok(std::fs::create_dir_all(path)?)
 }
 
 /// Returns the subdirectory of the target directory that holds the artifacts of a cargo profile.

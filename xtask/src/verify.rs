@@ -28,11 +28,8 @@ pub(crate) enum Step {
 /// Runs `steps`, or all steps if it is empty, and prints the duration of each. Stops at the first
 /// failure.
 pub(crate) fn verify(root: &Path, steps: &[Step]) -> Result<()> {
-    let steps = if steps.is_empty() {
-        Step::value_variants()
-    } else {
-        steps
-    };
+    let all = Step::value_variants();
+    let steps = if steps.is_empty() { all } else { steps };
     for &step in steps {
         let name = format!("{step:?}").to_lowercase();
         println!("── {name}");
@@ -52,15 +49,13 @@ pub(crate) fn fix(root: &Path) -> Result<()> {
 }
 
 fn run(root: &Path, step: Step) -> Result<()> {
+    let lints = "clippy --workspace --all-targets --test models -- -D warnings";
     match step {
         Step::Format => ["fmt --all", gpu::FORMAT]
             .iter()
             .try_for_each(|format| cargo(root, &format!("{format} --check"))),
         Step::Tidy => tidy::run(root),
-        Step::Lints => cargo(
-            root,
-            "clippy --workspace --all-targets --test models -- -D warnings",
-        ),
+        Step::Lints => cargo(root, lints),
         Step::Tests => cargo(root, "test --workspace"),
         Step::Docs => cargo(root, "doc --workspace --no-deps --document-private-items"),
     }

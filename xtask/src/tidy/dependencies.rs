@@ -151,15 +151,14 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
             *kind == DependencyKind::Development && ALLOWED_DEV_DEPENDENCIES.contains(&name);
         !allowed.split(' ').any(|allowed| allowed == name) && !for_tests
     });
-    forbidden
-        .map(|(used, _)| {
-            let crate_name = format!("plurix-{}", short_name(used)).replace("-plurix", "");
-            let message = format!("{} must not depend on {used}", member.directory);
-            let remedy = "move the code to a crate that may use it, or pass the value in";
-            let line = line_starting_with(text, &crate_name);
-            Violation::new(&manifest, line, message, remedy)
-        })
-        .collect()
+    let violations = forbidden.map(|(used, _)| {
+        let crate_name = format!("plurix-{}", short_name(used)).replace("-plurix", "");
+        let message = format!("{} must not depend on {used}", member.directory);
+        let remedy = "move the code to a crate that may use it, or pass the value in";
+        let line = line_starting_with(text, &crate_name);
+        Violation::new(&manifest, line, message, remedy)
+    });
+    violations.collect()
 }
 
 fn check_research_is_optional(member: &Member) -> Option<Violation> {

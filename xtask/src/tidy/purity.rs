@@ -53,10 +53,8 @@ const DETERMINISTIC_CRATES: [&str; 4] = [
 /// Checks all source files of the pure crates, including tests, and the clippy configuration of the
 /// deterministic crates.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
-    let mut violations: Vec<_> = DETERMINISTIC_CRATES
-        .iter()
-        .filter_map(|name| check_clippy_config(repository, name))
-        .collect();
+    let configs = DETERMINISTIC_CRATES.map(|name| check_clippy_config(repository, name));
+    let mut violations = Vec::from_iter(configs.into_iter().flatten());
     for name in PURE_CRATES {
         for (path, text) in repository.files_under(&format!("{name}/"), ".rs") {
             match text.parse::<TokenStream>() {
@@ -108,19 +106,17 @@ fn impurity(name: &str, after: &[TokenTree]) -> Option<String> {
         return None;
     }
     if matches!(after.first(), Some(TokenTree::Ident(next)) if next == "as") {
-        return Some(format!(
-            "a pure crate renames {name}, which hides what it uses"
-        ));
+        let message = format!("a pure crate renames {name}, which hides what it uses");
+        return Some(message);
     }
-    next_segments(after)
-        .into_iter()
-        .find_map(|module| match module.as_str() {
-            "*" | "self" => Some(format!("{name}::{module} hides what a pure crate uses")),
-            _ if IMPURE_MODULES.contains(&module.as_str()) => {
-                Some(format!("a pure crate mentions {name}::{module}"))
-            }
-            _ => None,
-        })
+    let mut modules = next_segments(after).into_iter();
+    modules.find_map(|module| match module.as_str() {
+        "*" | "self" => Some(format!("{name}::{module} hides what a pure crate uses")),
+        _ if IMPURE_MODULES.contains(&module.as_str()) => {
+            Some(format!("a pure crate mentions {name}::{module}"))
+        }
+        _ => None,
+    })
 }
 
 #[cfg(test)]
@@ -202,22 +198,17 @@ mod tests {
     }
 
     #[test]
-    fn other_crates_may_do_io() {
-        let source = "use std::net::TcpStream;";
-        assert!(lines("crates/dsm/plurix/src/a.rs", source).is_empty());
-    }
-
-    #[test]
-    fn an_exception_holds_for_one_name_in_one_file() {
-        let source = "thread_local! { static A: u8 = 0; }";
-        assert!(lines("crates/base/wire/src/mutant.rs", source).is_empty());
-        assert_eq!(lines("crates/base/wire/src/ids.rs", source), [1]);
-        assert_eq!(lines("crates/base/wire/src/mutant.rs", "use std::fs;"), [1]);
-    }
-
-    #[test]
-    fn tests_of_a_pure_crate_are_pure_as_well() {
-        let source = "use std::fs;";
-        assert_eq!(lines("crates/dsm/protocol/tests/a.rs", source), [1]);
+    fn the_rules_cover_only_pure_crates_with_their_tests_and_exceptions() {
+        let thread_local = "thread_local! { static A: u8 = 0; }";
+        for (path, source, expected) in [
+            ("dsm/plurix/src/a.rs", "use std::net::TcpStream;", &[][..]),
+            ("dsm/protocol/tests/a.rs", "use std::fs;", &[1]),
+            // An exception holds for one name in one file.
+            ("base/wire/src/mutant.rs", thread_local, &[]),
+            ("base/wire/src/ids.rs", thread_local, &[1]),
+            ("base/wire/src/mutant.rs", "use std::fs;", &[1]),
+        ] {
+            assert_eq!(lines(&format!("crates/{path}"), source), expected, "{path}");
+        }
     }
 }

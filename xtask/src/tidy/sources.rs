@@ -112,9 +112,8 @@ fn check_task_markers(path: &str, text: &str) -> Vec<Violation> {
 }
 
 fn names_an_issue(line: &str) -> bool {
-    line.split('#')
-        .skip(1)
-        .any(|after| after.starts_with(|c: char| c.is_ascii_digit()))
+    let mut references = line.split('#').skip(1);
+    references.any(|after| after.starts_with(|c: char| c.is_ascii_digit()))
 }
 
 #[cfg(test)]

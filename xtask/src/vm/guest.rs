@@ -188,11 +188,8 @@ impl Guest {
     fn run_as(&self, user: &str, script: &str) -> Result<String> {
         let name = &self.name;
         let mut transcript = &self.transcript;
-        writeln!(
-            transcript,
-            "[{:.1?}] {user}$ {script}",
-            self.start.elapsed()
-        )?;
+        let elapsed = self.start.elapsed();
+        writeln!(transcript, "[{elapsed:.1?}] {user}$ {script}")?;
         let mut control = UnixStream::connect(&self.control)?;
         control.set_read_timeout(Some(TIMEOUT))?;
         write!(control, "{user} {script}\0")?;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::shell::{command, run_checked};
+use crate::shell::{command, create_empty_dir, run_checked};
 
 /// The programs that the host needs, each with its Debian package.
 const TOOLS: [(&str, &str); 8] = [
@@ -30,38 +30,32 @@ pub(super) struct Images {
     pub(super) programs: PathBuf,
 }
 
-impl Images {
-    /// Builds the images in `dir`. `root` is the repository, and `plurix` the executable to test.
-    /// The `packages` are placed next to it.
-    pub(super) fn build(
-        root: &Path,
-        dir: &Path,
-        plurix: &Path,
-        packages: &[PathBuf],
-    ) -> Result<Self> {
-        Ok(Self {
-            system: build_system(root, dir)?,
-            programs: build_programs(root, dir, plurix, packages)?,
-        })
-    }
+/// Builds the images in `dir`. `root` is the repository, and `plurix` the executable to test. The
+/// `packages` are placed next to it.
+pub(super) fn build(
+    root: &Path,
+    dir: &Path,
+    plurix: &Path,
+    packages: &[PathBuf],
+) -> Result<Images> {
+    Ok(Images {
+        system: build_system(root, dir)?,
+        programs: build_programs(root, dir, plurix, packages)?,
+    })
 }
 
 /// Installs the missing tools with `apt-get`.
 pub(super) fn install_tools() -> Result<()> {
-    ensure!(
-        rustix::process::geteuid().is_root(),
-        "building the guests' disk needs root"
-    );
+    let is_root = rustix::process::geteuid().is_root();
+    ensure!(is_root, "building the guests' disk needs root");
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_installed = |tool| std::env::split_paths(&path).any(|dir| dir.join(tool).exists());
     // One at a time, because installing QEMU removes a `qemu-utils` of another version.
     for (_, package) in TOOLS.into_iter().filter(|(tool, _)| !is_installed(*tool)) {
         let install = format!("apt-get -qq install --no-install-recommends {package}");
+        let script = format!("{install} || {{ apt-get -qq update; {install}; }}");
         let mut shell = Command::new("sh");
-        shell.args([
-            "-c",
-            &format!("{install} || {{ apt-get -qq update; {install}; }}"),
-        ]);
+        shell.args(["-c", &script]);
         shell.env("DEBIAN_FRONTEND", "noninteractive");
         run_checked(&mut shell, &format!("cannot install {package}"))?;
     }
@@ -91,10 +85,8 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path, packages: &[PathBuf]) 
         fs::copy(root.join(GUEST_FILES).join(script), contents.join(script))?;
     }
     for package in packages {
-        fs::copy(
-            package,
-            contents.join(package.file_name().unwrap_or_default()),
-        )?;
+        let name = package.file_name().unwrap_or_default();
+        fs::copy(package, contents.join(name))?;
     }
     for (folder, name) in [
         (GUEST_FILES, "arrays"),
@@ -122,11 +114,4 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path, packages: &[PathBuf]) 
     format.args(["-q", "-d"]).arg(contents).arg(&disk);
     run_checked(&mut format, "cannot build the disk with the programs")?;
     Ok(disk)
-}
-
-fn create_empty_dir(path: &Path) -> Result<()> {
-    if path.exists() {
-        fs::remove_dir_all(path)?;
-    }
-    Ok(fs::create_dir_all(path)?)
 }

@@ -20,21 +20,11 @@ pub(super) struct Job {
 impl Job {
     /// Starts `program` under Plurix, in a new directory in `parent`.
     pub(super) fn start(guest: &Guest, parent: &str, program: &'static str) -> Result<Self> {
-        Self::start_with(guest, parent, "--checkpoint-interval 4s", program)
+        Self::start_with(guest, parent, ["", "--checkpoint-interval 4s"], program)
     }
 
-    /// Like [`start`](Self::start), with the given options of `plurix run`.
+    /// Like [`start`](Self::start), with a `wrapper` in front of `plurix run`, and its `options`.
     pub(super) fn start_with(
-        guest: &Guest,
-        parent: &str,
-        options: &'static str,
-        program: &'static str,
-    ) -> Result<Self> {
-        Self::start_wrapped(guest, parent, ["", options], program)
-    }
-
-    /// Like [`start_with`](Self::start_with), with a `wrapper` in front of `plurix run`.
-    pub(super) fn start_wrapped(
         guest: &Guest,
         parent: &str,
         [wrapper, options]: [&'static str; 2],
@@ -54,12 +44,8 @@ impl Job {
 
     /// Repeats the job's command in the background.
     pub(super) fn resume(&self, guest: &Guest) -> Result<()> {
-        let Self {
-            dir,
-            program,
-            options,
-            wrapper,
-        } = self;
+        let (dir, program) = (&self.dir, self.program);
+        let (wrapper, options) = (self.wrapper, self.options);
         let run = guest.plurix_run();
         let script = format!(
             "rm -f exit; cd work; set +e

@@ -14,9 +14,8 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 
 use crate::metadata;
-use crate::shell::{cargo, run_checked};
+use crate::shell::build_plurix;
 use guest::Cluster;
-use image::Images;
 use scenarios::ALL;
 
 /// Options of `cargo xtask vm`.
@@ -44,27 +43,21 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     let target = metadata(root)?.target_directory.into_std_path_buf();
     let plurix = match &options.plurix {
         Some(path) => path.clone(),
-        None => {
-            let mut build = cargo(root, "build --quiet --workspace --bin plurix");
-            run_checked(&mut build, "plurix could not be built")?;
-            target.join("debug/plurix")
-        }
+        None => build_plurix(root)?,
     };
     let packages = match options.selects("packages") {
         true => crate::dist::build(root)?.to_vec(),
         false => Vec::new(),
     };
-    let images = Images::build(root, &target.join("vm"), &plurix, &packages)?;
+    let images = image::build(root, &target.join("vm"), &plurix, &packages)?;
     if !guest::has_kvm() {
         println!("KVM is not available, so the guests are emulated");
     }
     let mut failed = Vec::new();
     for (name, scenario) in ALL.into_iter().filter(|(name, _)| options.selects(name)) {
         println!("{name}: running");
-        let (start, dir) = (
-            Instant::now(),
-            tempfile::TempDir::with_prefix("plurix-vm-")?,
-        );
+        let start = Instant::now();
+        let dir = tempfile::TempDir::with_prefix("plurix-vm-")?;
         match scenario(&Cluster::new(&images, dir.path())?) {
             Ok(()) => println!("{name}: passed in {} s", start.elapsed().as_secs()),
             Err(error) => {

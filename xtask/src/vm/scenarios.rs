@@ -142,11 +142,8 @@ fn nfs_full(cluster: &Cluster) -> Result<()> {
     })?;
     wait_until("the repeated writes", has_written)?;
     wait_until("the exit", || client.holds("touch stop; test -s exit"))?;
-    client
-        .run(&format!(
-            "cat log; grep -x 0 exit && seq -f %063.0f $(<count) | cmp - {NFS}/new"
-        ))
-        .map(drop)
+    let compare = format!("grep -x 0 exit && seq -f %063.0f $(<count) | cmp - {NFS}/new");
+    client.run(&format!("cat log; {compare}")).map(drop)
 }
 
 /// Under each of Yama's restrictions, `plurix doctor` predicts whether a job works.
@@ -170,9 +167,8 @@ fn ptrace_scope(cluster: &Cluster) -> Result<()> {
 fn no_namespaces(cluster: &Cluster) -> Result<()> {
     let boot = |machine| {
         let [guest] = cluster.boot([machine])?;
-        guest
-            .run_as_root("sysctl -w user.max_user_namespaces=0")
-            .map(|_| guest)
+        guest.run_as_root("sysctl -w user.max_user_namespaces=0")?;
+        anyhow::Ok(guest)
     };
     let guest = boot(HASWELL)?;
     guest.run("plurix doctor | grep user.max_user_namespaces")?;
@@ -198,13 +194,8 @@ fn docker(cluster: &Cluster) -> Result<()> {
         "--rm --user 1000:1000 -v /bin:/bin -v /lib:/lib -v /lib64:/lib64 -v /usr:/usr";
     let docker =
         format!("docker run {MOUNTS} -v /home:/home -w $PWD -e STEPS_CONTROL empty").leak();
-    let job = Job::start_wrapped(
-        &guest,
-        HOME,
-        [docker, "--checkpoint-interval 4s"],
-        "journal",
-    )?;
-    job.roll_back(&guest)?;
+    let options = "--checkpoint-interval 4s";
+    Job::start_with(&guest, HOME, [docker, options], "journal")?.roll_back(&guest)?;
     let doctor = |options: &str| {
         guest.run(&format!(
             "docker run {MOUNTS} -w /tmp {options} empty plurix doctor"
@@ -237,7 +228,7 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     login.run("alignment 300 >/nfs/alignment.fa")?;
     let options = "--hosts node2,node3,node4 --checkpoint-interval 1s";
     let program = "fasttreeMP -nt -log ../progress -out tree /nfs/alignment.fa";
-    let job = Job::start_with(&login, NFS, options, program)?;
+    let job = Job::start_with(&login, NFS, ["", options], program)?;
     job.wait_for(&login, "grep 'Total branch-length' log")?;
     job.wait_for_checkpoint(&login)?;
     let mut survivors = Vec::new();
@@ -295,9 +286,8 @@ fn packages(cluster: &Cluster) -> Result<()> {
     }
     guest.run("plurix doctor")?;
     nbody(&guest, "--stations 2")?;
-    guest
-        .run_as_root("dpkg --remove plurix; test ! -e /usr/bin/plurix")
-        .map(drop)
+    guest.run_as_root("dpkg --remove plurix; test ! -e /usr/bin/plurix")?;
+    Ok(())
 }
 
 /// Exports a directory from `server`, which must be `node1`, and mounts it with default options.
@@ -320,11 +310,8 @@ fn share(server: &Guest, clients: &[&Guest], version: &str) -> Result<()> {
 fn jacobi(guest: &Guest, options: &str) -> Result<()> {
     let run = guest.plurix_run().replace(" run", " demo");
     let run = format!("{run} jacobi {options} --side 128 --iterations 40 --json");
-    guest
-        .run(&format!(
-            "{run} >summary; grep '\"verified\": *true' summary"
-        ))
-        .map(drop)
+    let script = format!("{run} >summary; grep '\"verified\": *true' summary");
+    guest.run(&script).map(drop)
 }
 
 fn nbody(guest: &Guest, options: &str) -> Result<()> {
