@@ -80,8 +80,10 @@ impl Listener {
                 "expected one address, not a list",
             )),
         };
-        let listener = socket.map(|socket| Self { socket });
-        let listener = listener.and_then(|it| it.set_nonblocking().map(|()| it));
+        let listener = socket.map(|socket| Self { socket }).and_then(|listener| {
+            rustix::io::ioctl_fionbio(&listener, true)?;
+            Ok(listener)
+        });
         listener.map_err(|source| ListenError::from_io(address.clone(), source))
     }
 
@@ -143,10 +145,6 @@ impl Listener {
             Err(error) => Err(error),
         }
     }
-
-    fn set_nonblocking(&self) -> io::Result<()> {
-        Ok(rustix::io::ioctl_fionbio(self, true)?)
-    }
 }
 
 impl ListenError {
@@ -194,7 +192,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("thesis");
         std::fs::write(&file, "years of work").unwrap();
-        let socket = dir.path().join("socket");
+        let [socket, orphan] = ["socket", "none/socket"].map(|name| dir.path().join(name));
         let unix_address = |path: &std::path::Path| format!("unix:{}", path.display());
         let listener = Listener::bind(&"127.0.0.1:0".parse().unwrap()).unwrap();
         let port = listener.address().unwrap().to_string();
@@ -206,10 +204,7 @@ mod tests {
             ("192.0.2.1:0".to_owned(), "0.0.0.0"),
             (unix_address(&file), "move the file away"),
             (unix_address(&dir.path().join("x".repeat(200))), "107 bytes"),
-            (
-                unix_address(&dir.path().join("none/socket")),
-                "choose an address",
-            ),
+            (unix_address(&orphan), "choose an address"),
             ("no-such-host.invalid:0".to_owned(), "choose an address"),
         ] {
             let error = Listener::bind(&address.parse().unwrap()).unwrap_err();

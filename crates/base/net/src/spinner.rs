@@ -110,20 +110,16 @@ impl Spinner {
     }
 
     /// Configures the spinner for a server, which requests shorter time slices than its clients.
-    pub fn for_server(self) -> Self {
-        Self {
-            time_slice: SERVER_TIME_SLICE,
-            ..self
-        }
+    pub fn for_server(mut self) -> Self {
+        self.time_slice = SERVER_TIME_SLICE;
+        self
     }
 
     /// Limits the backoff to `max`. Useful for waits that receive many replies, each of which a
     /// wake-up would delay.
-    pub fn with_max_backoff(self, max: Duration) -> Self {
-        Self {
-            max_backoff: max,
-            ..self
-        }
+    pub fn with_max_backoff(mut self, max: Duration) -> Self {
+        self.max_backoff = max;
+        self
     }
 
     /// Returns the time until which to spin in a wait that starts at `begin`, or `begin` itself

@@ -36,9 +36,9 @@ impl FromStr for Link {
         };
         let megabits = [("mbit", 1), ("gbit", 1000)].into_iter().find_map(parse);
         let megabits = megabits.filter(|it| (10..=100_000).contains(it));
+        let expected = "expected 10mbit to 100gbit, optionally followed by -shared";
         Ok(Self {
-            megabits: megabits
-                .ok_or("expected 10mbit to 100gbit, optionally followed by -shared")?,
+            megabits: megabits.ok_or(expected)?,
             is_shared,
         })
     }
@@ -116,10 +116,8 @@ fn add_host(switch: &Namespace, number: usize, link: Option<Link>) -> Result<Nam
     // With ARP on the port, a detached host could still reach the bridge's own address through it.
     switch.run("ip", &format!("link set {port} arp off master bridge0 up"))?;
     host.run("ip", "link set lo up")?;
-    host.run(
-        "ip",
-        &format!("addr add {}/24 dev uplink", Lan::address(number)),
-    )?;
+    let address = Lan::address(number);
+    host.run("ip", &format!("addr add {address}/24 dev uplink"))?;
     host.run("ip", "link set uplink up")?;
     let Some(link) = link else {
         return Ok(host);
@@ -131,10 +129,8 @@ fn add_host(switch: &Namespace, number: usize, link: Option<Link>) -> Result<Nam
         // Each packet passes the medium once before it reaches the bridge, even if it is multicast.
         let redirect = "u32 match u32 0 0 action mirred egress redirect dev medium";
         switch.run("tc", &format!("qdisc add dev {port} ingress"))?;
-        switch.run(
-            "tc",
-            &format!("filter add dev {port} parent ffff: {redirect}"),
-        )?;
+        let filter = format!("filter add dev {port} parent ffff: {redirect}");
+        switch.run("tc", &filter)?;
     } else {
         link.limit(&host, "uplink")?;
         link.limit(switch, &port)?;

@@ -65,9 +65,8 @@ fn available_in(cgroup: &Path) -> Option<u64> {
     let number = |name: &&str| read(name)?.trim().parse::<u64>().ok();
     let limits = ["memory.max", "memory.high", "memory.limit_in_bytes"];
     let limit = (limits.iter().filter_map(number).min()).filter(|it| *it < UNLIMITED)?;
-    let usage = ["memory.current", "memory.usage_in_bytes"]
-        .iter()
-        .find_map(number)?;
+    let usages = ["memory.current", "memory.usage_in_bytes"];
+    let usage = usages.iter().find_map(number)?;
     let statistics = read("memory.stat")?;
     // In cgroup v1, only the totals include the descendants.
     let bytes = |name| field(&statistics, &format!("total_{name}")).or(field(&statistics, name));
@@ -77,9 +76,8 @@ fn available_in(cgroup: &Path) -> Option<u64> {
 
 /// Returns the number that follows `name` at the start of a line.
 fn field(text: &str, name: &str) -> Option<u64> {
-    let rest = text
-        .lines()
-        .find_map(|it| it.strip_prefix(name)?.strip_prefix(' '))?;
+    let mut lines = text.lines();
+    let rest = lines.find_map(|it| it.strip_prefix(name)?.strip_prefix(' '))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
@@ -97,9 +95,8 @@ fn own_cgroups() -> &'static [PathBuf] {
 
 fn cgroups(membership: &str, mountinfo: &str) -> Option<Vec<PathBuf>> {
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
-    let mut entries = membership
-        .lines()
-        .filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let lines = membership.lines();
+    let mut entries = lines.filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let v1 = entries.clone().find(|(names, _)| has_memory(names));
     let (_, path) = v1.or_else(|| entries.find(|(names, _)| names.is_empty()))?;
     mountinfo.lines().find_map(|line| {
@@ -190,10 +187,8 @@ mod tests {
             };
             std::fs::write(job.join(usage), "199999000\n").unwrap();
             std::fs::write(job.join("memory.stat"), statistics).unwrap();
-            assert_eq!(
-                (available_in(&job), available_in(&step)),
-                (Some(1005), None)
-            );
+            assert_eq!(available_in(&job), Some(1005));
+            assert_eq!(available_in(&step), None);
         }
     }
 }

@@ -60,15 +60,12 @@ impl DeferredFree {
 /// Returns whether only one host can mount a file system of this kind.
 #[must_use]
 pub fn is_local_file_system(file_system: &StatFs) -> bool {
-    use libc::{
-        BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC,
-    };
-    matches!(
-        file_system.f_type,
-        BTRFS_SUPER_MAGIC
-            | EXT4_SUPER_MAGIC
-            | OVERLAYFS_SUPER_MAGIC
-            | TMPFS_MAGIC
-            | XFS_SUPER_MAGIC
-    )
+    let local = [
+        libc::BTRFS_SUPER_MAGIC,
+        libc::EXT4_SUPER_MAGIC,
+        libc::OVERLAYFS_SUPER_MAGIC,
+        libc::TMPFS_MAGIC,
+        libc::XFS_SUPER_MAGIC,
+    ];
+    local.contains(&file_system.f_type)
 }

@@ -42,10 +42,8 @@ impl MappedFile {
         }
         // The cast is lossless: `mapping` only compiles for 64-bit targets.
         let mapping = Mapping::file(&file, length as usize).map_err(to_error)?;
-        Ok(Self {
-            mapping,
-            file: Arc::new(file),
-        })
+        let file = Arc::new(file);
+        Ok(Self { mapping, file })
     }
 
     /// Returns the underlying file, for example to sync it from another thread.
@@ -76,10 +74,8 @@ impl MappedFile {
     /// # Panics
     /// If `at` is not a multiple of 8 or the range is out of bounds.
     pub fn publish_u64(&mut self, at: u64, value: u64) {
-        assert!(
-            at.is_multiple_of(8),
-            "an atomic store requires an aligned offset"
-        );
+        let is_aligned = at.is_multiple_of(8);
+        assert!(is_aligned, "an atomic store requires an aligned offset");
         let start = self.checked_offset(at, 8);
         let word = self.mapping.pointer(start).cast::<u64>();
         // SAFETY: the word is in bounds and 8-byte aligned, because the mapping is page-aligned.

@@ -71,10 +71,8 @@ pub fn secure_dir(path: &Path) -> io::Result<()> {
     // A directory such as /tmp is shared on purpose.
     let is_public = Mode::from_raw_mode(found.mode()).contains(Mode::SVTX) && !is_empty;
     if is_public || found.uid() != geteuid().as_raw() {
-        return Err(refuse(
-            path,
-            "is shared with other users; use a subdirectory",
-        ));
+        let problem = "is shared with other users; use a subdirectory";
+        return Err(refuse(path, problem));
     }
     fs::set_permissions(path, Permissions::from_mode(found.mode() & !revoked))?;
     // Another user may have added an entry since the first check.

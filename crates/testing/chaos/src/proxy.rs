@@ -113,10 +113,9 @@ fn copy(mut from: TcpStream, mut to: TcpStream, direction: Direction, state: &Mu
     let mut buffer = vec![0; 64 << 10];
     loop {
         let count = match from.read(&mut buffer) {
-            Ok(0) => break,
-            Ok(count) => count,
+            Ok(count @ 1..) => count,
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            Err(_) => break,
+            _ => break,
         };
         let is_affected = |by| by == direction || by == Direction::Both;
         let discarded = loop {

@@ -39,12 +39,11 @@ impl WalArchive {
         };
         for entry in segments {
             let entry = entry?;
+            let path = entry.path();
             match self.link_segment(&entry) {
                 // The segment was just deleted. An earlier call has archived it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => {
-                    result.with_context(|| format!("failed to archive {:?}", entry.path()))?
-                }
+                result => result.with_context(|| format!("failed to archive {path:?}"))?,
             }
         }
         Ok(())

@@ -89,10 +89,8 @@ fn messages_of_all_sizes_arrive_whole_and_in_order() {
     let sizes = [0, 1, 100, 4096, READ_BYTES, 3 * READ_BYTES, 5 << 20, 7];
     for transport in TRANSPORTS {
         let (mut from, mut to) = pair(10 << 20, transport);
-        let sent: Vec<_> = (0u8..)
-            .zip(sizes)
-            .map(|(value, size)| TestMessage(vec![value; size]))
-            .collect();
+        let message = |(value, size)| TestMessage(vec![value; size]);
+        let sent = Vec::from_iter((0u8..).zip(sizes).map(message));
         sent.iter().for_each(|message| from.queue(message).unwrap());
         assert_eq!(pump(&mut from, &mut to, sent.len()), sent);
     }

@@ -122,6 +122,19 @@ impl ConnectError {
             _ => false,
         }
     }
+
+    fn rejected(address: &Address, reason: Rejection) -> Self {
+        let address = address.clone();
+        Self::Rejected { address, reason }
+    }
+
+    fn from_net_error(address: &Address, source: NetError) -> Self {
+        let address = address.clone();
+        match source {
+            NetError::Tls(source) => Self::Tls { address, source },
+            source => Self::HandshakeFailed { address, source },
+        }
+    }
 }
 
 /// Client-side parameters of a connection attempt.
@@ -228,21 +241,6 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
         }
     }
     Err(unreachable(last_error))
-}
-
-impl ConnectError {
-    fn rejected(address: &Address, reason: Rejection) -> Self {
-        let address = address.clone();
-        Self::Rejected { address, reason }
-    }
-
-    fn from_net_error(address: &Address, source: NetError) -> Self {
-        let address = address.clone();
-        match source {
-            NetError::Tls(source) => Self::Tls { address, source },
-            source => Self::HandshakeFailed { address, source },
-        }
-    }
 }
 
 fn client_handshake(

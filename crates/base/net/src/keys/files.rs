@@ -9,7 +9,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -21,11 +21,10 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Reads a key file of at most `MAX_FILE_BYTES`.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, KeysError> {
+    let too_large = "the file is too large for a key or certificate";
     let read = fs::metadata(path).and_then(|found| match found.len() <= MAX_FILE_BYTES {
         true => fs::read(path),
-        false => Err(io::Error::other(
-            "the file is too large for a key or certificate",
-        )),
+        false => Err(io::Error::other(too_large)),
     });
     read.map_err(|source| KeysError::Unreadable {
         path: path.to_owned(),
@@ -71,9 +70,7 @@ pub(super) fn write_all(
 ) -> Result<(), KeysError> {
     let is_unchanged = |path: &Path, bytes: &[u8]| fs::read(path).is_ok_and(|found| found == bytes);
     let paths = files.iter().map(|(name, bytes)| (dir.join(name), *bytes));
-    let new: Vec<(PathBuf, &[u8])> = paths
-        .filter(|(path, bytes)| !is_unchanged(path, bytes))
-        .collect();
+    let new = Vec::from_iter(paths.filter(|(path, bytes)| !is_unchanged(path, bytes)));
     if let Some((path, _)) = new.iter().find(|(path, _)| path.symlink_metadata().is_ok())
         && !replace
     {
@@ -110,8 +107,6 @@ fn write_atomically(path: &Path, bytes: &[u8], replace: bool) -> io::Result<()> 
 }
 
 fn unwritable(path: &Path, source: io::Error) -> KeysError {
-    KeysError::Unwritable {
-        path: path.to_owned(),
-        source,
-    }
+    let path = path.to_owned();
+    KeysError::Unwritable { path, source }
 }

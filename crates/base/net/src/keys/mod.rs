@@ -74,10 +74,9 @@ impl Keys {
         let [authority, machine, key] =
             [CA_CERT_FILE, MACHINE_CERT_FILE, MACHINE_KEY_FILE].map(|name| dir.join(name));
         let mut roots = RootCertStore::empty();
+        let bad_authority = |error: &dyn fmt::Display| KeysError::malformed(&authority, error);
         for certificate in files::certificates(&authority)? {
-            roots
-                .add(certificate)
-                .map_err(|error| KeysError::malformed(&authority, error))?;
+            roots.add(certificate).map_err(|it| bad_authority(&it))?;
         }
         let chain = files::certificates(&machine)?;
         let certificate = Certificate::from_der(&chain[0])
@@ -89,9 +88,7 @@ impl Keys {
         let provider = Arc::new(provider());
         let trusted = Arc::new(roots.clone());
         let verifier = WebPkiClientVerifier::builder_with_provider(trusted, Arc::clone(&provider));
-        let verifier = verifier
-            .build()
-            .map_err(|error| KeysError::malformed(&authority, error))?;
+        let verifier = verifier.build().map_err(|it| bad_authority(&it))?;
         verifier
             .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
             .map_err(|error| verification_error(&machine, &authority, &certificate, error))?;

@@ -111,10 +111,8 @@ impl Session {
     /// Returns the channel binding. Fails until the TLS handshake is complete.
     pub(crate) fn channel_binding(&self) -> Result<ChannelBinding, TlsError> {
         let (output, label) = (ChannelBinding::default(), CHANNEL_BINDING_LABEL);
-        let exported = self
-            .session
-            .export_keying_material(output, label, Some(b""));
-        Ok(exported?)
+        let session = &self.session;
+        Ok(session.export_keying_material(output, label, Some(b""))?)
     }
 
     /// Reads from the socket and decrypts to `into`. Returns the number of plaintext bytes, which

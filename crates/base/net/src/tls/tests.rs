@@ -24,14 +24,10 @@ use crate::{Address, Credentials, Secret};
 macro_rules! assert_tls_error {
     ($error:expr, $reason:pat) => {
         let error = &$error;
-        let is_expected = matches!(
-            error,
-            ConnectError::Tls {
-                source: $reason,
-                ..
-            }
-        );
-        assert!(is_expected, "{error:?}");
+        let ConnectError::Tls { source, .. } = error else {
+            panic!("{error:?}")
+        };
+        assert_matches!(source, $reason);
         assert!(!error.is_transient() && error.may_be_forged());
     };
 }
@@ -361,10 +357,8 @@ fn bit_flips_fail_the_handshake() {
             relay(&client, &server, flip(!from_server), flip(from_server));
         });
         let error = connect_as(&address, &client).unwrap_err();
-        let is_clear = matches!(
-            error,
-            ConnectError::Tls { .. } | ConnectError::Rejected { .. }
-        );
+        use ConnectError::{Rejected, Tls};
+        let is_clear = matches!(error, Tls { .. } | Rejected { .. });
         assert!(is_clear, "{at} {from_server}: {error:?}");
         assert!(!matches!(served.join().unwrap(), Ok(Progress::Accepted)));
         proxy.join().unwrap();

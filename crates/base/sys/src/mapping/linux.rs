@@ -2,7 +2,6 @@
 //! memory shared between processes uses sealed memfds.
 
 use std::ffi::c_void;
-use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
@@ -44,12 +43,11 @@ pub(super) struct Heap {
 pub(super) fn heap(bytes: usize) -> io::Result<Heap> {
     let is_strict = std::fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|it| it == b"2\n");
     let private = (!is_strict).then(|| anonymous(bytes, read_write(), MapFlags::empty()).ok());
-    let (mapped, is_anonymous) = match private.flatten() {
-        Some(mapped) => (advise_pages(&mapped).map(|()| mapped)?, true),
-        None => (
-            map_pages(&memfd("plurix-heap", bytes)?, bytes, read_write())?,
-            false,
-        ),
+    let private = private.flatten();
+    let is_anonymous = private.is_some();
+    let mapped = match private {
+        Some(mapped) => advise_pages(&mapped).map(|()| mapped)?,
+        None => map_pages(&memfd("plurix-heap", bytes)?, bytes, read_write())?,
     };
     Ok(Heap {
         mapped,
@@ -152,7 +150,7 @@ pub(super) fn table(bytes: usize) -> io::Result<Mapped> {
 }
 
 /// Creates a shared mapping of the first `bytes` of `file`.
-pub(super) fn file(file: &File, bytes: usize) -> io::Result<Mapped> {
+pub(super) fn file(file: impl AsFd, bytes: usize) -> io::Result<Mapped> {
     let mapped = map(file, bytes, read_write(), MapFlags::SHARED)?;
     mapped.advise(Advice::LinuxDontFork)?;
     Ok(mapped)
@@ -161,8 +159,7 @@ pub(super) fn file(file: &File, bytes: usize) -> io::Result<Mapped> {
 /// Maps a memfd that was created by [`sealed_memfd`], after checking its seals and size.
 pub(super) fn open_shared(memory: &OwnedFd, bytes: usize) -> io::Result<Mapped> {
     check_sealed_size(memory, bytes)?;
-    let mapped = map(memory, bytes, read_write(), MapFlags::SHARED)?;
-    mapped.advise(Advice::LinuxDontFork)?;
+    let mapped = file(memory, bytes)?;
     mapped.advise(Advice::LinuxDontDump)?;
     Ok(mapped)
 }

@@ -139,16 +139,12 @@ impl Mapping {
     /// If the range is out of bounds.
     #[inline]
     pub unsafe fn store(&self, at: usize, bytes: &[u8]) {
-        assert!(
-            self.contains(at, bytes.len()),
-            "store is out of bounds of the mapping"
-        );
+        let is_inside = self.contains(at, bytes.len());
+        assert!(is_inside, "store is out of bounds of the mapping");
+        let to = self.pointer(at);
         // SAFETY: the assertion checked the bounds. The caller guarantees that the range is not
         // referenced and does not overlap `bytes`.
-        unsafe {
-            self.pointer(at)
-                .copy_from_nonoverlapping(bytes.as_ptr(), bytes.len())
-        }
+        unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) }
     }
 
     /// Returns a reference to the `N` bytes at offset `at`.

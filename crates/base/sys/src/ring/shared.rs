@@ -41,9 +41,8 @@ impl Shared {
     }
 
     pub(super) fn open(descriptor: &OwnedFd) -> Result<Self, Error> {
-        Ok(Self(
-            Mapping::open_shared(descriptor, BYTES).map_err(share_error)?,
-        ))
+        let mapping = Mapping::open_shared(descriptor, BYTES).map_err(share_error)?;
+        Ok(Self(mapping))
     }
 
     /// Creates both sides in this process, using a real memfd where available.
@@ -100,8 +99,6 @@ impl Shared {
 }
 
 fn share_error(source: std::io::Error) -> Error {
-    Error::Share {
-        bytes: BYTES as u64,
-        source,
-    }
+    let bytes = BYTES as u64;
+    Error::Share { bytes, source }
 }

@@ -82,13 +82,12 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
             writers.insert((*list, *value), index);
         }
     }
-    let seen: BTreeSet<_> = orders
-        .iter()
-        .flat_map(|(list, values)| values.iter().map(|value| (*list, *value)))
-        .collect();
-    for (list, value) in &seen {
-        require!(
-            writers.contains_key(&(*list, *value)),
+    let mut seen = BTreeSet::new();
+    for (list, values) in &orders {
+        seen.extend(values.iter().map(|value| (*list, *value)));
+    }
+    if let Some((list, value)) = seen.iter().find(|it| !writers.contains_key(*it)) {
+        fail!(
             ORACLE,
             "list {list} contains {value:x}, which was never appended"
         );
