@@ -7,9 +7,9 @@ mod common;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use plurix::{Cluster, ClusterOptions, Error, ErrorKind, Station};
+use plurix::{Error, ErrorKind, Station};
 
-use common::{in_parallel, increment, read, run, stations, word};
+use common::{in_parallel, increment, read, run, stations, stations_with, word};
 
 const CACHE_LINES: u64 = 256;
 
@@ -29,13 +29,10 @@ fn increment_all(station: &mut Station) -> Result<u64, Error> {
 /// Runs `work` on the first station while all others commit short conflicting transactions. Returns
 /// the result and the number of short commits.
 fn with_short_writers<R: Send>(
-    cluster: &mut Cluster,
+    [slow, quick @ ..]: &mut [Station; 3],
     work: impl FnOnce(&mut Station) -> R + Send,
 ) -> (R, u64) {
     let done = AtomicBool::new(false);
-    let [slow, quick @ ..] = cluster.stations() else {
-        unreachable!()
-    };
     std::thread::scope(|scope| {
         let write_until_done = |mut line: u64, station: &mut Station| {
             let mut count = 0;
@@ -55,25 +52,24 @@ fn with_short_writers<R: Send>(
 
 #[test]
 fn long_writer_is_not_starved_by_short_writers() {
-    let mut cluster = Cluster::local(3).unwrap();
-    let (changed, quick) = with_short_writers(&mut cluster, |station| {
+    let (all, _) = &mut stations();
+    let (changed, quick) = with_short_writers(all, |station| {
         for _ in 0..5 {
             increment_all(station).unwrap();
         }
         station.statistics().commits
     });
     assert!(changed >= 5);
-    let station = &mut cluster.stations()[0];
+    let station = &mut all[0];
     let sum: u64 = (0..CACHE_LINES).map(|line| read(station, word(line))).sum();
     assert_eq!(sum, 5 * CACHE_LINES + quick, "an increment was lost");
 }
 
 #[test]
 fn transaction_exceeding_token_max_fails() {
-    let mut options = ClusterOptions::new(3);
-    options.server.token_lease_max = Duration::from_micros(100);
-    let mut cluster = Cluster::start(options).unwrap();
-    let (result, quick) = with_short_writers(&mut cluster, increment_all);
+    let lease = Duration::from_micros(100);
+    let (all, _) = &mut stations_with(|it| it.server.token_lease_max = lease);
+    let (result, quick) = with_short_writers(all, increment_all);
     let error = result.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::TooLong { tries: 4, .. }));
     assert!(error.to_string().contains("--token-max"), "{error}");

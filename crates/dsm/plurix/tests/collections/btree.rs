@@ -48,10 +48,9 @@ fn check_range<V: Value>(
     }
     let mut expected = model.range((from, to));
     for index in 0u32.. {
-        let (entry, wanted) = if sides.rotate_left(index) & 1 == 0 {
-            (found.next(), expected.next())
-        } else {
-            (found.next_back(), expected.next_back())
+        let (entry, wanted) = match sides.rotate_left(index) & 1 {
+            0 => (found.next(), expected.next()),
+            _ => (found.next_back(), expected.next_back()),
         };
         assert_eq!(entry.transpose()?, wanted);
         if wanted.is_none() {
@@ -121,12 +120,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn btree_map_matches_model(programs in programs(any::<Op>(), 40)) {
+    fn maps_of_small_and_large_values_match_model(programs in programs(any::<Op>(), 40)) {
         check::<u64>(&programs);
-    }
-
-    #[test]
-    fn btree_map_with_large_values_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<[u64; 40]>(&programs);
     }
 }

@@ -3,7 +3,7 @@
 use plurix::collections::HeapCell;
 
 use super::stations;
-use crate::common::{assert_no_leak, in_parallel, run};
+use crate::common::{assert_no_leak, in_parallel, run, run_latest};
 
 #[test]
 fn blind_writes_to_a_cell_do_not_conflict() {
@@ -17,8 +17,7 @@ fn blind_writes_to_a_cell_do_not_conflict() {
         assert_eq!(station.statistics().restarts, before);
     });
     let station = &mut pair[0];
-    station.latest().unwrap();
-    run(station, |tx| {
+    run_latest(station, |tx| {
         assert_eq!(cell.swap(tx, [1; 8])?, [199; 8]);
         cell.update(tx, |value| value[0] = 5)?;
         assert_eq!(cell.get(tx)?[..2], [5, 1]);

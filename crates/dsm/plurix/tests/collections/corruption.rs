@@ -1,11 +1,12 @@
 //! Corrupted headers, directories, nodes and segments must produce a typed error, never a panic or
 //! an infinite loop.
 
+use plurix::ErrorKind::{Corrupt, LayoutMismatch};
 use plurix::collections::{HeapBTreeMap, HeapMap, HeapQueue, HeapVec};
 use plurix::{ErrorKind, Ptr, Result, Station, Transaction};
 use proptest::prelude::*;
 
-use super::{is_corrupt, is_layout_mismatch, stations};
+use super::stations;
 use crate::common::{assert_error, run, run_and_abort};
 
 /// Number of keys in the hash map, enough to grow its root directory to the maximum size.
@@ -124,7 +125,7 @@ fn structure_offsets(tx: &Transaction<'_>, fixture: Fixture) -> Result<[u64; 11]
 #[test]
 fn wrong_type_or_destroyed_collection_is_rejected() {
     let ([station], _) = &mut stations();
-    let assert_rejected = |result: Result<()>| assert!(is_layout_mismatch(&result.unwrap_err()));
+    let assert_rejected = |result: Result<()>| assert_error!(result, LayoutMismatch { .. });
     run(station, |tx| {
         let fixture = create_fixture(tx)?;
         let other = HeapVec::<u32>::from_ptr(Ptr::at(fixture.vec.as_ptr().offset()));
@@ -161,9 +162,8 @@ fn cyclic_directory_is_reported_as_corrupt() {
         let slots = Ptr::<[u64]>::slice_at(root & !63, 4096);
         for link in [root, (root & !63) + 60] {
             tx.get_mut(slots)?.fill(link);
-            assert!(is_corrupt(&map.get(tx, 1).unwrap_err()));
-            let last = map.iter(tx)?.last();
-            assert!(last.is_some_and(|last| is_corrupt(&last.unwrap_err())));
+            assert_error!(map.get(tx, 1), Corrupt { .. });
+            assert_error!(map.iter(tx)?.last().unwrap(), Corrupt { .. });
         }
         // Build a chain of directory nodes that has no leaves. Iteration must report corruption.
         let mut below = 0;
@@ -172,8 +172,8 @@ fn cyclic_directory_is_reported_as_corrupt() {
             below = node.offset() + 61;
         }
         tx.get_mut(slots)?.fill(below);
-        assert!(is_corrupt(&map.iter(tx)?.next().unwrap().unwrap_err()));
-        assert!(is_corrupt(&map.clear(tx).unwrap_err()));
+        assert_error!(map.iter(tx)?.next().unwrap(), Corrupt { .. });
+        assert_error!(map.clear(tx), Corrupt { .. });
         Ok(())
     });
 }
@@ -212,7 +212,7 @@ proptest! {
         for kind in run_operations(station, fixture) {
             prop_assert!(is_success(&kind) || matches!(
                 kind,
-                ErrorKind::Corrupt { .. } | ErrorKind::LayoutMismatch { .. }
+                Corrupt { .. } | LayoutMismatch { .. }
                     | ErrorKind::OutOfMemory { .. } | ErrorKind::TooLarge { .. }
             ), "{kind}");
         }

@@ -1,11 +1,11 @@
 //! Tests that concurrent additions to a `Counter` do not conflict and sum correctly.
 
-use plurix::Transaction;
 use plurix::collections::Counter;
+use plurix::{ErrorKind, Transaction};
 use proptest::prelude::*;
 
-use super::{compare_with_model, is_layout_mismatch, programs, stations};
-use crate::common::{assert_no_leak, in_parallel, run};
+use super::{compare_with_model, programs, stations};
+use crate::common::{assert_error, assert_no_leak, in_parallel, run, run_latest};
 
 #[test]
 fn stations_add_without_a_conflict() {
@@ -20,16 +20,15 @@ fn stations_add_without_a_conflict() {
         assert_eq!(station.statistics().restarts, before);
     });
     let station = &mut all[1];
-    station.latest().unwrap();
-    assert_eq!(run(station, |tx| counter.get(tx)), 900);
+    assert_eq!(run_latest(station, |tx| counter.get(tx)), 900);
     run(station, |tx| {
         counter.reset(tx)?;
         assert_eq!(counter.get(tx)?, 0);
         tx.remove_root("counter")?;
         counter.destroy(tx)
     });
-    let error = station.transaction(|tx| counter.get(tx)).unwrap_err();
-    assert!(is_layout_mismatch(&error), "{error}");
+    let destroyed = station.transaction(|tx| counter.get(tx));
+    assert_error!(destroyed, ErrorKind::LayoutMismatch { .. });
     assert_no_leak(station);
 }
 

@@ -19,10 +19,10 @@ mod vec;
 use std::fmt::Debug;
 
 use plurix::collections::Collection;
-use plurix::{Cluster, Error, ErrorKind, Plain, Result, Station, Transaction};
+use plurix::{Cluster, ErrorKind, Plain, Result, Station, Transaction};
 use proptest::prelude::*;
 
-use common::{assert_error, assert_no_leak, run};
+use common::{assert_error, assert_no_leak, check_heap, run};
 
 /// Starts a cluster with `N` stations and a 16 MiB heap.
 fn stations<const N: usize>() -> ([Station; N], Cluster) {
@@ -96,11 +96,10 @@ fn compare_with_model<C: Collection, S, M: Clone + Default>(
                 apply(tx, collection, &mut after, each)?;
             }
             check(tx, collection, &after)?;
-            if *commits {
-                Ok(after)
-            } else {
-                Err(tx.abort("intentional abort"))
+            if !commits {
+                return Err(tx.abort("intentional abort"));
             }
+            Ok(after)
         });
         match result {
             Ok(after) => model = after,
@@ -108,19 +107,10 @@ fn compare_with_model<C: Collection, S, M: Clone + Default>(
         }
     }
     let station = &mut all[1];
-    station.latest().unwrap();
-    station.check_heap().unwrap();
+    check_heap(station);
     run(station, |tx| {
         check(tx, collection, &model)?;
         collection.destroy(tx)
     });
     assert_no_leak(station);
-}
-
-fn is_corrupt(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Corrupt { .. })
-}
-
-fn is_layout_mismatch(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::LayoutMismatch { .. })
 }

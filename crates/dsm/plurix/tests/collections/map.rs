@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use plurix::ErrorKind::LayoutMismatch;
 use plurix::collections::{HeapMap, HeapStr, Key};
 use plurix::{Ptr, Result, Transaction};
 use proptest::prelude::*;
 
-use super::{Op, Value, compare_with_model, in_new_heap, is_layout_mismatch, programs, stations};
-use crate::common::{assert_no_leak, in_parallel, run};
+use super::{Op, Value, compare_with_model, in_new_heap, programs, stations};
+use crate::common::{assert_error, assert_no_leak, in_parallel, run, run_latest};
 
 /// A key type that converts to and from a number.
 trait TestKey: Key {
@@ -133,12 +134,11 @@ fn removing_all_keys_frees_the_leaves() {
     let full = station.check_heap().unwrap().usage.allocated_bytes;
     assert!(full < 100_000 * 34, "{full} bytes for 1.6 MB");
     for first in (0..100_000).step_by(10_000) {
-        let keys = first..first + 10_000;
         run(station, |tx| {
-            keys.clone().try_for_each(|key| {
+            for key in first..first + 10_000 {
                 assert_eq!(map.remove(tx, key)?, Some(key));
-                Ok(())
-            })
+            }
+            Ok(())
         });
     }
     // Only the header, the length counter and the root directory remain.
@@ -173,12 +173,12 @@ fn map_with_wrong_types_is_rejected() {
         let map = tx.named::<HeapMap<u32, u64>>("map")?;
         assert_eq!(tx.named::<HeapMap<u32, u64>>("map")?, map);
         let reopened = tx.named::<HeapMap<u64, u64>>("map");
-        assert!(is_layout_mismatch(&reopened.unwrap_err()));
+        assert_error!(reopened, LayoutMismatch { .. });
         let other = HeapMap::<u64, u64>::from_ptr(Ptr::at(map.as_ptr().offset()));
-        assert!(is_layout_mismatch(&other.get(tx, 1).unwrap_err()));
-        assert!(is_layout_mismatch(&other.insert(tx, 1, 1).unwrap_err()));
+        assert_error!(other.get(tx, 1), LayoutMismatch { .. });
+        assert_error!(other.insert(tx, 1, 1), LayoutMismatch { .. });
         map.destroy(tx)?;
-        assert!(is_layout_mismatch(&map.len(tx).unwrap_err()));
+        assert_error!(map.len(tx), LayoutMismatch { .. });
         tx.remove_root("map")
     });
 }
@@ -194,8 +194,7 @@ fn stations_that_insert_and_update_different_keys_rarely_conflict() {
     for station in all.iter_mut() {
         // Allocate once before measuring conflicts, because a station's first allocation takes
         // pages from the shared allocator and would conflict with the other stations.
-        station.latest().unwrap();
-        run(station, |tx| tx.alloc([0u64; 56]));
+        run_latest(station, |tx| tx.alloc([0u64; 56]));
     }
     let restarts = in_parallel(all, |number, station| {
         let before = station.statistics();

@@ -47,15 +47,6 @@ impl OrderedKey for Boxed {
     }
 }
 
-fn contents(tx: &Transaction<'_>, map: HeapBTreeMap<Boxed, u64>) -> Result<BTreeMap<u64, u64>> {
-    map.iter(tx)?
-        .map(|entry| {
-            let (key, value) = entry?;
-            Ok((*tx.get(key.0)?, *value))
-        })
-        .collect()
-}
-
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
@@ -78,7 +69,9 @@ proptest! {
             Ok(())
         };
         compare_with_model(&programs, step, |tx, map, model| {
-            assert_eq!(&contents(tx, map)?, model);
+            let read = |(key, value): (&Boxed, &u64)| Ok((*tx.get(key.0)?, *value));
+            let contents = map.iter(tx)?.map(|entry| entry.and_then(read));
+            assert_eq!(&contents.collect::<Result<BTreeMap<_, _>>>()?, model);
             Ok(())
         });
     }

@@ -54,17 +54,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn queue_matches_model(programs in programs(any::<Op>(), 40)) {
+    fn queues_of_small_large_and_aligned_values_match_model(programs in programs(any::<Op>(), 40)) {
         check::<u64>(&programs);
-    }
-
-    #[test]
-    fn queue_of_large_values_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<[u64; 40]>(&programs);
-    }
-
-    #[test]
-    fn queue_of_aligned_values_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<u128>(&programs);
     }
 }

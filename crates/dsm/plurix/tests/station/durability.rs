@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use plurix::{Cluster, ClusterOptions, Durability, ErrorKind, Station};
+use plurix::{Durability, ErrorKind, Station};
 use plurix_wire::CommitNumber;
 
-use crate::common::{assert_error, in_parallel, run, stations, word};
+use crate::common::{assert_error, in_parallel, run, stations, stations_with, word};
 
 fn commit(station: &mut Station, value: u64) -> CommitNumber {
     run(station, |tx| tx.set(word(0), value));
@@ -38,10 +38,7 @@ fn stations_wait_for_durability_concurrently() {
 
 #[test]
 fn durable_mode_commit_is_durable_when_acknowledged() {
-    let mut options = ClusterOptions::new(1);
-    options.server.durability = Durability::Durable;
-    let mut cluster = Cluster::start(options).unwrap();
-    let station = &mut cluster.stations()[0];
+    let ([station], _) = &mut stations_with(|it| it.server.durability = Durability::Durable);
     let number = commit(station, 1);
     assert!(station.durable() >= number);
     assert!(station.wait_durable(number, Some(Duration::ZERO)).unwrap());

@@ -1,9 +1,9 @@
 //! Tests of the optional per-transaction guarantees `Transaction::latest` and
 //! `Transaction::durable`.
 
-use plurix::{Cluster, ClusterOptions, Durability};
+use plurix::Durability;
 
-use crate::common::{read, run, stations, word};
+use crate::common::{read, run, stations, stations_with, word};
 
 #[test]
 fn latest_before_any_read_needs_no_restart() {
@@ -59,10 +59,7 @@ fn writes_before_latest_are_not_lost() {
 #[test]
 fn durable_transaction_returns_after_its_commit_is_on_disk() {
     for durability in [Durability::Memory, Durability::Durable] {
-        let mut options = ClusterOptions::new(2);
-        options.server.durability = durability;
-        let mut cluster = Cluster::start(options).unwrap();
-        let [first, second]: &mut [_; 2] = cluster.stations().try_into().unwrap();
+        let ([first, second], _) = &mut stations_with(|it| it.server.durability = durability);
         for value in 0..20 {
             run(first, |tx| {
                 tx.durable();

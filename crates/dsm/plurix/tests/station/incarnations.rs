@@ -4,14 +4,13 @@ use std::thread;
 
 use plurix::{
     CheckpointOptions, CheckpointStrategy, Cluster, ClusterOptions, Coherence, ErrorKind,
-    Incarnation, Result, Station,
+    Incarnation, Result, Station, Transaction,
 };
 
-use crate::common::{read, run, stations};
+use crate::common::{read, run, run_latest, stations};
 
 fn sees_alive(station: &mut Station, incarnation: Incarnation) -> bool {
-    station.latest().unwrap();
-    run(station, |tx| Ok(tx.is_alive(incarnation)))
+    run_latest(station, |tx| Ok(tx.is_alive(incarnation)))
 }
 
 #[test]
@@ -43,16 +42,13 @@ fn observing_a_failure_implies_seeing_all_its_commits() {
         }
         Ok(200)
     });
-    let observe =
-        |tx: &mut plurix::Transaction<'_>| Ok((tx.is_alive(incarnation), *tx.get(counter)?));
-    loop {
-        station.latest().unwrap();
-        let (is_alive, count) = run(station, observe);
-        if !is_alive {
-            assert_eq!(count, 200);
-            break;
+    let observe = |tx: &mut Transaction<'_>| Ok((tx.is_alive(incarnation), *tx.get(counter)?));
+    let count = loop {
+        if let (false, count) = run_latest(station, observe) {
+            break count;
         }
-    }
+    };
+    assert_eq!(count, 200);
     assert_eq!(writer.join().unwrap().unwrap(), 200);
 }
 

@@ -8,7 +8,7 @@ use plurix::outbox::{Delivery, Entry, Journal, Sink};
 use plurix::{ErrorKind, Result, Station};
 use proptest::prelude::*;
 
-use crate::common::{assert_error, run, run_and_abort, stations};
+use crate::common::{assert_error, check_heap, run, run_and_abort, stations};
 
 const NAME: &str = "receipts";
 
@@ -63,16 +63,14 @@ fn concurrent_pushes_are_delivered_in_order_without_gaps() {
         }
         assert!(numbers(&received).into_iter().eq(1..=count));
         for index in 0..3 {
-            let own = received
-                .iter()
-                .filter_map(|(_, content)| content.strip_prefix(&format!("{index} ")));
+            let prefix = format!("{index} ");
+            let own = received.iter().filter_map(|it| it.1.strip_prefix(&prefix));
             let expected = (0..ENTRIES_PER_STATION).map(|sequence| sequence.to_string());
             assert!(own.eq(expected), "entries are not in push order");
         }
     });
     // The pushers allocated concurrently with the deliverer's frees, so check the allocator.
-    pushers[0].latest().unwrap();
-    pushers[0].check_heap().unwrap();
+    check_heap(&mut pushers[0]);
 }
 
 #[test]
@@ -217,17 +215,15 @@ struct LimitedSink {
 
 impl Sink for LimitedSink {
     fn last_number(&self) -> u64 {
-        if self.tracks_last_number {
-            self.last_number
-        } else {
-            0
-        }
+        self.last_number
     }
 
     fn accept(&mut self, entry: &Entry) -> io::Result<()> {
         let remaining = self.remaining.checked_sub(1);
         self.remaining = remaining.ok_or_else(|| io::Error::other("full"))?;
-        self.last_number = entry.number;
+        if self.tracks_last_number {
+            self.last_number = entry.number;
+        }
         self.accepted.push((entry.number, entry.content.clone()));
         Ok(())
     }
@@ -298,7 +294,6 @@ proptest! {
                 }
             }
         }
-        station.latest().unwrap();
-        station.check_heap().unwrap();
+        check_heap(station);
     }
 }

@@ -16,7 +16,6 @@ fn balances(tx: &Transaction<'_>) -> Result<Vec<u64>> {
     accounts.map(|account| tx.get(account).copied()).collect()
 }
 
-/// Returns a pseudo-random account index.
 fn random_account(state: &mut u64) -> u64 {
     (next_random(state) >> 33) % ACCOUNTS
 }

@@ -48,10 +48,8 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
         panic!("expected a Welcome message")
     };
     for range in written {
-        let fetch = Request::Fetch {
-            range,
-            snapshot: welcome.through,
-        };
+        let snapshot = welcome.through;
+        let fetch = Request::Fetch { range, snapshot };
         slow_peer.queue(&request(&welcome, fetch)).unwrap();
     }
     assert!(slow_peer.flush().unwrap());
@@ -63,10 +61,7 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
     let sender =
         std::thread::spawn(move || send_repeatedly(TcpStream::from(send_socket), &heartbeat));
     stop.stop();
-    let mut last = None;
-    while let Some(message) = next_message(&mut slow_peer) {
-        last = Some(message);
-    }
+    let last = std::iter::from_fn(|| next_message(&mut slow_peer)).last();
     let shutting_down = ToStation::Rejected(SessionRejection::ShuttingDown);
     assert_eq!(last, Some(shutting_down));
     // The server may already have closed the connection.
@@ -82,8 +77,7 @@ fn write_pages(address: &Address) -> Vec<PageRange> {
     let mut write = || {
         let written = station.transaction(|tx| tx.alloc_slice_from(&bytes));
         let first = PageNumber((written.unwrap().offset() / 4096) as u32);
-        let count = PAGES_PER_FETCH;
-        PageRange { first, count }
+        PageRange::new(first, PAGES_PER_FETCH)
     };
     (0..FETCHES).map(|_| write()).collect()
 }

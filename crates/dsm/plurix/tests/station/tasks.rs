@@ -5,7 +5,7 @@ use std::thread;
 use plurix::task::{Done, Task, TaskContext, TaskHandle};
 use plurix::{ErrorKind, Ptr, Result, Station};
 
-use crate::common::{assert_error, in_parallel, read, run, stations};
+use crate::common::{Fail, assert_error, in_parallel, read, run, stations};
 
 struct Add;
 
@@ -38,18 +38,6 @@ impl Task for Nest {
             tx.spawn::<Add>([counter, 1])?;
             Ok(depth)
         })
-    }
-}
-
-struct Fail;
-
-impl Task for Fail {
-    const NAME: &'static str = "fail";
-    type Argument = u64;
-    type Output = u64;
-
-    fn run(context: TaskContext<'_, Self>, _: u64) -> Result<Done<Self>> {
-        context.complete(|tx| Err(tx.abort("intentional failure")))
     }
 }
 

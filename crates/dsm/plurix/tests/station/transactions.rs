@@ -2,7 +2,7 @@
 
 use plurix::{Cluster, Options, Station};
 
-use crate::common::{in_parallel, increment, read, run, run_and_abort, stations, word};
+use crate::common::{in_parallel, increment, read, run, run_and_abort, run_latest, stations, word};
 
 #[test]
 fn commit_is_visible_to_other_stations() {
@@ -13,8 +13,7 @@ fn commit_is_visible_to_other_stations() {
         *tx.get_mut(word(1))? += value;
         Ok(())
     });
-    second.latest().unwrap();
-    let seen = run(second, |tx| Ok((*tx.get(word(0))?, *tx.get(word(1))?)));
+    let seen = run_latest(second, |tx| Ok((*tx.get(word(0))?, *tx.get(word(1))?)));
     assert_eq!(seen, (7, 7));
 }
 

@@ -1,12 +1,10 @@
 //! Tests that programs with data races observe a single global order on sequential regions.
 
-use plurix::team::{Consistency, Phase, Region, RegionOptions, Setup, Worker};
+use plurix::team::{Consistency, Phase, Region, Setup, Worker};
 use plurix::{Cluster, Result};
 
-use super::{outputs, program, team, variants};
+use super::{WORDS_PER_PAGE, outputs, program, region, team, variants};
 
-/// Number of `u64` values per page.
-const WORDS_PER_PAGE: usize = 512;
 const SUM: usize = 0;
 /// Indexes of the variables of workers 0 and 1, on separate pages.
 const DEKKER_FLAGS: [usize; 2] = [WORDS_PER_PAGE, 2 * WORDS_PER_PAGE];
@@ -16,9 +14,8 @@ const ADDITIONS: u64 = 300;
 const ROUNDS: u64 = 100;
 
 fn setup(setup: &mut Setup<'_, '_>) -> Result<[Region<u64>; 2]> {
-    let sequential = RegionOptions::default().consistency(Consistency::Sequential);
-    let region = setup.region_with(4 * WORDS_PER_PAGE, &sequential)?;
-    Ok([region, setup.region(1)?])
+    let sequential = region(setup, 4 * WORDS_PER_PAGE, Consistency::Sequential)?;
+    Ok([sequential, setup.region(1)?])
 }
 
 /// Workers access cells without locks or barriers.

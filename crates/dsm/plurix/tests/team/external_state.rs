@@ -1,7 +1,7 @@
 //! Tests of external state: it is saved for checkpoints, and restored on all stations.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use plurix::team::{
@@ -10,12 +10,12 @@ use plurix::team::{
 };
 use plurix::{CheckpointStrategy, Cluster, Interrupt, Result};
 
-use super::{await_checkpoint, no_regions, program, run_with_replacement};
+use super::{
+    await_checkpoint, every_phase, fail_station, no_regions, program, run_with_replacement,
+};
 
 const FAILURE_PHASE: u64 = 5;
 const LAST_PHASE: u64 = 8;
-/// A flag that is never set.
-const UNSET_FLAG: u32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
@@ -58,7 +58,7 @@ impl ExternalState for Counter {
 struct Count<'a> {
     fault: Fault,
     has_started: &'a AtomicBool,
-    interrupt: Mutex<Option<Interrupt>>,
+    interrupt: Option<Interrupt>,
 }
 
 impl Program for Count<'_> {
@@ -90,10 +90,7 @@ impl Program for Count<'_> {
         // After this barrier, the state of the survivors is ahead of the checkpoint.
         worker.barrier()?;
         match fault.filter(|_| phase == FAILURE_PHASE) {
-            Some(Fault::Station) => {
-                self.interrupt.lock().unwrap().take().unwrap().interrupt();
-                worker.wait_flag(UNSET_FLAG, 1)?;
-            }
+            Some(Fault::Station) => fail_station(worker, self.interrupt.as_ref().unwrap())?,
             Some(Fault::LostInPhase | Fault::CanceledCheckpoints) => return Err(lost()),
             Some(Fault::LostInSave) | None => {}
         }
@@ -108,7 +105,7 @@ fn count(fault: Fault, has_started: &AtomicBool, interrupt: Option<Interrupt>) -
     Count {
         fault,
         has_started,
-        interrupt: Mutex::new(interrupt),
+        interrupt,
     }
 }
 
@@ -123,8 +120,7 @@ fn all_workers_resume_with_the_state_of_the_checkpoint() {
     ] {
         let (cluster, has_started) = (Cluster::local(0).unwrap(), AtomicBool::new(false));
         let mut options = TeamOptions::new("external").stations(stations).workers(2);
-        let policy = CheckpointPolicy::every(Duration::ZERO);
-        options.checkpoints = Some(policy.strategy(CheckpointStrategy::Blocking));
+        options.checkpoints = Some(every_phase(CheckpointStrategy::Blocking));
         let program = |interrupt| count(fault, &has_started, Some(interrupt));
         for report in run_with_replacement(&cluster, &options, program) {
             assert_eq!(report.outputs, [LAST_PHASE + 1; 2], "{fault:?}");
@@ -215,11 +211,8 @@ fn a_checkpoint_commits_only_with_its_deferred_writes() {
     let (cluster, mut options) = (Cluster::local(0).unwrap(), TeamOptions::new("deferred"));
     options.checkpoints = Some(CheckpointPolicy::every(Duration::ZERO));
     let program = CountLagging(AtomicBool::new(false));
-    let report = cluster
-        .join()
-        .unwrap()
-        .run_team(&options, &program)
-        .unwrap();
+    let mut station = cluster.join().unwrap();
+    let report = station.run_team(&options, &program).unwrap();
     assert_eq!(report.outputs, [LAST_PHASE as u8 + 1]);
     assert_eq!(report.first_phase, FAILURE_PHASE - 1);
 }

@@ -4,50 +4,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use plurix::net::Address;
-use plurix::team::{
-    self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamOptions,
-    Worker,
-};
+use plurix::team::Consistency::{self, Sequential, Transactional, Weak};
+use plurix::team::{self, CheckpointPolicy, Phase, Program, Setup, TeamOptions};
 use plurix::{CheckpointStrategy, Cluster, ClusterOptions, Options, Result, Station};
 
-use crate::{outputs, run_all};
+use crate::{every_phase, outputs, program, region, run_all};
 
-/// Each worker increments a counter of its own, and a shared one, once per phase.
-#[derive(Debug)]
-struct Count {
-    phases: u64,
-    /// The consistency of the shared counter.
-    shared: Consistency,
-    /// The phase in which the program fails.
-    fails_at: Option<u64>,
-}
-
-impl Count {
-    fn to(phases: u64) -> Self {
-        Self {
-            phases,
-            shared: Consistency::Weak,
-            fails_at: None,
-        }
-    }
-}
-
-impl Program for Count {
-    type Data = [Region<u64>; 2];
-    type Output = u64;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Self::Data> {
-        let shared = RegionOptions::default().consistency(self.shared);
+/// Each worker increments a counter of its own, and a shared one, once per phase. `model` is the
+/// consistency of the shared counter, and `fails_at` the phase in which the program fails.
+fn count(phases: u64, model: Consistency, fails_at: Option<u64>) -> impl Program<Output = u64> {
+    let setup = move |setup: &mut Setup<'_, '_>| {
         let own = setup.region(512 * setup.workers())?;
-        Ok([own, setup.region_with(1, &shared)?])
-    }
-
-    fn phase(&self, worker: &mut Worker<'_>, data: &Self::Data, phase: u64) -> Result<Phase<u64>> {
-        let ([own, shared], at) = (*data, worker.index() * 512);
-        if self.fails_at == Some(phase) {
+        Ok([own, region(setup, 1, model)?])
+    };
+    program(setup, move |worker, [own, shared], phase| {
+        let at = worker.index() * 512;
+        if fails_at == Some(phase) {
             return Err(worker.abort("interrupted"));
         }
-        if phase >= self.phases {
+        if phase >= phases {
             return Ok(Phase::Done(worker.read(own, at..at + 1)?[0]));
         }
         worker.fetch_add(1, 1)?;
@@ -57,23 +32,23 @@ impl Program for Count {
         })?;
         worker.write(own, at..at + 1)?[0] += 1;
         Ok(Phase::Continue)
-    }
+    })
+}
+
+fn count_to(phases: u64) -> impl Program<Output = u64> {
+    count(phases, Weak, None)
 }
 
 /// A team that takes a checkpoint after every phase.
 fn checkpointed(name: &str, stations: u16) -> TeamOptions {
     let mut team = TeamOptions::new(name).stations(stations);
-    team.checkpoints =
-        Some(CheckpointPolicy::every(Duration::ZERO).strategy(CheckpointStrategy::Blocking));
+    team.checkpoints = Some(every_phase(CheckpointStrategy::Blocking));
     team
 }
 
-/// Leaves an unfinished run of `Count::to(2000)` with a checkpoint at phase 5.
+/// Leaves an unfinished run of `count_to(2000)` with a checkpoint at phase 5.
 fn interrupt(station: &mut Station, team: &TeamOptions) {
-    let program = Count {
-        fails_at: Some(5),
-        ..Count::to(2000)
-    };
+    let program = count(2000, Weak, Some(5));
     station.run_team(team, &program).unwrap_err();
 }
 
@@ -86,37 +61,33 @@ fn an_unfinished_run_is_resumed_only_with_the_same_fingerprint() {
     // A second station can take the only rank, because the first one gave it up when its run
     // failed.
     let mut second = cluster.join().unwrap();
-    let other_input = second.run_team(&team(2), &Count::to(2));
+    let other_input = second.run_team(&team(2), &count_to(2));
     assert_team_error!(other_input, FingerprintMismatch(_));
-    let report = second.run_team(&team(8), &Count::to(8)).unwrap();
+    let report = second.run_team(&team(8), &count_to(8)).unwrap();
     assert_eq!((report.first_phase, report.outputs), (5, vec![8]));
 }
 
 #[test]
 fn an_unfinished_run_resumes_on_another_number_of_stations() {
-    for consistency in [Consistency::Weak, Consistency::Transactional] {
+    for consistency in [Weak, Transactional] {
         let cluster = Cluster::local(0).unwrap();
         let team = |stations| {
             let mut team = checkpointed("count", stations).workers(2);
             (team.consistency, team.retain) = (Some(consistency), true);
-            team.checkpoints
-                .take_if(|_| consistency == Consistency::Transactional);
+            team.checkpoints.take_if(|_| consistency == Transactional);
             team
         };
         for (stations, fails_at) in [(2, 3), (1, 5), (3, 7)] {
-            let program = Count {
-                fails_at: Some(fails_at),
-                ..Count::to(9)
-            };
+            let program = count(9, Weak, Some(fails_at));
             let results = run_all(cluster.address(), &team(stations), &program);
             assert!(results.iter().all(Result::is_err));
         }
         let mut contradicting = team(1);
         contradicting.total_workers = Some(2);
-        let refused = run_all(cluster.address(), &contradicting, &Count::to(9)).remove(0);
+        let refused = run_all(cluster.address(), &contradicting, &count_to(9)).remove(0);
         assert_team_error!(refused, WorkerCountMismatch(4));
         // The fifth station is a spare. It gets an error if it arrives after the end.
-        let results = run_all(cluster.address(), &team(5), &Count::to(9));
+        let results = run_all(cluster.address(), &team(5), &count_to(9));
         let reports = results.into_iter().flatten();
         let reports = reports.filter(|report| !report.outputs.is_empty());
         let found: Vec<_> = reports.map(|it| (it.first_phase, it.outputs)).collect();
@@ -131,7 +102,7 @@ fn a_removed_run_is_not_resumed() {
     interrupt(station, &team);
     assert!(team::remove(station, "count").unwrap());
     assert!(!team::remove(station, "count").unwrap());
-    let report = station.run_team(&team, &Count::to(2)).unwrap();
+    let report = station.run_team(&team, &count_to(2)).unwrap();
     assert_eq!((report.first_phase, report.outputs), (0, vec![2]));
 }
 
@@ -141,10 +112,8 @@ fn a_removed_run_is_not_resumed() {
 fn not_a_test_child_process() {
     let address = std::env::var("COUNT_ADDRESS").unwrap();
     let phases = std::env::args().next_back().unwrap().parse().unwrap();
-    let program = Count {
-        fails_at: std::env::var("COUNT_FAILS").is_ok().then_some(5),
-        ..Count::to(phases)
-    };
+    let fails_at = std::env::var("COUNT_FAILS").is_ok().then_some(5);
+    let program = count(phases, Weak, fails_at);
     let (address, team) = (address.parse().unwrap(), checkpointed("count", 1));
     let report = team::run(&address, Options::default(), &team, &program).unwrap();
     assert_eq!(report.outputs, [phases]);
@@ -176,7 +145,6 @@ fn by_default_changed_arguments_are_detected_and_a_resume_is_announced() {
 
 #[test]
 fn finished_teams_run_again_and_free_all_their_memory() {
-    use Consistency::{Sequential, Transactional, Weak};
     let cluster = Cluster::local(0).unwrap();
     let mut observer = cluster.join().unwrap();
     let mut in_use = || {
@@ -198,10 +166,7 @@ fn finished_teams_run_again_and_free_all_their_memory() {
         team.checkpoints
             .take_if(|_| consistency == Some(Transactional));
         for phases in [4, 2] {
-            let program = Count {
-                shared,
-                ..Count::to(phases)
-            };
+            let program = count(phases, shared, None);
             assert_eq!(outputs(cluster.address(), &team, &program), [phases; 2]);
             assert_eq!(in_use(), before, "{consistency:?}, {shared}");
         }
@@ -217,7 +182,7 @@ fn the_same_stations_run_a_team_many_times_in_a_row() {
     crate::on_each_station(&team, || {
         let mut station = Station::join(address, Options::default()).unwrap();
         for phases in (1..4).cycle().take(20) {
-            let report = station.run_team(&team, &Count::to(phases)).unwrap();
+            let report = station.run_team(&team, &count_to(phases)).unwrap();
             assert_eq!(report.outputs, [phases]);
         }
     });
@@ -231,7 +196,7 @@ fn thousands_of_teams_run_in_constant_space() {
     let mut baseline = None;
     for number in 0..2000 {
         let team = checkpointed(&format!("team-{number}"), 1);
-        let report = station.run_team(&team, &Count::to(2)).unwrap();
+        let report = station.run_team(&team, &count_to(2)).unwrap();
         assert_eq!(report.outputs, [2]);
         if number % 500 == 499 {
             let usage = station.usage().unwrap();
@@ -245,7 +210,7 @@ fn a_retained_team_stays_until_it_is_removed() {
     let cluster = Cluster::local(0).unwrap();
     let mut team = TeamOptions::new("retained");
     team.retain = true;
-    let run = || run_all(cluster.address(), &team, &Count::to(1)).remove(0);
+    let run = || run_all(cluster.address(), &team, &count_to(1)).remove(0);
     run().unwrap();
     assert_team_error!(run(), Finished);
     assert!(team::remove(&mut cluster.join().unwrap(), "retained").unwrap());
@@ -258,7 +223,7 @@ fn a_replacement_waits_for_the_rank_of_its_predecessor() {
     // The first execution of the phase sets the state to 1, waits until it is 2, and then fails.
     // Later executions succeed.
     let (team, state) = (TeamOptions::new("gated").workers(2), AtomicU64::new(0));
-    let program = crate::program(crate::no_regions, |worker, _, _| {
+    let program = program(crate::no_regions, |worker, _, _| {
         if state.fetch_max(1, Ordering::SeqCst) > 0 {
             return Ok(Phase::Done(()));
         }

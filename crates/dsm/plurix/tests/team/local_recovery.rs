@@ -2,19 +2,16 @@
 //! changed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use plurix::team::{CheckpointPolicy, Consistency, Mechanism, Phase, Setup, TeamOptions};
+use plurix::team::{Consistency, Mechanism, Phase, Setup, TeamOptions};
 use plurix::{CheckpointStrategy, Cluster, Interrupt};
 
-use super::{program, run_with_replacement};
+use super::{UNSET_FLAG, every_phase, program, run_with_replacement};
 
 const PAGE: usize = 512;
 /// Number of pages per worker.
 const PAGES: usize = 512;
 const FAILURE_PHASE: u64 = 2;
-/// A flag that is never set.
-const UNSET_FLAG: u32 = 1;
 
 /// Worker 0 survives. It changes one page before it learns of the failure and another afterwards,
 /// and both must be rolled back.
@@ -27,8 +24,7 @@ fn survivor_keeps_exactly_its_unchanged_pages() {
     ] {
         let (cluster, has_failed) = (Cluster::local(0).unwrap(), &AtomicBool::new(false));
         let mut options = TeamOptions::new("local").stations(2);
-        let policy = CheckpointPolicy::every(Duration::ZERO);
-        options.checkpoints = Some(policy.strategy(CheckpointStrategy::Blocking));
+        options.checkpoints = Some(every_phase(CheckpointStrategy::Blocking));
         (options.consistency, options.mechanism) = (Some(model), mechanism);
         let setup = |setup: &mut Setup<'_, '_>| setup.region::<u64>(2 * PAGES * PAGE);
         let program = |interrupt: Interrupt| {
@@ -38,9 +34,7 @@ fn survivor_keeps_exactly_its_unchanged_pages() {
                     worker.write(data, own.clone())?.fill(1);
                 } else if phase == FAILURE_PHASE {
                     let is_first_attempt = !has_failed.load(Ordering::Acquire);
-                    let mut values = worker.write(data, own.start..own.start + 1)?;
-                    values[0] += 1;
-                    drop(values);
+                    worker.write(data, own.start..own.start + 1)?[0] += 1;
                     worker.barrier()?;
                     let late = own.start + PAGES / 2 * PAGE;
                     let mut failure = Ok(());

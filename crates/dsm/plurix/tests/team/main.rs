@@ -27,10 +27,18 @@ use std::time::Duration;
 
 use plurix::net::Address;
 use plurix::team::{
-    CheckpointPolicy, Mechanism, Phase, Placement, Program, Region, RegionOptions, Report, Setup,
-    TeamError, TeamOptions, Worker,
+    CheckpointPolicy, Consistency, Mechanism, Phase, Placement, Program, Region, RegionOptions,
+    Report, Setup, TeamError, TeamOptions, Worker,
 };
-use plurix::{Cluster, ClusterOptions, ErrorKind, Interrupt, Options, Plain, Ptr, Result, Station};
+use plurix::{
+    CheckpointStrategy, Cluster, ClusterOptions, ErrorKind, Interrupt, Options, Plain, Ptr, Result,
+    Station,
+};
+
+/// Number of `u64` values per page.
+const WORDS_PER_PAGE: usize = 512;
+/// A flag that is never set.
+const UNSET_FLAG: u32 = 1;
 
 /// A program that consists of a setup function and a phase function.
 struct FnProgram<S, P>(S, P);
@@ -64,6 +72,22 @@ fn no_regions(_: &mut Setup<'_, '_>) -> Result<u64> {
     Ok(0)
 }
 
+/// Allocates a region of `len` words with the consistency `model`.
+fn region(setup: &mut Setup<'_, '_>, len: usize, model: Consistency) -> Result<Region<u64>> {
+    setup.region_with(len, &RegionOptions::default().consistency(model))
+}
+
+/// Returns the policy that takes a checkpoint after every phase.
+fn every_phase(strategy: CheckpointStrategy) -> CheckpointPolicy {
+    CheckpointPolicy::every(Duration::ZERO).strategy(strategy)
+}
+
+/// Simulates a failure of this worker's station.
+fn fail_station(worker: &mut Worker<'_>, interrupt: &Interrupt) -> Result<()> {
+    interrupt.interrupt();
+    worker.wait_flag(UNSET_FLAG, 1)
+}
+
 /// Runs `body` on one thread per station and returns the results.
 fn on_each_station<T: Send>(options: &TeamOptions, body: impl Fn() -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {
@@ -73,7 +97,6 @@ fn on_each_station<T: Send>(options: &TeamOptions, body: impl Fn() -> T + Sync) 
     })
 }
 
-/// Runs all stations of a team.
 fn run_all<P: Program>(
     address: &Address,
     options: &TeamOptions,

@@ -11,18 +11,10 @@ use plurix::team::{
 };
 use plurix::{Cluster, Interrupt, Result};
 
-use super::{program, run_with_replacement};
+use super::{UNSET_FLAG, fail_station, program, run_with_replacement};
 
 const PHASES: u64 = 6;
 const MODELS: [Consistency; 2] = [Consistency::Weak, Consistency::Sequential];
-/// A flag that is never set.
-const UNSET_FLAG: u32 = 1;
-
-/// Simulates a failure of this worker's station.
-fn fail_station(worker: &mut Worker<'_>, interrupt: &Interrupt) -> Result<()> {
-    interrupt.interrupt();
-    worker.wait_flag(UNSET_FLAG, 1)
-}
 
 fn logging_team(name: &str, stations: u16, model: Consistency) -> TeamOptions {
     let mut options = TeamOptions::new(name).stations(stations);
@@ -237,7 +229,6 @@ fn run_hash_chain(options: TeamOptions, scenario: Scenario) -> BTreeMap<(u64, us
     observer.phase_starts.into_inner().unwrap()
 }
 
-/// Returns the options of a team for [`run_hash_chain`].
 fn chain_team(model: Consistency) -> TeamOptions {
     logging_team("chain", 3, model)
 }
@@ -245,7 +236,6 @@ fn chain_team(model: Consistency) -> TeamOptions {
 /// A ticket count that a worker reaches in the second half of phase 3.
 const LATE_TICKET: u64 = 7 * HashChain::TICKETS + 3;
 
-/// Returns a scenario with only the given failures.
 fn failures(failures: &'static [(usize, u64)]) -> Scenario {
     Scenario {
         failures,

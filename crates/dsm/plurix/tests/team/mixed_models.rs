@@ -2,15 +2,11 @@
 //! effect exactly once, whichever checkpoint the team resumes from after a failure.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use plurix::team::{
-    self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamOptions,
-    Worker,
-};
+use plurix::team::{self, Consistency, Phase, Program, Setup, TeamOptions, Worker};
 use plurix::{CheckpointStrategy, Cluster, Interrupt, Result};
 
-use super::{await_checkpoint, outputs, program, run_with_replacement};
+use super::{await_checkpoint, every_phase, outputs, program, region, run_with_replacement};
 
 const PHASES: u64 = 16;
 /// The phase in which one station fails, on the first execution only.
@@ -19,63 +15,38 @@ const FAILURE_PHASE: u64 = 11;
 const ACCOUNTS_PER_WORKER: usize = 600;
 
 /// Workers deposit into accounts in atomic sections, and record the balances in a weak region.
-#[derive(Default)]
-struct Bank<'a> {
-    /// Whether a station has already failed, and the handle that makes this station fail.
-    failure: Option<(&'a AtomicBool, Interrupt)>,
+/// `failure` holds whether a station has already failed, and the handle that makes this one fail.
+fn bank(
+    failure: Option<(&AtomicBool, Interrupt)>,
     has_checkpoints: bool,
-}
-
-#[plurix::plain]
-struct Regions {
-    /// Transactional region. All workers share the first account.
-    accounts: Region<u64>,
-    /// Weakly consistent region.
-    notes: Region<u64>,
-    /// Sequentially consistent region.
-    counter: Region<u64>,
-}
-
-impl Program for Bank<'_> {
-    type Data = Regions;
-    type Output = [u64; 4];
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Regions> {
-        let (workers, options) = (setup.workers(), RegionOptions::default());
-        let transactional = options.consistency(Consistency::Transactional);
-        Ok(Regions {
-            notes: setup.region(workers)?,
-            accounts: setup.region_with(1 + workers * ACCOUNTS_PER_WORKER, &transactional)?,
-            counter: setup.region_with(1, &options.consistency(Consistency::Sequential))?,
-        })
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        regions: &Regions,
-        phase: u64,
-    ) -> Result<Phase<[u64; 4]>> {
+) -> impl Program<Output = [u64; 4]> {
+    let setup = |setup: &mut Setup<'_, '_>| {
+        let notes = setup.region(setup.workers())?;
+        // All workers share the first account.
+        let accounts = 1 + setup.workers() * ACCOUNTS_PER_WORKER;
+        let accounts = region(setup, accounts, Consistency::Transactional)?;
+        Ok([notes, accounts, region(setup, 1, Consistency::Sequential)?])
+    };
+    program(setup, move |worker, [notes, accounts, counter], phase| {
         let index = worker.index();
         if phase == PHASES {
             let sum = |numbers: &[u64]| numbers.iter().sum::<u64>();
-            let (accounts, notes) = (regions.accounts, regions.notes);
             let all = worker.atomically(0, |worker| {
                 let accounts = worker.read(accounts, 0..accounts.len())?;
                 Ok([accounts[0], sum(&accounts[1..])])
             })?;
             let notes = sum(&worker.read(notes, 0..notes.len())?);
-            let counter = worker.cell(regions.counter, 0)?.load();
+            let counter = worker.cell(counter, 0)?.load();
             return Ok(Phase::Done([all[0], all[1], notes, counter]));
         }
-        if self.has_checkpoints && phase == FAILURE_PHASE - 3 {
+        if has_checkpoints && phase == FAILURE_PHASE - 3 {
             await_checkpoint(worker);
         }
         let mut found = 0;
         for at in [0, ACCOUNTS_PER_WORKER / 2, ACCOUNTS_PER_WORKER - 1] {
             let at = 1 + index * ACCOUNTS_PER_WORKER + at;
             found = worker.atomically(1 + index as u32, |worker| {
-                let mut account = worker.write(regions.accounts, at..at + 1)?;
+                let mut account = worker.write(accounts, at..at + 1)?;
                 account[0] += phase + 1;
                 Ok(account[0])
             })?;
@@ -83,12 +54,12 @@ impl Program for Bank<'_> {
         // Deposits that an earlier incarnation made in this phase must have been rolled back.
         assert_eq!(found, (phase + 1) * (phase + 2) / 2);
         worker.atomically(index as u32 % 2, |worker| {
-            worker.write(regions.accounts, 0..1)?[0] += 1;
+            worker.write(accounts, 0..1)?[0] += 1;
             Ok(())
         })?;
-        worker.write(regions.notes, index..index + 1)?[0] += found;
-        worker.cell(regions.counter, 0)?.fetch_add(1);
-        if let Some((has_failed, interrupt)) = &self.failure
+        worker.write(notes, index..index + 1)?[0] += found;
+        worker.cell(counter, 0)?.fetch_add(1);
+        if let Some((has_failed, interrupt)) = &failure
             && phase == FAILURE_PHASE
             && index == 0
             && !has_failed.swap(true, Ordering::Relaxed)
@@ -99,7 +70,7 @@ impl Program for Bank<'_> {
             }
         }
         Ok(Phase::Continue)
-    }
+    })
 }
 
 /// Returns the expected output of each worker in a team of `workers`.
@@ -116,11 +87,11 @@ fn one_team_has_regions_of_all_models() {
     for (stations, workers) in [(1, 1), (2, 2), (3, 1)] {
         let options = TeamOptions::new(&format!("bank-{stations}"));
         let options = options.stations(stations).workers(workers);
-        let found = outputs(cluster.address(), &options, &Bank::default());
+        let found = outputs(cluster.address(), &options, &bank(None, false));
         let all = stations * workers;
         assert_eq!(found, vec![expected(all.into()); all.into()]);
     }
-    let on_threads = team::run_on_threads(3, &Bank::default()).unwrap();
+    let on_threads = team::run_on_threads(3, &bank(None, false)).unwrap();
     assert_eq!(on_threads, [expected(3); 3]);
 }
 
@@ -137,12 +108,10 @@ fn transactional_regions_roll_back_with_the_others() {
         let cluster = Cluster::local(0).unwrap();
         let mut options = TeamOptions::new("bank").stations(stations).workers(workers);
         options.message_logging = message_logging;
-        options.checkpoints =
-            strategy.map(|kind| CheckpointPolicy::every(Duration::ZERO).strategy(kind));
+        options.checkpoints = strategy.map(every_phase);
         let has_failed = AtomicBool::default();
-        let reports = run_with_replacement(&cluster, &options, |interrupt| Bank {
-            failure: Some((&has_failed, interrupt)),
-            has_checkpoints: strategy.is_some(),
+        let reports = run_with_replacement(&cluster, &options, |interrupt| {
+            bank(Some((&has_failed, interrupt)), strategy.is_some())
         });
         let expected = vec![expected(u64::from(stations * workers)); workers.into()];
         for report in &reports {
@@ -155,8 +124,7 @@ fn transactional_regions_roll_back_with_the_others() {
 /// Checks the rules for accesses to a transactional region in a mixed team.
 fn section_rules() -> impl Program<Output = ()> {
     let setup = |setup: &mut Setup<'_, '_>| {
-        let transactional = RegionOptions::default().consistency(Consistency::Transactional);
-        let large = setup.region_with::<u64>(1024, &transactional)?;
+        let large = region(setup, 1024, Consistency::Transactional)?;
         Ok([large, setup.region(1)?])
     };
     program(setup, |worker, [transactional, weak], _| {
@@ -198,9 +166,9 @@ fn unfinished_mixed_team_starts_over_after_removal() {
     let cluster = Cluster::local(0).unwrap();
     let (mut station, options) = (cluster.join().unwrap(), TeamOptions::new("bank"));
     let fail = |tx: &mut plurix::Transaction<'_>, _: &_| tx.root::<u8>("missing").map(drop);
-    let finished = station.run_team_and_finish(&options, &Bank::default(), fail);
+    let finished = station.run_team_and_finish(&options, &bank(None, false), fail);
     finished.unwrap_err();
     assert!(team::remove(&mut station, "bank").unwrap());
-    let report = station.run_team(&options, &Bank::default()).unwrap();
+    let report = station.run_team(&options, &bank(None, false)).unwrap();
     assert_eq!(report.outputs, [expected(1)]);
 }

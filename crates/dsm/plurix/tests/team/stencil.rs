@@ -3,17 +3,17 @@
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use plurix::net::keys::{Authority, Machine};
 use plurix::net::{Address, Credentials};
-use plurix::team::{
-    CheckpointPolicy, Mechanism, Phase, Placement, Program, Region, RegionOptions, Setup,
-    TeamOptions, Worker,
-};
+use plurix::team::Placement::{self, Block, Cyclic, FirstTouch};
+use plurix::team::{Mechanism, Phase, Program, RegionOptions, Setup, TeamOptions, Worker};
 use plurix::{CheckpointStrategy, Cluster, Interrupt, Options, PageServer, Result, ServerOptions};
 
-use super::{await_checkpoint, on_each_station, outputs, run_with_replacement, team, variants};
+use super::{
+    await_checkpoint, every_phase, on_each_station, outputs, program, run_with_replacement, team,
+    variants,
+};
 
 const LEN: usize = 6000;
 const PHASES: u64 = 24;
@@ -34,17 +34,6 @@ struct Observer {
     start_phases: Mutex<Vec<u64>>,
 }
 
-/// Computes each element from its neighbors, alternating between two regions, and adds to a team
-/// counter.
-#[derive(Default)]
-struct Stencil<'a> {
-    /// The shared test state, and the handle that makes this station fail.
-    observer: Option<(&'a Observer, Interrupt)>,
-    placement: Option<Placement>,
-    has_started: AtomicBool,
-}
-
-/// Returns the value of element `at` after `phase`.
 fn next_value(old: &[u64], at: usize, phase: u64) -> u64 {
     let (left, right) = (old[(at + LEN - 1) % LEN], old[(at + 1) % LEN]);
     (left.wrapping_mul(3) ^ right).wrapping_add(at as u64 + phase)
@@ -63,22 +52,21 @@ fn expected(workers: usize) -> [u64; 2] {
     [digest(&numbers), counted]
 }
 
-impl Stencil<'_> {
-    fn record_and_inject_failure(&self, worker: &mut Worker<'_>, phase: u64) -> Result<()> {
-        let Some((observer, interrupt)) = &self.observer else {
-            return Ok(());
-        };
-        if worker.index() == 0 && !self.has_started.swap(true, Ordering::Relaxed) {
-            observer.start_phases.lock().unwrap().push(phase);
-        }
-        if observer.has_checkpoints && WAITING_PHASES.contains(&phase) {
+impl Observer {
+    fn inject_failure(
+        &self,
+        worker: &mut Worker<'_>,
+        phase: u64,
+        station: &Interrupt,
+    ) -> Result<()> {
+        if self.has_checkpoints && WAITING_PHASES.contains(&phase) {
             await_checkpoint(worker);
         }
-        let had_failed = observer.has_failed.load(Ordering::Relaxed);
+        let had_failed = self.has_failed.load(Ordering::Relaxed);
         if phase == FAILURE_PHASE && worker.reduce(u64::from(had_failed), u64::max)? == 0 {
             if worker.index() == 0 {
-                observer.has_failed.store(true, Ordering::Relaxed);
-                interrupt.interrupt();
+                self.has_failed.store(true, Ordering::Relaxed);
+                station.interrupt();
             }
             loop {
                 worker.barrier()?;
@@ -88,25 +76,28 @@ impl Stencil<'_> {
     }
 }
 
-impl Program for Stencil<'_> {
-    type Data = [Region<u64>; 2];
-    type Output = [u64; 2];
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<u64>; 2]> {
-        let mut options = RegionOptions::default();
-        options.placement = self.placement.unwrap_or(options.placement);
-        let first = setup.region_with(LEN, &options)?;
-        options.block_size = 16 << 10;
-        Ok([first, setup.region_with(LEN, &options)?])
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        data: &[Region<u64>; 2],
-        phase: u64,
-    ) -> Result<Phase<[u64; 2]>> {
-        self.record_and_inject_failure(worker, phase)?;
+/// Computes each element from its neighbors, alternating between two regions, and adds to a team
+/// counter. `observer` is the shared test state, and the handle that makes this station fail.
+fn stencil(
+    placement: Placement,
+    observer: Option<(&Observer, Interrupt)>,
+) -> impl Program<Output = [u64; 2]> {
+    let has_started = AtomicBool::new(false);
+    let setup = move |setup: &mut Setup<'_, '_>| {
+        let options = RegionOptions::default().placement(placement);
+        let first = setup.region_with::<u64>(LEN, &options)?;
+        Ok([
+            first,
+            setup.region_with(LEN, &options.block_size(16 << 10))?,
+        ])
+    };
+    program(setup, move |worker, data, phase| {
+        if let Some((observer, interrupt)) = &observer {
+            if worker.index() == 0 && !has_started.swap(true, Ordering::Relaxed) {
+                observer.start_phases.lock().unwrap().push(phase);
+            }
+            observer.inject_failure(worker, phase, interrupt)?;
+        }
         let chunk = worker.chunk(LEN);
         let (old, new) = (data[phase as usize % 2], data[(phase as usize + 1) % 2]);
         {
@@ -127,19 +118,15 @@ impl Program for Stencil<'_> {
         worker.barrier()?;
         let sum = digest(&worker.read(new, 0..LEN)?);
         Ok(Phase::Done([sum, worker.fetch_add(COUNTER, 0)?]))
-    }
+    })
 }
 
 #[test]
 fn stencil_matches_sequential_result() {
     let cluster = Cluster::local(0).unwrap();
-    use Placement::{Block, Cyclic, FirstTouch};
     let placements = [FirstTouch, Block, Cyclic(1)];
     for (variant, placement) in variants().into_iter().zip(placements.into_iter().cycle()) {
-        let program = Stencil {
-            placement: Some(placement),
-            ..Stencil::default()
-        };
+        let program = stencil(placement, None);
         let found = outputs(cluster.address(), &team("ladder", variant), &program);
         let workers = usize::from(variant.0 * variant.1);
         assert_eq!(found, vec![expected(workers); workers], "{variant:?}");
@@ -150,7 +137,6 @@ fn stencil_matches_sequential_result() {
 fn team_restarts_or_resumes_from_checkpoint_after_failure() {
     use CheckpointStrategy::{Blocking, NonBlocking};
     use Mechanism::{Mprotect, Userfault};
-    use Placement::{Block, Cyclic, FirstTouch};
     for (stations, workers, strategy, mechanism, placement) in [
         (3, 1, None, Userfault, FirstTouch),
         (1, 1, Some(Blocking), Userfault, FirstTouch),
@@ -165,16 +151,13 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
         let progress = cluster.stations()[0].transaction(|tx| tx.alloc(0_u64));
         let mut options = team("lost", (stations, workers, true, mechanism));
         options.progress = Some(progress.unwrap());
-        options.checkpoints =
-            strategy.map(|kind| CheckpointPolicy::every(Duration::ZERO).strategy(kind));
+        options.checkpoints = strategy.map(every_phase);
         let observer = Observer {
             has_checkpoints: strategy.is_some(),
             ..Observer::default()
         };
-        let reports = run_with_replacement(&cluster, &options, |interrupt| Stencil {
-            observer: Some((&observer, interrupt)),
-            placement: Some(placement),
-            has_started: AtomicBool::default(),
+        let reports = run_with_replacement(&cluster, &options, |interrupt| {
+            stencil(placement, Some((&observer, interrupt)))
         });
         let expected = expected(usize::from(stations * workers));
         for report in &reports {
@@ -227,7 +210,12 @@ fn team_runs_over_tls_and_rejects_unauthenticated_stations() {
     let run = |credentials: &Credentials| {
         let mut options = Options::default();
         options.credentials = credentials.clone();
-        plurix::team::run(&address, options, &team, &Stencil::default())
+        plurix::team::run(
+            &address,
+            options,
+            &team,
+            &stencil(Placement::default(), None),
+        )
     };
     run(&Credentials::default()).unwrap_err();
     for report in on_each_station(&team, || run(&keys)) {

@@ -2,7 +2,9 @@
 
 use super::MIB;
 use crate::station::Station;
-use crate::test_support::{assert_no_leak, in_parallel, next_random, run, small_stations};
+use crate::test_support::{
+    assert_no_leak, check_heap, in_parallel, next_random, run, small_stations,
+};
 use crate::{Ptr, Result};
 
 const SLOTS: usize = 48;
@@ -48,8 +50,7 @@ fn concurrent_alloc_and_free_keep_heap_consistent() {
     in_parallel(all, |seed, station| churn(station, slots, seed).unwrap());
 
     let station = &mut all[0];
-    station.latest().unwrap();
-    station.check_heap().unwrap();
+    check_heap(station);
     run(station, |tx| {
         for block in *tx.get(slots)? {
             tx.free(block)?;

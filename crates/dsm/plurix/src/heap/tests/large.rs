@@ -11,7 +11,7 @@ use crate::heap::buddy::{ORDER_MAX, dirty_range_of, entry_at, free_list, offset_
 use crate::heap::zero_fill;
 use crate::station::Station;
 use crate::test_support::{
-    assert_error, in_parallel, run, run_and_abort, small_cluster, small_stations,
+    assert_error, check_heap, in_parallel, run, run_and_abort, small_stations,
 };
 use crate::{ErrorKind, Ptr, Result};
 
@@ -50,8 +50,7 @@ fn dirty_and_free(station: &mut Station, bytes: u64) -> Ptr<[u8]> {
 
 /// Checks the heap's consistency, and that all free pages outside the dirty ranges are zero.
 fn check(station: &mut Station) {
-    station.latest().unwrap();
-    station.check_heap().unwrap();
+    check_heap(station);
     run(station, |tx| {
         for order in 0..=ORDER_MAX {
             let mut block = tx.get(free_list(order))?.first;
@@ -177,10 +176,10 @@ proptest! {
     fn random_slices_start_zeroed_and_do_not_leak(
         steps in prop::collection::vec((0usize..2, 0u8..8, any::<[u64; 3]>()), 1..24)
     ) {
-        let mut cluster = small_cluster(2, 160 * MIB);
+        let (pair, _) = &mut small_stations::<2>(160 * MIB);
         let mut blocks = BTreeMap::<u64, Ptr<[u8]>>::new();
         for (station, what, [first, second, third]) in steps {
-            let station = &mut cluster.stations()[station];
+            let station = &mut pair[station];
             station.latest().unwrap();
             let chosen = blocks.values().nth(first as usize % blocks.len().max(1)).copied();
             match (what, chosen) {
@@ -205,7 +204,7 @@ proptest! {
                 (_, None) => {}
             }
         }
-        let station = &mut cluster.stations()[0];
+        let station = &mut pair[0];
         check(station);
         let usage = station.usage().unwrap();
         let lengths = blocks.values().map(|block| (block.len() as u64).next_multiple_of(4096));

@@ -8,7 +8,10 @@ mod property;
 mod roots;
 
 use crate::station::Station;
-use crate::test_support::{assert_no_leak, in_parallel, read, run, run_and_abort, small_stations};
+use crate::test_support::{
+    assert_no_leak, in_parallel, read, run, run_and_abort, run_latest, small_stations,
+    stations_with,
+};
 use crate::{Cluster, ClusterOptions, ErrorKind, Ptr, Result};
 
 const MIB: u64 = 1 << 20;
@@ -37,10 +40,7 @@ fn new_heap_is_empty_and_consistent() {
 
 #[test]
 fn initializing_large_heap_touches_few_pages() {
-    let mut options = ClusterOptions::new(1);
-    options.server.heap_bytes = Some(1 << 40);
-    let mut cluster = Cluster::start(options).unwrap();
-    let station = &mut cluster.stations()[0];
+    let ([station], _) = &mut stations_with(|it| it.server.heap_bytes = Some(1 << 40));
     assert!(station.statistics().misses < 64);
     let report = station.check_heap().unwrap();
     assert!(report.free_blocks <= 56);
@@ -53,8 +53,7 @@ fn other_station_can_read_and_free_allocations() {
     let (value, slice) = run(first, |tx| {
         Ok((tx.alloc(77u64)?, tx.alloc_slice_from(&[1u32, 2, 3])?))
     });
-    second.latest().unwrap();
-    run(second, |tx| {
+    run_latest(second, |tx| {
         assert_eq!((*tx.get(value)?, tx.get(slice)?), (77, &[1, 2, 3][..]));
         tx.free(value)?;
         tx.free(slice)
@@ -180,7 +179,7 @@ fn heap_persists_across_restart() {
         options
     };
     let mut first = Cluster::start(options()).unwrap();
-    let left = first.stations()[0].transaction(|tx| {
+    let left = run(&mut first.stations()[0], |tx| {
         let value = tx.alloc(9u64)?;
         tx.set_root("value", value)?;
         Ok(value)
@@ -192,5 +191,5 @@ fn heap_persists_across_restart() {
     let station = &mut second.stations()[0];
     assert_eq!(station.check_heap().unwrap(), report);
     let found: Ptr<u64> = run(station, |tx| tx.root("value"));
-    assert_eq!((found, read(station, found)), (left.unwrap(), 9));
+    assert_eq!((found, read(station, found)), (left, 9));
 }

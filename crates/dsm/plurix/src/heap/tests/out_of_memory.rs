@@ -3,25 +3,18 @@
 use super::{MIB, all_pages, is_out_of_memory};
 use crate::Ptr;
 use crate::station::Station;
-use crate::test_support::{read, run, small_stations};
+use crate::test_support::{read, run, run_latest, small_stations};
 
 /// Allocates blocks of `bytes` bytes, in several transactions, until the heap is full.
 fn fill(station: &mut Station, bytes: usize) -> Vec<Ptr<[u8]>> {
     let mut all = Vec::new();
     loop {
-        let (mut batch, full) = run(station, |tx| {
-            let mut batch = Vec::new();
-            for _ in 0..200 {
-                let block = tx.alloc_slice::<u8>(bytes);
-                if is_out_of_memory(&block) {
-                    return Ok((batch, true));
-                }
-                batch.push(block?);
-            }
-            Ok((batch, false))
+        let batch: Vec<_> = run(station, |tx| {
+            let blocks = (0..200).map(|_| tx.alloc_slice::<u8>(bytes));
+            blocks.take_while(|it| !is_out_of_memory(it)).collect()
         });
-        all.append(&mut batch);
-        if full {
+        all.extend(&batch);
+        if batch.len() < 200 {
             return all;
         }
     }
@@ -84,8 +77,7 @@ fn freed_memory_is_reused_across_arenas_and_sizes() {
     // station must reclaim them.
     let large = run(second, |tx| tx.alloc_slice::<u8>(512 << 10));
     second.check_heap().unwrap();
-    first.latest().unwrap();
-    run(first, |tx| tx.free(large));
+    run_latest(first, |tx| tx.free(large));
     let usage = first.check_heap().unwrap().usage;
     assert_eq!(usage.free_pages, usage.program_pages);
 }

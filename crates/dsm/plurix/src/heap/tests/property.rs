@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::{MIB, is_out_of_memory};
 use crate::heap::size_classes::AllocRequest;
 use crate::station::Station;
-use crate::test_support::{assert_error, assert_no_leak, run, small_cluster};
+use crate::test_support::{assert_error, assert_no_leak, check_heap, run, small_stations};
 use crate::{ErrorKind, Ptr, Result};
 
 /// (operation kind, block index or size, fill byte).
@@ -56,8 +56,8 @@ fn execute(station: &mut Station, model: &Model, program: &Program) -> Result<Mo
     station.transaction(|tx| {
         let mut model = model.clone();
         for &(what, number, fill) in operations {
-            match what {
-                0..4 => {
+            match (what, model.nth(number)) {
+                (0..4, _) => {
                     // Mostly small sizes, with occasional larger ones.
                     let max_bytes = [200, 200, 200, 200, 2100, 2100, 20_000, 20_000, 300_000];
                     let bytes = number / max_bytes.len() % max_bytes[number % max_bytes.len()];
@@ -73,32 +73,27 @@ fn execute(station: &mut Station, model: &Model, program: &Program) -> Result<Mo
                         model.insert(block, if fill < 128 { 0 } else { fill });
                     }
                 }
-                4..7 => {
-                    if let Some((block, fill)) = model.nth(number) {
-                        assert!(tx.get(block)?.iter().all(|&byte| byte == fill));
-                        tx.free(block)?;
-                        model.0.remove(&block.offset());
-                    }
+                (4..7, Some((block, fill))) => {
+                    assert!(tx.get(block)?.iter().all(|&byte| byte == fill));
+                    tx.free(block)?;
+                    model.0.remove(&block.offset());
                 }
-                _ => {
-                    if let Some((block, _)) = model.nth(number) {
-                        tx.get_mut(block)?.fill(fill);
-                        model.0.insert(block.offset(), (block, fill));
-                    }
+                (_, Some((block, _))) => {
+                    tx.get_mut(block)?.fill(fill);
+                    model.0.insert(block.offset(), (block, fill));
                 }
+                (_, None) => {}
             }
         }
-        if *commits {
-            Ok(model)
-        } else {
-            Err(tx.abort("intentional abort"))
+        if !commits {
+            return Err(tx.abort("intentional abort"));
         }
+        Ok(model)
     })
 }
 
 fn check(station: &mut Station, model: &Model) {
-    station.latest().unwrap();
-    let usage = station.check_heap().unwrap().usage;
+    let usage = check_heap(station);
     assert_eq!(usage.blocks, model.0.len() as u64);
     assert_eq!(usage.allocated_bytes, model.bytes());
     run(station, |tx| {
@@ -124,19 +119,20 @@ proptest! {
             1..40,
         ),
     ) {
-        let mut cluster = small_cluster(stations, 2 * MIB);
+        let ([], cluster) = small_stations(2 * MIB);
+        let mut all: Vec<_> = (0..stations).map(|_| cluster.join().unwrap()).collect();
         let mut model = Model::default();
         for (round, program) in programs.iter().enumerate() {
-            let station = &mut cluster.stations()[program.0 % stations];
+            let station = &mut all[program.0 % stations];
             match execute(station, &model, program) {
                 Ok(after) => model = after,
                 failed => assert_error!(failed, ErrorKind::Aborted(_)),
             }
             if round % 8 == 0 {
-                check(&mut cluster.stations()[round / 8 % stations], &model);
+                check(&mut all[round / 8 % stations], &model);
             }
         }
-        let station = &mut cluster.stations()[0];
+        let station = &mut all[0];
         check(station, &model);
         run(station, |tx| {
             model.0.values().try_for_each(|&(block, _)| tx.free(block))

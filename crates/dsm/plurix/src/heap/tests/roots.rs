@@ -1,7 +1,7 @@
 //! Tests of root lookup by name and type.
 
 use super::MIB;
-use crate::test_support::{assert_error, run, small_stations};
+use crate::test_support::{assert_error, run, run_latest, small_stations};
 use crate::{ErrorKind, Ptr};
 
 #[test]
@@ -13,8 +13,7 @@ fn root_lookup_checks_the_type() {
         tx.set_root("number", number)?;
         tx.set_root("text", text)
     });
-    second.latest().unwrap();
-    run(second, |tx| {
+    run_latest(second, |tx| {
         assert_eq!(*tx.get(tx.root::<u64>("number")?)?, 3);
         assert_eq!(tx.get(tx.root::<[u8]>("text")?)?, b"text");
         assert_eq!(tx.find_root::<u64>("nothing")?, None);
