@@ -30,7 +30,6 @@ pub fn status(address: &Address, credentials: impl Into<Credentials>) -> Result<
     request_status(address, credentials.into(), &ToLeader::Status)
 }
 
-/// Sends a request that the page server answers with its status.
 fn request_status(address: &Address, keys: Credentials, request: &ToLeader) -> Result<Status> {
     match send_request(address, keys, request, RESPONSE_TIMEOUT)? {
         ToStation::Status(status) => Ok(*status),
@@ -141,7 +140,6 @@ fn send_query(address: &Address, keys: Credentials, query: Query) -> Result<Quer
     }
 }
 
-/// Sends one request on a new connection and waits for the response.
 fn send_request(
     address: &Address,
     credentials: impl Into<Credentials>,

@@ -18,7 +18,6 @@ impl<T> MutexExt<T> for Mutex<T> {
     }
 }
 
-/// Runs `body` on a new thread called `name`.
 pub(crate) fn spawn_named<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,

@@ -26,7 +26,7 @@ impl Station {
     pub(crate) fn checkpoint_connector(&self, team: TeamId) -> Option<CheckpointConnector> {
         let route = self.route.clone()?;
         let session = self.watch_session();
-        let options = self.shared.driver().options().clone();
+        let options = self.shared.driver().options.clone();
         Some(CheckpointConnector {
             route,
             cluster: self.cluster(),

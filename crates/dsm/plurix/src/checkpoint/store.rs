@@ -90,9 +90,8 @@ impl CheckpointStore {
         store.chain.begin_epoch(epoch);
         if let Some(latest) = latest {
             let state = TeamCheckpointState::from_bytes(&latest.state);
-            store.count = state
-                .map_err(|_| TeamError::IncompatibleCheckpoint(latest.number))?
-                .phase;
+            let state = state.map_err(|_| TeamError::IncompatibleCheckpoint(latest.number))?;
+            store.count = state.phase;
             store.chain.restore(latest.number);
         }
         (store.session, store.scheduler) = (connector.session, Scheduler::new(policy));
@@ -137,9 +136,8 @@ impl CheckpointStore {
     /// Deletes all checkpoints of team `id`.
     pub fn discard(station: &mut Station, id: u64) -> Result<()> {
         let nothing = PageRange::new(PageNumber(0), 0);
-        station
-            .discard_range(Some(TeamId(id)), nothing, |_| Ok(true))
-            .map(drop)
+        station.discard_range(Some(TeamId(id)), nothing, |_| Ok(true))?;
+        Ok(())
     }
 
     /// Returns the number of committed checkpoints, including those of earlier processes.
@@ -279,22 +277,14 @@ impl CheckpointStore {
     pub fn send(&mut self, extents: Vec<Extent>) -> Result<bool> {
         if extents.is_empty() {
             // The connections need their heartbeats while the caller finds no changed pages.
-            return self
-                .idle(Duration::ZERO, &[])
-                .map(|()| self.upload.is_some());
+            self.idle(Duration::ZERO, &[])?;
+            return Ok(self.upload.is_some());
         }
         let mut batch = Vec::new();
         for (range, bytes) in extents {
-            let pages = Pages {
-                range: to_pages(&range),
-                bytes,
-            };
-            batch.extend(
-                pages
-                    .range
-                    .chunks(SERVED_PAGES_MAX)
-                    .map(|it| pages.slice(it)),
-            );
+            let range = to_pages(&range);
+            let pages = Pages { range, bytes };
+            batch.extend(range.chunks(SERVED_PAGES_MAX).map(|it| pages.slice(it)));
         }
         self.send_batch(batch, false)
     }
@@ -325,11 +315,9 @@ impl CheckpointStore {
 
     /// Abandons the checkpoint in progress, if there is one.
     pub fn abandon(&mut self) {
-        if let Some(upload) = &self.upload {
-            let barrier = upload.barrier;
-            self.client
-                .machine
-                .submit(CheckpointRequest::Abandon(barrier));
+        if let Some(Upload { barrier, .. }) = self.upload {
+            let request = CheckpointRequest::Abandon(barrier);
+            self.client.machine.submit(request);
             self.finish(barrier, None);
         }
     }

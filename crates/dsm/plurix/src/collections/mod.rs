@@ -235,11 +235,10 @@ pub(crate) use handle;
 /// destroyed, that the memory is not a header, or that a program with different types created it.
 #[inline]
 fn check_fingerprint(found: u64, expected: u64, what: &'static str) -> Result<()> {
-    if found == expected {
-        Ok(())
-    } else {
-        Err(layout_mismatch(what))
+    if found != expected {
+        return Err(layout_mismatch(what));
     }
+    Ok(())
 }
 
 #[cold]

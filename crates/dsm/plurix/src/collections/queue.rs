@@ -82,12 +82,6 @@ handle!(
     QueueHeader holds Inner
 );
 
-/// The location of a filled slot's value.
-struct FilledSlot<T: Plain> {
-    segment: u64,
-    value: Ptr<T>,
-}
-
 impl<T: Plain> HeapQueue<T> {
     /// Offset of the value within a slot, after the marker.
     const VALUE_OFFSET: usize = {
@@ -105,14 +99,9 @@ impl<T: Plain> HeapQueue<T> {
     /// Size of a slot, in bytes.
     const STRIDE: usize =
         (Self::VALUE_OFFSET + size_of::<T>()).next_multiple_of(Self::VALUE_OFFSET);
-    /// Number of slots per segment.
-    const SLOTS: u64 = {
-        let fit = (SEGMENT_BYTES - LINE_BYTES) / Self::STRIDE;
-        if fit < SLOTS_MIN {
-            SLOTS_MIN as u64
-        } else {
-            fit as u64
-        }
+    const SLOTS: u64 = match (SEGMENT_BYTES - LINE_BYTES) / Self::STRIDE {
+        ..SLOTS_MIN => SLOTS_MIN as u64,
+        fit => fit as u64,
     };
     /// Size of a segment, in bytes. Its first cache line holds the link to the next segment.
     const BYTES: usize = LINE_BYTES + Self::SLOTS as usize * Self::STRIDE;
@@ -125,11 +114,8 @@ impl<T: Plain> HeapQueue<T> {
             position: 0,
             unused: [0; 5],
         };
-        let inner = Inner {
-            head: end,
-            tail: end,
-        };
-        Self::make(tx, inner)
+        let (head, tail) = (end, end);
+        Self::make(tx, Inner { head, tail })
     }
 
     /// Appends `value`.
@@ -163,15 +149,15 @@ impl<T: Plain> HeapQueue<T> {
     /// Removes and returns the first element, or returns `None` if the queue is empty.
     pub fn pop(self, tx: &mut Transaction<'_>) -> Result<Option<T>> {
         let head = self.end(tx, self.head())?;
-        let Some(found) = Self::find(tx, head.segment, head.position)? else {
+        let Some((segment, at)) = Self::find(tx, head.segment, head.position)? else {
             return Ok(None);
         };
-        let value = *tx.get(found.value).or_corrupt(LABEL)?;
-        if found.segment != head.segment {
+        let value = *tx.get(at).or_corrupt(LABEL)?;
+        if segment != head.segment {
             blocks::free(tx, head.segment, Self::BYTES, LABEL)?;
         }
         let end = tx.get_mut(self.head())?;
-        (end.segment, end.position) = (found.segment, head.position.wrapping_add(1));
+        (end.segment, end.position) = (segment, head.position.wrapping_add(1));
         Ok(Some(value))
     }
 
@@ -198,10 +184,7 @@ impl<T: Plain> HeapQueue<T> {
     /// # }
     /// ```
     pub fn pop_wait(self, tx: &mut Transaction<'_>) -> Result<T> {
-        match self.pop(tx)? {
-            Some(value) => Ok(value),
-            None => Err(tx.wait_for_change()),
-        }
+        self.pop(tx)?.ok_or_else(|| tx.wait_for_change())
     }
 
     /// Like [`pop_wait`](Self::pop_wait), but returns `None` after `timeout`, measured from the
@@ -239,7 +222,7 @@ impl<T: Plain> HeapQueue<T> {
     /// Returns the first element without removing it.
     pub fn peek<'t>(self, tx: &'t Transaction<'_>) -> Result<Option<&'t T>> {
         let head = self.end(tx, self.head())?;
-        let value = Self::find(tx, head.segment, head.position)?.map(|found| found.value);
+        let value = Self::find(tx, head.segment, head.position)?.map(|(_, at)| at);
         value.map(|at| tx.get(at).or_corrupt(LABEL)).transpose()
     }
 
@@ -305,10 +288,10 @@ impl<T: Plain> HeapQueue<T> {
         tx.free(self.inner()).or_corrupt(LABEL)
     }
 
-    /// Returns the slot of element `position` if it is filled. The slot is in the segment `start`,
-    /// or is the first one of the next segment.
+    /// Returns the segment and the value of element `position` if its slot is filled. The slot is
+    /// in the segment `start`, or is the first one of the next segment.
     #[inline]
-    fn find(tx: &Transaction<'_>, start: u64, position: u64) -> Result<Option<FilledSlot<T>>> {
+    fn find(tx: &Transaction<'_>, start: u64, position: u64) -> Result<Option<(u64, Ptr<T>)>> {
         let mut segment = start;
         if position > 0 && position.is_multiple_of(Self::SLOTS) {
             segment = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(LABEL)?;
@@ -319,10 +302,7 @@ impl<T: Plain> HeapQueue<T> {
         let slot = Self::slot(segment, position)?;
         match *tx.get(Ptr::<u64>::at(slot)).or_corrupt(LABEL)? {
             0 => Ok(None),
-            found if found == slot_marker(position) => Ok(Some(FilledSlot {
-                segment,
-                value: Self::value(slot)?,
-            })),
+            found if found == slot_marker(position) => Ok(Some((segment, Self::value(slot)?))),
             _ => Err(corrupt(LABEL)),
         }
     }
@@ -372,12 +352,13 @@ pub struct QueueIter<'t, 's, T: Plain> {
 
 impl<'t, T: Plain> QueueIter<'t, '_, T> {
     fn try_next(&mut self) -> Result<Option<&'t T>> {
-        let Some(found) = HeapQueue::<T>::find(self.tx, self.segment, self.position)? else {
+        let Some((segment, at)) = HeapQueue::<T>::find(self.tx, self.segment, self.position)?
+        else {
             return Ok(None);
         };
         self.remaining = self.remaining.checked_sub(1).or_corrupt(LABEL)?;
-        (self.segment, self.position) = (found.segment, self.position.wrapping_add(1));
-        self.tx.get(found.value).map(Some).or_corrupt(LABEL)
+        (self.segment, self.position) = (segment, self.position.wrapping_add(1));
+        self.tx.get(at).map(Some).or_corrupt(LABEL)
     }
 }
 

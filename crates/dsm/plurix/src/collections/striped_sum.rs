@@ -68,7 +68,6 @@ pub(super) fn add(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>, delta: i64) -
     Ok(())
 }
 
-/// Returns the wrapping sum of all stripes.
 pub(super) fn sum(tx: &Transaction<'_>, stripes: Ptr<Stripes>) -> Result<i64> {
     let mut sum = 0i64;
     for group in groups(tx, stripes)? {
@@ -79,7 +78,6 @@ pub(super) fn sum(tx: &Transaction<'_>, stripes: Ptr<Stripes>) -> Result<i64> {
     Ok(sum)
 }
 
-/// Resets all stripes to zero.
 pub(super) fn reset(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<()> {
     for group in groups(tx, stripes)? {
         for stripe in 0..STRIPES_PER_GROUP {

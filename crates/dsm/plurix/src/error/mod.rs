@@ -15,6 +15,8 @@ pub use team::TeamError;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The library's error type. It is boxed so that the results of heap accesses fit in registers.
+#[derive(thiserror::Error)]
+#[error(transparent)]
 pub struct Error(Box<ErrorKind>);
 
 /// The kinds of [`Error`].
@@ -356,14 +358,11 @@ pub(crate) fn is_station_error(kind: &ErrorKind) -> bool {
 
 /// Whether a team cannot read its checkpoint. The work must not be recorded as failed, because it
 /// can resume when the missing page servers return, or with the version that wrote the checkpoint.
-pub(crate) fn is_checkpoint_unavailable(kind: &ErrorKind) -> bool {
+pub(crate) fn is_checkpoint_unavailable(error: &Error) -> bool {
     use TeamError::{CheckpointUnavailable, IncompatibleCheckpoint};
-    let ErrorKind::Team(cause) = kind else {
-        return false;
-    };
     matches!(
-        **cause,
-        CheckpointUnavailable(_) | IncompatibleCheckpoint(_)
+        error.team(),
+        Some(CheckpointUnavailable(_) | IncompatibleCheckpoint(_))
     )
 }
 
@@ -443,17 +442,5 @@ impl From<TeamError> for ErrorKind {
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.0.source()
     }
 }

@@ -10,7 +10,6 @@ use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::transaction::Transaction;
 
-/// A newly allocated block.
 #[derive(Debug, Clone, Copy)]
 enum Block {
     /// A slab block at this heap offset.

@@ -22,11 +22,12 @@ use plurix_wire::PAGE_BYTES;
 use super::Allocator;
 use super::dirty_range::DirtyRange;
 use super::layout::{FREE_LIST_STRIDE, FREE_LISTS, PAGE_ENTRY_BYTES, PAGE_MAP};
-use crate::error::{OrCorrupt as _, Result, corrupt, corrupt_if};
+use crate::error::{OrCorrupt as _, Result, corrupt_if};
 use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
+const LABEL: &str = "list of free pages";
 /// The largest order. A block of this order is half of the largest possible heap.
 pub(super) const ORDER_MAX: u32 = 31;
 
@@ -70,7 +71,6 @@ pub(super) struct FreeList {
     /// First page of the first block, or 0 if the list is empty.
     pub(super) first: u32,
     _unused: u32,
-    /// Number of blocks in the list.
     pub(super) count: u64,
 }
 
@@ -128,7 +128,6 @@ impl Allocator<'_, '_> {
         Ok(())
     }
 
-    /// Returns the page map entry of `page`.
     #[inline]
     pub(super) fn entry(&self, page: u32) -> Result<&PageEntry> {
         self.tx.get(self.entry_ptr(page)?)
@@ -136,8 +135,7 @@ impl Allocator<'_, '_> {
 
     #[inline]
     pub(super) fn entry_mut(&mut self, page: u32) -> Result<&mut PageEntry> {
-        let ptr = self.entry_ptr(page)?;
-        self.tx.get_mut(ptr)
+        self.tx.get_mut(self.entry_ptr(page)?)
     }
 
     #[inline]
@@ -181,9 +179,7 @@ impl Allocator<'_, '_> {
         list.count = list.count.wrapping_add(1);
         if next != 0 {
             let entry = self.entry_mut(next)?;
-            if !entry.is_free(order) || entry.previous != 0 {
-                return Err(corrupt("list of free pages"));
-            }
+            corrupt_if(!entry.is_free(order) || entry.previous != 0, LABEL)?;
             entry.previous = page;
         }
         *self.entry_mut(page)? = PageEntry {
@@ -197,29 +193,28 @@ impl Allocator<'_, '_> {
 
     /// Removes a block from its free list and returns its dirty range.
     fn unlink(&mut self, page: u32, order: u32) -> Result<DirtyRange> {
-        let what = "list of free pages";
         let pages = 1u32 << order;
         let entry = *self.entry(page)?;
         let is_in_bounds = self.geometry.contains(u64::from(page), u64::from(pages));
-        corrupt_if(!entry.is_free(order) || !is_in_bounds, what)?;
-        corrupt_if(!page.is_multiple_of(pages), what)?;
+        corrupt_if(!entry.is_free(order) || !is_in_bounds, LABEL)?;
+        corrupt_if(!page.is_multiple_of(pages), LABEL)?;
         let dirty = dirty_range_of(self.tx, page, order)?;
         if entry.next != 0 {
             let next = self.entry_mut(entry.next)?;
-            corrupt_if(!next.is_free(order) || next.previous != page, what)?;
+            corrupt_if(!next.is_free(order) || next.previous != page, LABEL)?;
             next.previous = entry.previous;
         }
         if entry.previous != 0 {
             let previous = self.entry_mut(entry.previous)?;
-            corrupt_if(!previous.is_free(order) || previous.next != page, what)?;
+            corrupt_if(!previous.is_free(order) || previous.next != page, LABEL)?;
             previous.next = entry.next;
         }
         let list = self.tx.get_mut(free_list(order))?;
         if entry.previous == 0 {
-            corrupt_if(list.first != page, what)?;
+            corrupt_if(list.first != page, LABEL)?;
             list.first = entry.next;
         }
-        list.count = list.count.checked_sub(1).or_corrupt(what)?;
+        list.count = list.count.checked_sub(1).or_corrupt(LABEL)?;
         self.set_dirty_range(page, order, DirtyRange::NONE)?;
         *self.entry_mut(page)? = PageEntry::default();
         Ok(dirty)
@@ -248,7 +243,7 @@ pub(super) fn dirty_range_of(tx: &Transaction<'_>, page: u32, order: u32) -> Res
         0 => 0,
         _ => tx.get(entry_at(page + 1))?.pages,
     };
-    corrupt_if(from > to || to > 1 << order, "list of free pages")?;
+    corrupt_if(from > to || to > 1 << order, LABEL)?;
     Ok(DirtyRange { from, to })
 }
 
@@ -269,7 +264,6 @@ pub(super) fn entry_at(page: u32) -> Ptr<PageEntry> {
     Ptr::at(PAGE_MAP + u64::from(page) * PAGE_ENTRY_BYTES)
 }
 
-/// Heap offset of `page`.
 #[inline]
 pub(super) fn offset_of(page: u32) -> u64 {
     u64::from(page) * PAGE_BYTES as u64

@@ -15,7 +15,6 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Number of page map entries per page.
 const ENTRIES_PER_PAGE: u64 = PAGE_BYTES as u64 / size_of::<PageEntry>() as u64;
 
 /// Statistics from a successful [`Station::check_heap`](crate::Station::check_heap).
@@ -36,7 +35,6 @@ pub struct HeapReport {
     pub roots: u64,
 }
 
-/// Cross-checks all heap metadata.
 pub(crate) fn check(tx: &Transaction<'_>) -> Result<HeapReport> {
     let mut inventory = Inventory::from_page_map(tx)?;
     inventory.compare_lists(tx)?;
@@ -91,13 +89,9 @@ impl Inventory {
                 self.bytes += offset_of(entry.pages);
                 Ok(pages)
             }
-            state::SLAB => {
-                self.add_slab(tx, page, entry)?;
-                Ok(1)
-            }
+            state::SLAB => self.add_slab(tx, page, entry).map(|()| 1),
             state::IDLE => {
-                let arena = arena_of(entry)?;
-                self.idle.push((arena, page));
+                self.idle.push((arena_of(entry)?, page));
                 self.free_pages += 1;
                 Ok(1)
             }
@@ -107,9 +101,8 @@ impl Inventory {
 
     fn add_free(&mut self, tx: &Transaction<'_>, page: u32, entry: &PageEntry) -> Result<u64> {
         let order = u32::from(entry.kind);
-        if order > ORDER_MAX || !page.is_multiple_of(1 << order) {
-            return Err(corrupt("page map"));
-        }
+        let is_aligned = order <= ORDER_MAX && page.is_multiple_of(1 << order);
+        corrupt_if(!is_aligned, "page map")?;
         dirty_range_of(tx, page, order)?;
         let pages = 1 << order;
         let geometry = Geometry::of(tx.pages.len());
@@ -172,10 +165,8 @@ impl Inventory {
                 idle_pages.push((arena, page));
                 (idle_pages.len() <= self.idle.len()).then_some(entry.next)
             })?;
-            let count = idle_pages.len() - before;
-            if list.count as usize != count || list.slabs != self.empty[arena] {
-                return Err(corrupt(what));
-            }
+            corrupt_if(list.count as usize != idle_pages.len() - before, what)?;
+            corrupt_if(list.slabs != self.empty[arena], what)?;
             for class in 0..CLASSES {
                 let (first, what) = (tx.get(partial(arena, class))?.first, "list of slabs");
                 walk_list(tx, first, slab_at, what, |previous, page, slab| {
@@ -193,9 +184,8 @@ impl Inventory {
     fn report(self, tx: &Transaction<'_>) -> Result<HeapReport> {
         let usage = usage(tx)?;
         let found = (self.blocks, self.bytes, self.free_pages);
-        if found != (usage.blocks, usage.allocated_bytes, usage.free_pages) {
-            return Err(corrupt("allocation counters"));
-        }
+        let counted = (usage.blocks, usage.allocated_bytes, usage.free_pages);
+        corrupt_if(found != counted, "allocation counters")?;
         Ok(HeapReport {
             usage,
             slabs: self.slabs,
@@ -228,9 +218,8 @@ fn walk_list<T: Plain>(
 /// Checks that no other block starts inside an extent.
 fn check_extent_interior(tx: &Transaction<'_>, first: u32, pages: u64) -> Result<()> {
     let (mut page, end) = (u64::from(first) + 1, u64::from(first) + pages);
-    if pages == 0 || end > Geometry::of(tx.pages.len()).end {
-        return Err(corrupt("page map"));
-    }
+    let geometry = Geometry::of(tx.pages.len());
+    corrupt_if(pages == 0 || end > geometry.end, "page map")?;
     while page < end {
         let count = (end - page).min(ENTRIES_PER_PAGE - page % ENTRIES_PER_PAGE);
         let entries = Ptr::<[PageEntry]>::slice_at(entry_at(page as u32).offset(), count);
@@ -242,9 +231,8 @@ fn check_extent_interior(tx: &Transaction<'_>, first: u32, pages: u64) -> Result
 }
 
 fn arena_of(entry: &PageEntry) -> Result<usize> {
-    let arena = Some(entry.arena.into());
-    let arena = arena.filter(|arena| *arena < STRIPES);
-    arena.or_corrupt("page map")
+    corrupt_if(usize::from(entry.arena) >= STRIPES, "page map")?;
+    Ok(entry.arena.into())
 }
 
 fn slab_at(page: u32) -> Ptr<Slab> {

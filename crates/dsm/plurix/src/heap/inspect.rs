@@ -105,9 +105,9 @@ pub(crate) fn page_map(
 /// Describes each address in `offsets` and looks for a root from which it is reachable.
 pub(crate) fn locate(tx: &Transaction<'_>, offsets: &[u64]) -> Result<Vec<AddressInfo>> {
     let page_of = |offset: u64| offset / PAGE_BYTES as u64;
-    let last = offsets.iter().copied().map(page_of).max().unwrap_or(0);
     let mut wanted: Vec<u64> = offsets.iter().copied().map(page_of).collect();
     wanted.sort_unstable();
+    let last = wanted.last().copied().unwrap_or(0);
     let mut blocks = BTreeMap::new();
     walk(tx, |block| {
         let (from, to) = (u64::from(block.page), u64::from(block.page) + block.pages);
@@ -143,7 +143,6 @@ impl AddressInfo {
     }
 }
 
-/// Describes the address `offset`, which lies in `block`.
 fn describe_address(tx: &Transaction<'_>, offset: u64, block: &PageSpan) -> Result<AddressInfo> {
     let start = offset_of(block.page);
     let within = offset - start;
@@ -175,7 +174,6 @@ fn describe_address(tx: &Transaction<'_>, offset: u64, block: &PageSpan) -> Resu
     Ok(AddressInfo::new(offset, description, allocated))
 }
 
-/// Describes an address within the heap's metadata.
 fn describe_metadata(offset: u64) -> String {
     match offset {
         ..NAMES => "superblock".to_owned(),

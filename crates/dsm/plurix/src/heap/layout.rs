@@ -49,7 +49,6 @@ pub(crate) struct Geometry {
 }
 
 impl Geometry {
-    /// The geometry of a heap of `heap_bytes` bytes.
     pub(crate) fn of(heap_bytes: u64) -> Self {
         let pages = heap_bytes / PAGE_BYTES as u64;
         let map_pages = (pages * PAGE_ENTRY_BYTES).div_ceil(PAGE_BYTES as u64);

@@ -25,7 +25,6 @@ pub(super) const ENTRY_BYTES: u64 = size_of::<Entry>() as u64;
 /// A link in a bucket's chain, which is null at the end.
 type Link = Ptr<Entry>;
 
-/// The directory entry of one root.
 #[plain]
 struct Entry {
     /// The next entry in the same bucket.
@@ -150,8 +149,7 @@ impl Transaction<'_> {
 
 impl Entry {
     fn name(&self) -> Result<&str> {
-        let name = usize::try_from(self.name_bytes).ok();
-        let name = name.and_then(|length| self.name.get(..length));
+        let name = self.name.get(..self.name_bytes as usize);
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
         name.or_corrupt(LABEL)
     }

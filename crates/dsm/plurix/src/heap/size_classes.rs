@@ -9,7 +9,6 @@ pub(super) const CLASS_BYTES: [u16; 22] = [
     16, 32, 48, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320, 384, 448, 512, 640, 768, 896, 1024,
     1344, 2016,
 ];
-/// Number of size classes.
 pub(super) const CLASSES: usize = CLASS_BYTES.len();
 
 /// Size of a slab's header, which is one cache line.
@@ -32,7 +31,6 @@ const CLASS_OF_GRAINS: [u8; SMALL_BYTES_MAX as usize / GRAIN_BYTES + 1] = {
     table
 };
 
-/// The size and alignment of an allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AllocRequest {
     /// Length in bytes, at least 1.

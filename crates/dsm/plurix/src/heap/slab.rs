@@ -44,7 +44,6 @@ const _: () = assert!(PARTIAL + CLASSES as u64 * PARTIAL_STRIDE <= ARENA_BYTES);
 pub(super) struct IdlePages {
     /// First idle page, or 0. Idle pages belong to no slab and are linked through the page map.
     pub(super) first: u32,
-    /// Number of idle pages.
     pub(super) count: u32,
     /// Number of empty slabs. An empty slab is retained if it is the only one on its list, so that
     /// repeatedly allocating and freeing one block does not create and destroy a slab each time.
@@ -130,7 +129,6 @@ impl Allocator<'_, '_> {
         Ok(any)
     }
 
-    /// The arena of this station.
     #[inline]
     pub(super) fn arena(&self) -> usize {
         self.tx.start.arena % STRIPES

@@ -25,7 +25,7 @@ use super::buddy::{Extent, ORDER_MAX, dirty_range_of, offset_of};
 use super::dirty_range::DirtyRange;
 use crate::error::Result;
 use crate::ptr::Ptr;
-use crate::transaction::Transaction;
+use crate::transaction::{Retry, Transaction};
 
 /// Maximum number of bytes of extents that a transaction zeroes itself. The rest of the commit size
 /// limit is left for the program's writes.
@@ -65,8 +65,8 @@ impl Transaction<'_> {
         let end = offset_of(extent.first + extent.dirty.to).min(offset_of(extent.first) + bytes);
         let dirty_bytes = end.saturating_sub(start);
         if dirty_bytes > self.zeroing_budget {
-            let pages = extent.dirty.pages();
-            return Err(self.restart_for_zeroing(PageRange::new(PageNumber(first), pages)));
+            let dirty = PageRange::new(PageNumber(first), extent.dirty.pages());
+            return Err(self.poisoned(Retry::NeedsZeroing(dirty)));
         }
         self.zeroing_budget -= dirty_bytes;
         self.zero_pages(start, dirty_bytes)

@@ -17,7 +17,7 @@ use plurix_wire::mutant::{self, Mutant};
 
 use super::queue::{self, Batch};
 use super::{Entry, Sink};
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
 
 /// How a delivery ended.
@@ -66,12 +66,11 @@ impl Station {
                 return Ok(Delivery::Done(delivered));
             }
             if sink.last_number() > batch.pushed {
-                return Err(ErrorKind::SinkMismatch {
+                return Err(Error::from(ErrorKind::SinkMismatch {
                     outbox: outbox.to_owned(),
                     last_number: sink.last_number(),
                     pushed: batch.pushed,
-                }
-                .into());
+                }));
             }
             if !mutant::triggers(Mutant::DeliverEarly) {
                 self.wait_durable(batch.snapshot, None)?;
@@ -85,12 +84,11 @@ impl Station {
                 }
             }
             if let Some((number, source)) = failure {
-                return Err(ErrorKind::NotDelivered {
+                return Err(Error::from(ErrorKind::NotDelivered {
                     outbox: outbox.to_owned(),
                     number,
                     source,
-                }
-                .into());
+                }));
             }
         }
     }
@@ -107,8 +105,7 @@ impl Station {
         batch: &'b Batch,
         sink: &mut dyn Sink,
     ) -> (Option<&'b Entry>, Option<(u64, std::io::Error)>) {
-        let mut accepted = None;
-        let mut failure = None;
+        let (mut accepted, mut failure) = (None, None);
         for entry in &batch.entries {
             if self.incarnation() != batch.claimer {
                 break;

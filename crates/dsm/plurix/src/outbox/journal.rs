@@ -145,7 +145,6 @@ fn read_record(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> 
     Ok(Some((number, prefix.len() as u64 + wanted)))
 }
 
-/// Parses a record's number, checksum and length.
 fn parse_prefix(prefix: &[u8]) -> Option<[u64; 3]> {
     let text = std::str::from_utf8(prefix).ok()?;
     let mut words = text.strip_suffix(' ')?.split(' ');

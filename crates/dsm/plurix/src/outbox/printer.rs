@@ -93,9 +93,8 @@ impl<W: Write> Sink for Printer<W> {
 fn read_slot(state: &File, offset: u64) -> io::Result<u64> {
     let mut bytes = [0; SLOT_BYTES];
     match state.read_exact_at(&mut bytes, offset) {
-        Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
-        Err(error) => return Err(error),
+        read => read?,
     }
     let [number, check]: [U64; 2] = zerocopy::transmute!(bytes);
     let (number, check) = (number.get(), check.get());

@@ -26,7 +26,7 @@ impl<D> DriverLock<D> {
     pub(crate) fn new(driver: D) -> Self {
         Self {
             driver: Mutex::new(driver),
-            stop: Flag::new(),
+            stop: Flag::default(),
         }
     }
 
@@ -71,14 +71,10 @@ pub(crate) fn run_service(mut pause: impl FnMut(), mut poll: impl FnMut() -> boo
 
 /// A one-shot flag that any thread can set. Setting it releases the thread's earlier writes, and
 /// observing it acquires them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Flag(AtomicBool);
 
 impl Flag {
-    pub(crate) fn new() -> Self {
-        Self(AtomicBool::new(false))
-    }
-
     pub(crate) fn set(&self) {
         self.0.store(true, Ordering::Release);
     }
@@ -215,7 +211,7 @@ mod models {
     /// The program checks the flag after every wake-up, so the last wake-up must follow the setting
     /// of the flag.
     fn interrupted(set: fn(&Flag, &Notify)) {
-        let (flag, notify) = (Arc::new(Flag::new()), Arc::new(Notify::new()));
+        let (flag, notify) = (Arc::new(Flag::default()), Arc::new(Notify::new()));
         let reason = Arc::new(Cell::new("none"));
         let program = thread::spawn({
             let (flag, notify, reason) = (flag.clone(), notify.clone(), reason.clone());

@@ -10,7 +10,7 @@ use plurix_wire::message::introspection::StationStats;
 /// A station's counters, accumulated over all of its sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
-    stats: StationStats,
+    pub(crate) stats: StationStats,
     waited: Duration,
     /// Duration of the most recently completed wait.
     last_wait: Duration,
@@ -19,20 +19,12 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Records the start of a transaction attempt.
     #[inline]
     pub(crate) fn record_attempt(&mut self, restarts_so_far: u64) {
         self.stats.attempts += 1;
         self.stats.restarts = restarts_so_far;
     }
 
-    /// Records a completed read-only transaction.
-    #[inline]
-    pub(crate) fn record_read(&mut self) {
-        self.stats.reads += 1;
-    }
-
-    /// Records that the driver has waited for `time`.
     #[inline]
     pub(crate) fn record_wait(&mut self, time: Duration) {
         self.last_wait = time;
@@ -46,21 +38,11 @@ impl Metrics {
         self.stats.commit_latency.record(nanos(self.last_wait));
     }
 
-    /// Records a successful pipelined commit, which has no latency of its own.
-    #[inline]
-    pub(crate) fn record_pipelined_commit(&mut self) {
-        self.stats.commits += 1;
-    }
-
     /// Records a page miss, using the last wait as its latency.
     #[inline]
     pub(crate) fn record_miss(&mut self) {
         self.stats.misses += 1;
         self.stats.miss_latency.record(nanos(self.last_wait));
-    }
-
-    pub(crate) fn record_reconnect(&mut self) {
-        self.stats.reconnects += 1;
     }
 
     /// Returns the statistics to send to the leader.

@@ -8,7 +8,6 @@ mod metrics;
 mod options;
 mod os_platform;
 
-use std::fmt;
 use std::sync::{Arc, Weak};
 
 use plurix_protocol::station::State;
@@ -37,10 +36,8 @@ impl ServiceTarget for Shared {
         let mut recalls = None;
         self.try_poll(|driver| {
             let is_retaining = driver.machine.retains_writes();
-            recalls = Some((
-                is_retaining,
-                is_retaining.then(|| driver.socket()).flatten(),
-            ));
+            let socket = is_retaining.then(|| driver.socket()).flatten();
+            recalls = Some((is_retaining, socket));
             true
         });
         recalls
@@ -49,7 +46,7 @@ impl ServiceTarget for Shared {
 
 /// A handle that interrupts a waiting station from another thread, such as a signal-handling
 /// thread.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Interrupt(Arc<Flag>);
 
 impl Interrupt {
@@ -57,12 +54,6 @@ impl Interrupt {
     /// [`ErrorKind::Interrupted`](crate::ErrorKind::Interrupted).
     pub fn interrupt(&self) {
         self.0.set();
-    }
-}
-
-impl fmt::Debug for Interrupt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Interrupt")
     }
 }
 

@@ -17,15 +17,11 @@ use crate::platform::{Link, Platform, Service};
 /// The platform of a station that runs outside the simulator.
 #[derive(Debug)]
 pub(crate) struct OsPlatform {
-    route: LeaderLocator,
-    options: Options,
+    pub(crate) route: LeaderLocator,
+    pub(crate) options: Options,
 }
 
 impl OsPlatform {
-    pub(crate) fn new(route: LeaderLocator, options: Options) -> Self {
-        Self { route, options }
-    }
-
     fn client(&self, cluster: Option<ClusterId>) -> Client<'_> {
         Client {
             credentials: &self.options.credentials,
@@ -33,22 +29,6 @@ impl OsPlatform {
             shm_transport: self.options.shm_transport,
             timeout: HANDSHAKE_TIMEOUT,
         }
-    }
-
-    /// Makes one attempt to connect in a new thread. The channel is closed if the attempt fails.
-    fn connect_in_background(&self, cluster: ClusterId) -> Receiver<Box<dyn Link>> {
-        let route = self.route.clone();
-        let (sender, receiver) = channel();
-        let attempt = move |client: &Client<'_>| {
-            if let Ok((connection, _)) = route.connect(client) {
-                // The station may have ended in the meantime.
-                let _ = sender.send(Box::new(connection) as Box<dyn Link>);
-            }
-        };
-        // If the thread cannot be spawned, `sender` is dropped, which the caller sees as a failed
-        // connection attempt.
-        let _ = self.client(Some(cluster)).spawn(attempt);
-        receiver
     }
 }
 
@@ -61,8 +41,7 @@ impl Platform for OsPlatform {
         &mut self,
         cluster: Option<ClusterId>,
     ) -> Result<(Box<dyn Link>, ClusterId), ConnectError> {
-        let client = self.client(cluster);
-        let (connection, cluster) = self.route.connect(&client)?;
+        let (connection, cluster) = self.route.connect(&self.client(cluster))?;
         Ok((Box::new(connection), cluster))
     }
 
@@ -74,8 +53,21 @@ impl Platform for OsPlatform {
 
     fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
         // A second connection does not help with a Unix socket, which cannot break silently.
-        let may_help = !matches!(self.route.address(), Address::Unix(_));
-        may_help.then(|| self.connect_in_background(cluster))
+        if matches!(self.route.address(), Address::Unix(_)) {
+            return None;
+        }
+        let route = self.route.clone();
+        let (sender, receiver) = channel();
+        let attempt = move |client: &Client<'_>| {
+            if let Ok((connection, _)) = route.connect(client) {
+                // The station may have ended in the meantime.
+                let _ = sender.send(Box::new(connection) as Box<dyn Link>);
+            }
+        };
+        // If the thread cannot be spawned, `sender` is dropped, which the caller sees as a failed
+        // connection attempt.
+        let _ = self.client(Some(cluster)).spawn(attempt);
+        Some(receiver)
     }
 
     fn sleep(&mut self, duration: Duration) {
@@ -83,13 +75,11 @@ impl Platform for OsPlatform {
     }
 
     fn start_service(&mut self, service: Service) -> std::io::Result<Option<JoinHandle<()>>> {
-        std::thread::Builder::new()
-            .name("plurix-service".to_owned())
-            .spawn(move || {
-                let mut is_retaining = false;
-                let pause = || service.pause(&mut is_retaining);
-                driver_lock::run_service(pause, || service.poll());
-            })
-            .map(Some)
+        let thread = std::thread::Builder::new().name("plurix-service".to_owned());
+        let serve = move || {
+            let mut is_retaining = false;
+            driver_lock::run_service(|| service.pause(&mut is_retaining), || service.poll());
+        };
+        thread.spawn(serve).map(Some)
     }
 }

@@ -66,7 +66,7 @@ impl Station {
         let Some(route) = self.route.clone() else {
             return Ok(true);
         };
-        let timeout = self.shared.driver().options().connect_timeout;
+        let timeout = self.shared.driver().options.connect_timeout;
         let timeout = timeout.clamp(RESPONSE_TIMEOUT, MAX_TIMEOUT);
         let (mut connection, mut done, mut progressed) = (None, 0, Instant::now());
         loop {
@@ -132,7 +132,7 @@ impl Station {
         let connection = match connection {
             Some(connection) => connection,
             None => {
-                let credentials = self.shared.driver().options().credentials.clone();
+                let credentials = self.shared.driver().options.credentials.clone();
                 let client = Client::new(&credentials, Some(self.cluster()), HANDSHAKE_TIMEOUT);
                 connection.insert(route.connect(&client)?.0)
             }

@@ -7,7 +7,7 @@ use plurix_protocol::Span;
 use plurix_protocol::station::State;
 
 use super::Station;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The conflict history of one transaction.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Station {
     /// Whether the next attempt should run with the priority token.
     pub(super) fn needs_token(&self, fairness: &Fairness) -> bool {
         fairness.conflicts > 0
-            && fairness.conflicts >= self.shared.driver().options().token_after_conflicts
+            && fairness.conflicts >= self.shared.driver().options.token_after_conflicts
     }
 
     /// Acquires the priority token if the transaction has conflicted often enough.
@@ -91,13 +91,11 @@ impl Station {
         if std::mem::take(&mut fairness.has_token) {
             fairness.conflicts_with_token += 1;
             let tries = fairness.conflicts_with_token;
-            if tries >= driver.options().token_tries {
-                let milliseconds = fairness.last_duration.as_millis();
-                return Err(ErrorKind::TooLong {
-                    milliseconds,
+            if tries >= driver.options.token_tries {
+                return Err(Error::from(ErrorKind::TooLong {
+                    milliseconds: fairness.last_duration.as_millis(),
                     tries,
-                }
-                .into());
+                }));
             }
         }
         Ok(())

@@ -8,7 +8,6 @@ use crate::heap::{self, AddressInfo, HeapReport, PageSpan, Root, Usage};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 
-/// Chunk size of [`Station::read_chunks`], in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
 impl Station {
@@ -85,16 +84,12 @@ impl Station {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_support::run;
-    use crate::{Cluster, ClusterOptions};
+    use crate::test_support::{run, stations_with};
 
     #[test]
     fn slice_larger_than_cache_is_read_in_chunks() {
         const BOUND: usize = 4 << 20;
-        let mut options = ClusterOptions::new(1);
-        options.station.cache_bytes = BOUND as u64;
-        let mut cluster = Cluster::start(options).unwrap();
-        let station = &mut cluster.stations()[0];
+        let ([station], _) = &mut stations_with(|it| it.station.cache_bytes = BOUND as u64);
         let length = (40 << 20) / 8 + 5;
         let slice = run(station, |tx| tx.alloc_slice::<u64>(length));
         let marked = [0, CHUNK_BYTES / 8 - 1, CHUNK_BYTES / 8, length - 1];

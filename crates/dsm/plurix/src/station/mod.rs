@@ -36,7 +36,6 @@ const JOIN_BACKOFF_MAX: Duration = Duration::from_millis(50);
 ///
 /// Dropping a station leaves the cluster. Killing its process is also safe: its committed
 /// transactions remain in the heap, and uncommitted ones have no effect.
-#[derive(Debug)]
 pub struct Station {
     pages: HeapMemory,
     pub(crate) shared: Arc<Shared>,
@@ -55,11 +54,11 @@ pub struct Station {
 }
 
 /// A callback that observes write sets; see [`Station::write_hook`].
-pub(crate) struct WriteHook(pub(crate) Box<dyn FnMut(&WriteSet) + Send>);
+type WriteHook = Box<dyn FnMut(&WriteSet) + Send>;
 
-impl fmt::Debug for WriteHook {
+impl fmt::Debug for Station {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WriteHook")
+        f.debug_tuple("Station").field(&self.shared).finish()
     }
 }
 
@@ -98,8 +97,7 @@ impl Station {
                 Ok(station) => return Ok(station),
                 Err(error) => error,
             };
-            let is_temporary =
-                matches!(error.kind(), ErrorKind::Connect(reason) if reason.is_transient());
+            let is_temporary = matches!(error.kind(), ErrorKind::Connect(it) if it.is_transient());
             if !is_temporary || start.elapsed() >= timeout {
                 return Err(error);
             }
@@ -113,7 +111,10 @@ impl Station {
 
     fn join_once(address: &Address, options: Options) -> Result<Self> {
         let route = LeaderLocator::new(address);
-        let platform = OsPlatform::new(route.clone(), options.clone());
+        let platform = OsPlatform {
+            route: route.clone(),
+            options: options.clone(),
+        };
         let mut station = Self::join_on(Box::new(platform), options)?;
         station.route = Some(route);
         Ok(station)
@@ -126,10 +127,9 @@ impl Station {
         let mut driver = Driver::open(platform, options)?;
         driver.wait(None, |machine| machine.heap_bytes().is_some())?;
         let needed = driver.machine.heap_bytes().expect("waited for above");
-        let memory = if emulated {
-            HeapMemory::emulated(needed)
-        } else {
-            HeapMemory::reserve(needed)
+        let memory = match emulated {
+            true => HeapMemory::emulated(needed),
+            false => HeapMemory::reserve(needed),
         };
         let available = memory.as_ref().map_or(0, HeapMemory::len);
         let memory = memory.ok().filter(|memory| memory.len() >= needed);
@@ -178,9 +178,8 @@ impl Station {
         self.shared.driver().machine.snapshot()
     }
 
-    /// The id of the cluster that the station has joined.
     pub(crate) fn cluster(&self) -> ClusterId {
-        self.shared.driver().cluster()
+        self.shared.driver().cluster
     }
 
     /// Returns the number and size of the messages exchanged with the page server, in both
@@ -194,7 +193,6 @@ impl Station {
         self.shared.driver().machine.snooping()
     }
 
-    /// A handle through which other threads follow this station's session.
     pub(crate) fn watch_session(&self) -> SessionWatch {
         self.shared.driver().watch()
     }

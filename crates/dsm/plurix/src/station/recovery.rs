@@ -1,6 +1,5 @@
 //! The hook through which a station reports how long its team took to recover.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,14 +20,7 @@ pub struct Recovery {
 }
 
 /// A callback that receives each [`Recovery`].
-#[derive(Clone)]
-pub(crate) struct Observer(pub(crate) Arc<dyn Fn(Recovery) + Send + Sync>);
-
-impl fmt::Debug for Observer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Observer")
-    }
-}
+pub(crate) type Observer = Arc<dyn Fn(Recovery) + Send + Sync>;
 
 impl Station {
     /// Calls `observe` on a worker's thread whenever this station has restarted its workers after a
@@ -38,6 +30,6 @@ impl Station {
     /// A transactional team reports only its first phase, although a failure in invalidate mode can
     /// lose more.
     pub fn on_recovery(&mut self, observe: impl Fn(Recovery) + Send + Sync + 'static) {
-        self.recovery_observer = Some(Observer(Arc::new(observe)));
+        self.recovery_observer = Some(Arc::new(observe));
     }
 }

@@ -7,7 +7,6 @@ use plurix_wire::Incarnation;
 use super::Station;
 use crate::error::Result;
 
-/// The task state of one station.
 #[derive(Debug, Default)]
 pub(crate) struct TaskRegistry {
     /// The task types that this station can run, by fingerprint.
@@ -23,7 +22,6 @@ pub(crate) struct RegisteredTask {
     pub(crate) run: fn(&mut Station, Claim) -> Result<()>,
 }
 
-/// A station's claim on a task.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim {
     /// Heap offset of the task's queue node.

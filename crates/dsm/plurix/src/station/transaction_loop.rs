@@ -5,20 +5,19 @@ use std::time::{Duration, Instant};
 
 use plurix_protocol::station::Outcome;
 use plurix_wire::WriteSet;
-use plurix_wire::message::CommitRejection;
+use plurix_wire::message::CommitRejection::{Conflict, LogFull, PredecessorRejected};
 use tracing::debug_span;
 use tracing::field::Empty;
 
+use super::Station;
 use super::fairness::Fairness;
 use super::waiting::WaitState;
-use super::{Station, WriteHook};
 use crate::error::{ErrorKind, Result};
 use crate::heap::INLINE_ZEROING_BYTES_MAX;
 use crate::transaction::{AttemptStart, CommitCallbacks, Guarantees, Retry, Transaction};
 
 /// Initial back-off, about the duration of one commit. It doubles with each consecutive conflict.
 const BACKOFF_MIN: Duration = Duration::from_micros(10);
-/// Maximum back-off.
 const BACKOFF_MAX: Duration = Duration::from_millis(5);
 /// A large allocation normally has its reused pages zeroed in separate transactions. After this
 /// many consecutive failures to do so, the allocating transaction zeroes them itself. The likely
@@ -209,18 +208,15 @@ impl Station {
             is_pipelined,
         };
         let result = body(&mut tx);
-        let (poison, misses) = (tx.poison.get(), tx.misses.get());
-        let on_commit = std::mem::take(&mut tx.on_commit);
-        let guarantees = tx.guarantees;
-        drop(tx);
-        rollback.0.statistics.misses += misses;
-        rollback.1 = false;
-        Executed {
+        let executed = Executed {
             result,
-            poison,
-            on_commit,
-            guarantees,
-        }
+            poison: tx.poison.get(),
+            on_commit: tx.on_commit,
+            guarantees: tx.guarantees,
+        };
+        station.statistics.misses += tx.misses.get();
+        rollback.1 = false;
+        executed
     }
 
     /// Applies the received updates to local memory and begins an attempt at that snapshot.
@@ -244,7 +240,7 @@ impl Station {
                 false => self.pages.write_set(),
             };
         }
-        if let Some(WriteHook(hook)) = &mut self.write_hook {
+        if let Some(hook) = &mut self.write_hook {
             hook(&writes);
         }
         let bytes = writes.as_bytes().len();
@@ -272,12 +268,10 @@ impl Station {
                     self.statistics.last_commit = number;
                     self.statistics.bytes += bytes as u64;
                 }
-                Outcome::Rejected(
-                    CommitRejection::Conflict(_) | CommitRejection::PredecessorRejected,
-                ) => {
+                Outcome::Rejected(Conflict(_) | PredecessorRejected) => {
                     return Ok(Err(Retry::Conflict));
                 }
-                Outcome::Rejected(CommitRejection::LogFull) => return Ok(Err(Retry::LogFull)),
+                Outcome::Rejected(LogFull) => return Ok(Err(Retry::LogFull)),
                 Outcome::SessionLost => return Ok(Err(Retry::SessionLost)),
                 Outcome::Unknown => return Err(ErrorKind::OutcomeUnknown.into()),
             }
@@ -289,11 +283,10 @@ impl Station {
         Ok(Ok(()))
     }
 
-    /// Ends a read-only transaction.
     pub(super) fn end_read(&mut self) {
         let mut driver = self.shared.driver();
         driver.machine.abort(&mut self.pages);
-        driver.metrics.record_read();
+        driver.metrics.stats.reads += 1;
         self.statistics.reads += 1;
     }
 
@@ -311,17 +304,16 @@ impl Station {
                 // succeeds.
                 let doublings = retry_state.conflicts.saturating_sub(2).min(16);
                 let max = (BACKOFF_MIN * (1 << doublings)).min(BACKOFF_MAX);
-                if retry_state.conflicts == 1 {
-                    Duration::ZERO
-                } else {
-                    self.random_below(max)
+                match retry_state.conflicts {
+                    1 => Duration::ZERO,
+                    _ => self.random_below(max),
                 }
             }
             Retry::LogFull => {
                 let driver = self.shared.driver();
                 let now = driver.platform.now();
                 let since = *retry_state.log_full_since.get_or_insert(now);
-                if now - since > driver.options().log_full_timeout {
+                if now - since > driver.options.log_full_timeout {
                     return Err(ErrorKind::LogFull.into());
                 }
                 LOG_FULL_PAUSE
@@ -329,7 +321,7 @@ impl Station {
             Retry::SnapshotTooOld => {
                 retry_state.expired_snapshots += 1;
                 let tries = retry_state.expired_snapshots;
-                if tries >= self.shared.driver().options().snapshot_tries {
+                if tries >= self.shared.driver().options.snapshot_tries {
                     return Err(ErrorKind::SnapshotTooOld { tries }.into());
                 }
                 Duration::ZERO

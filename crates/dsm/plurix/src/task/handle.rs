@@ -21,35 +21,25 @@ const FAILED: u64 = 2;
 /// A handle to the result of a spawned task. It is plain data and can be stored in the heap.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
-pub struct TaskHandle<O: Plain>(u64, PhantomData<fn() -> O>);
+pub struct TaskHandle<O: Plain>(pub(super) u64, PhantomData<fn() -> O>);
 
-impl<O: Plain> TaskHandle<O> {
-    pub(super) fn at(offset: u64) -> Self {
-        Self(offset, PhantomData)
-    }
-
-    pub(super) fn offset(self) -> u64 {
-        self.0
-    }
+/// Size of a result cell, in words.
+fn cell_words<O>() -> usize {
+    (STATE_BYTES as usize + size_of::<O>()).div_ceil(size_of::<u64>())
 }
 
 /// Allocates the cell that will hold a task's state and result.
 pub(super) fn alloc_result_cell<O: Plain>(tx: &mut Transaction<'_>) -> Result<TaskHandle<O>> {
-    let words = (STATE_BYTES as usize + size_of::<O>()).div_ceil(size_of::<u64>());
-    Ok(TaskHandle::at(tx.alloc_slice::<u64>(words)?.offset()))
+    let cell = tx.alloc_slice::<u64>(cell_words::<O>())?;
+    Ok(TaskHandle(cell.offset(), PhantomData))
 }
 
 /// Stores a task's result and marks its cell as completed.
-pub(super) fn complete<O: Plain>(
-    tx: &mut Transaction<'_>,
-    cell: TaskHandle<O>,
-    value: O,
-) -> Result<()> {
-    tx.set(Ptr::at(cell.0), COMPLETED)?;
-    tx.set(Ptr::at(cell.0 + STATE_BYTES), value)
+pub(super) fn complete<O: Plain>(tx: &mut Transaction<'_>, cell: u64, value: O) -> Result<()> {
+    tx.set(Ptr::at(cell), COMPLETED)?;
+    tx.set(Ptr::at(cell + STATE_BYTES), value)
 }
 
-/// Marks a result cell as failed.
 pub(super) fn fail(tx: &mut Transaction<'_>, cell: u64) -> Result<()> {
     tx.set(Ptr::at(cell), FAILED)
 }
@@ -68,11 +58,10 @@ impl Transaction<'_> {
                 let value = O::read_from_bytes(self.get(bytes)?).ok();
                 value.or_corrupt(LABEL).map(Some)
             }
-            FAILED => Err(ErrorKind::TaskFailed {
-                name: String::new(),
-                reason: "see wait_all for the reason".to_owned(),
+            FAILED => {
+                let (name, reason) = (String::new(), "see wait_all for the reason".to_owned());
+                Err(ErrorKind::TaskFailed { name, reason }.into())
             }
-            .into()),
             _ => Err(corrupt(LABEL)),
         }
     }
@@ -82,8 +71,7 @@ impl Transaction<'_> {
     pub fn take_result<O: Plain>(&mut self, spawned: TaskHandle<O>) -> Result<Option<O>> {
         let result = self.result(spawned)?;
         if result.is_some() {
-            let words = (STATE_BYTES as usize + size_of::<O>()).div_ceil(size_of::<u64>());
-            self.free(Ptr::<[u64]>::slice_at(spawned.0, words as u64))?;
+            self.free(Ptr::<[u64]>::slice_at(spawned.0, cell_words::<O>() as u64))?;
         }
         Ok(result)
     }

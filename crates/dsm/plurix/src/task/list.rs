@@ -112,33 +112,20 @@ fn collect_list<T: Plain>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Done, Task, TaskContext};
     use super::*;
-    use crate::test_support::{run, stations};
-
-    struct Fails;
-
-    impl Task for Fails {
-        const NAME: &'static str = "fails";
-        type Argument = u64;
-        type Output = u64;
-
-        fn run(context: TaskContext<'_, Self>, _: u64) -> Result<Done<Self>> {
-            context.complete(|tx| Err(tx.abort("intentional failure")))
-        }
-    }
+    use crate::test_support::{Fail, run, stations};
 
     #[test]
     fn lists_pending_claimed_and_failed_tasks() {
         let ([station], _) = &mut stations();
-        station.register::<Fails>();
+        station.register::<Fail>();
         let list = |station: &mut Station| station.list_tasks(10).unwrap();
         assert_eq!(list(station), []);
-        run(station, |tx| tx.spawn::<Fails>(1).and(tx.spawn::<Fails>(2)));
+        run(station, |tx| tx.spawn::<Fail>(1).and(tx.spawn::<Fail>(2)));
         let waiting = TaskState::Pending { claims: 0 };
         let found = list(station);
         assert_eq!(found.len(), 2);
-        let is_waiting = |task: &TaskInfo| task.state == waiting && task.name == "fails";
+        let is_waiting = |task: &TaskInfo| task.state == waiting && task.name == "fail";
         assert!(found.iter().all(is_waiting));
         assert_eq!(station.list_tasks(1).unwrap().len(), 1);
 

@@ -10,7 +10,7 @@
 use plurix_wire::Incarnation;
 use zerocopy::FromZeros as _;
 
-use super::{NAME_BYTES_MAX, Task, TaskCounts, fingerprint, handle};
+use super::{NAME_BYTES_MAX, Task, TaskCounts, TaskHandle, fingerprint, handle};
 use crate::error::{ErrorKind, Result};
 use crate::heap::layout::{STRIPE_BYTES, STRIPES, TASKS};
 use crate::plain;
@@ -49,7 +49,6 @@ pub(super) struct Finished {
     pub(super) failure: Ptr<Failure>,
 }
 
-/// The record of a failed task.
 #[plain]
 pub(super) struct Failure {
     pub(super) next: Ptr<Failure>,
@@ -110,10 +109,7 @@ pub(super) fn unpack_text(bytes: &[u8]) -> String {
 
 impl Transaction<'_> {
     /// Spawns a task, which becomes pending when this transaction commits.
-    pub fn spawn<A: Task>(
-        &mut self,
-        argument: A::Argument,
-    ) -> Result<super::TaskHandle<A::Output>> {
+    pub fn spawn<A: Task>(&mut self, argument: A::Argument) -> Result<TaskHandle<A::Output>> {
         const {
             assert!(
                 !A::NAME.is_empty() && A::NAME.len() <= NAME_BYTES_MAX,
@@ -126,7 +122,7 @@ impl Transaction<'_> {
             station_failures_max: A::STATION_FAILURES_MAX,
             fingerprint: fingerprint::<A>(),
             argument,
-            result: result.offset(),
+            result: result.0,
             name: pack_text(A::NAME),
             ..Node::new_zeroed()
         })?;
@@ -287,7 +283,6 @@ pub(super) fn node_of(claim: Claim) -> Ptr<Node> {
     Ptr::at(claim.node)
 }
 
-/// Whether the current incarnation still holds `claim`.
 pub(super) fn holds_claim(tx: &Transaction<'_>, claim: Claim) -> Result<bool> {
     Ok(tx.incarnation() == claim.incarnation
         && tx.get(node_of(claim))?.incarnation == claim.incarnation.0)
@@ -300,7 +295,7 @@ pub(super) fn complete<A: Task>(
     output: A::Output,
 ) -> Result<()> {
     let node = unlink(tx, node_of(claim))?;
-    handle::complete(tx, super::TaskHandle::at(node.result), output)?;
+    handle::complete(tx, node.result, output)?;
     tx.get_mut(finished(tx.start.arena))?.completed += 1;
     tx.free(node.argument)?;
     tx.free(node_of(claim))

@@ -103,10 +103,8 @@ impl Station {
                 RunOutcome::Idle { .. } => drop(self.wait_for_update(IDLE_MAX)?),
             }
         }
-        match self.transaction(|tx| queue::find_failure(tx))? {
-            Some(failure) => Err(failure.into()),
-            None => Ok(()),
-        }
+        let failure = self.transaction(|tx| queue::find_failure(tx))?;
+        failure.map_or(Ok(()), |failure| Err(failure.into()))
     }
 
     /// Runs tasks until `spawned` has finished, and returns its result. To wait for several tasks,
@@ -232,15 +230,13 @@ fn run<A: Task>(station: &mut Station, claim: Claim) -> Result<()> {
     let Err(error) = A::run(context, argument) else {
         return Ok(());
     };
-    if is_station_error(error.kind()) || is_checkpoint_unavailable(error.kind()) {
+    if is_station_error(error.kind()) || is_checkpoint_unavailable(&error) {
         // The error is not caused by the task, so release the task to be run again.
         let released = station.transaction(|tx| queue::release(tx, claim));
         return match (error.kind(), released) {
             // The station has rejoined, so the claim is an orphan and is recovered as usual.
             (ErrorKind::OutcomeUnknown, Ok(())) => Ok(()),
-            (ErrorKind::Team(reason), released) if matches!(**reason, TeamError::Fenced) => {
-                released
-            }
+            (_, released) if matches!(error.team(), Some(TeamError::Fenced)) => released,
             _ => Err(error),
         };
     }

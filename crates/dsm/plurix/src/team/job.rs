@@ -175,13 +175,8 @@ impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let model = self.consistency.map_or("-".into(), |it| it.to_string());
         let [schedule, flags] = CheckpointPolicy::to_words(self.checkpoints);
-        write!(
-            f,
-            "{} {} {model} {schedule} {flags} {}",
-            self.name,
-            self.stations,
-            self.progress.offset()
-        )
+        let (name, stations, progress) = (&self.name, self.stations, self.progress.offset());
+        write!(f, "{name} {stations} {model} {schedule} {flags} {progress}")
     }
 }
 
@@ -297,10 +292,8 @@ impl State {
         if tx.get(state)?.is_closed != 0 {
             return Ok(false);
         }
-        tx.set(
-            tx.get(state)?.sessions.get(slot).or_corrupt("job")?,
-            session,
-        )?;
+        let at = tx.get(state)?.sessions.get(slot).or_corrupt("job")?;
+        tx.set(at, session)?;
         Ok(true)
     }
 

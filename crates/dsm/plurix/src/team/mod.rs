@@ -144,7 +144,6 @@ pub enum Phase<T> {
 /// Allocates a program's data, either in the heap or, without a cluster, in process-local memory.
 pub struct Setup<'a, 's> {
     heap: Option<&'a mut Transaction<'s>>,
-    /// Total number of workers in the team.
     workers: usize,
     /// Overrides the consistency model of every region.
     consistency: Option<Consistency>,
@@ -206,7 +205,13 @@ impl<'a, 's> Setup<'a, 's> {
         len: usize,
         options: &RegionOptions,
     ) -> Result<Region<T>> {
-        let options = self.effective_options(options)?;
+        let options = options
+            .consistency(self.consistency.unwrap_or(options.consistency))
+            .block_size(self.block_size.unwrap_or(options.block_size));
+        options.validate()?;
+        if self.regions.len() == REGIONS_MAX {
+            return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
+        }
         let bytes = (len as u64).checked_mul(size_of::<T>() as u64);
         let bytes = bytes.filter(|bytes| *bytes < HEAP_BYTES_MAX);
         let bytes = bytes.ok_or(ErrorKind::OutOfMemory { bytes: u64::MAX })?;
@@ -217,22 +222,9 @@ impl<'a, 's> Setup<'a, 's> {
             None => self.bytes(),
         };
         self.pages += pages;
-        self.regions
-            .push(RegionRecord::new(offset, pages, &options));
+        let record = RegionRecord::new(offset, pages, &options);
+        self.regions.push(record);
         Ok(Region::at(offset, len, options.consistency))
-    }
-
-    /// Applies the team's overrides to `options`. Fails if the result is invalid or the region
-    /// limit has been reached.
-    fn effective_options(&self, options: &RegionOptions) -> Result<RegionOptions> {
-        let options = options
-            .consistency(self.consistency.unwrap_or(options.consistency))
-            .block_size(self.block_size.unwrap_or(options.block_size));
-        options.validate()?;
-        if self.regions.len() == REGIONS_MAX {
-            return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
-        }
-        Ok(options)
     }
 
     /// Returns the setup transaction, for allocating heap data other than regions.

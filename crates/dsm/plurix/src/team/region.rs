@@ -163,7 +163,6 @@ pub(super) struct RegionRecord {
     consistency: u32,
 }
 
-/// Returns whether one of `regions` has the consistency `model`.
 pub(super) fn any_region_is(regions: &[RegionRecord], model: Consistency) -> bool {
     regions.iter().any(|region| region.consistency() == model)
 }
@@ -181,11 +180,7 @@ impl RegionRecord {
             block_pages: (options.block_size / PAGE_BYTES) as u32,
             placement,
             stripe_pages,
-            consistency: match options.consistency {
-                Consistency::Weak => 0,
-                Consistency::Sequential => 1,
-                Consistency::Transactional => 2,
-            },
+            consistency: options.consistency as u32,
         }
     }
 

@@ -86,7 +86,6 @@ impl AttemptStart {
     }
 }
 
-/// The reason why a transaction must restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retry {
     /// Another transaction committed a conflicting write first.
@@ -215,12 +214,8 @@ impl Transaction<'_> {
         incarnation == self.incarnation() || self.shared.driver().machine.is_alive(incarnation)
     }
 
-    /// Poisons the attempt so that it restarts after the pages in `dirty` have been zeroed.
-    pub(crate) fn restart_for_zeroing(&self, dirty: PageRange) -> Error {
-        self.poisoned(Retry::NeedsZeroing(dirty))
-    }
-
-    fn poisoned(&self, poison: Retry) -> Error {
+    /// Poisons the attempt so that it restarts, and returns the error for its closure.
+    pub(crate) fn poisoned(&self, poison: Retry) -> Error {
         self.poison.set(Some(poison));
         ErrorKind::Restart.into()
     }

@@ -37,33 +37,30 @@ pub(crate) struct FetchState {
 impl Transaction<'_> {
     /// Suspends the transaction in favor of run-time-checked slice borrows.
     pub(crate) fn slices(&mut self) -> Slices<'_> {
-        let poison = self.poison.get();
+        let fetch_state = FetchState {
+            poison: self.poison.get(),
+            ..FetchState::default()
+        };
         Slices {
             borrows: HeapSlices::new(self.pages),
             shared: self.shared,
-            fetch_state: Mutex::new(FetchState {
-                poison,
-                ..FetchState::default()
-            }),
+            fetch_state: Mutex::new(fetch_state),
         }
     }
 
     /// Resumes the transaction after [`Slices::end`].
     pub(crate) fn resume(&mut self, fetch_state: &FetchState) {
         self.poison.set(fetch_state.poison);
-        self.misses
-            .set(self.misses.get() + fetch_state.misses.len() as u64);
+        *self.misses.get_mut() += fetch_state.misses.len() as u64;
     }
 }
 
 impl Slices<'_> {
-    /// Borrows `count` values at `offset` for reading.
     pub(crate) fn read<T: Plain>(&self, offset: u64, count: usize) -> Result<SharedSlice<'_, T>> {
         let bytes = count * size_of::<T>();
         self.with_pages(offset, bytes, || self.borrows.slice(offset, count))
     }
 
-    /// Borrows `count` values at `offset` for writing.
     pub(crate) fn write<T: Plain>(&self, offset: u64, count: usize) -> Result<Exclusive<'_, T>> {
         let bytes = count * size_of::<T>();
         self.with_pages(offset, bytes, || self.borrows.slice_mut(offset, count))

@@ -122,16 +122,14 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(false)
     }
 
-    /// Inserts `child` after the path's child in the parent node, splitting full ancestors as
-    /// needed.
+    /// Inserts `added` after the path's child in the parent node, and splits full ancestors.
     fn add_child(
         self,
         tx: &mut Transaction<'_>,
         path: &Path,
         at_end: bool,
-        child: (K, u64),
+        mut added: (K, u64),
     ) -> Result<()> {
-        let mut added = child;
         for level in 1..=path.root_level {
             let node: Branch<K> = path.node(level);
             let (head, position) = (*node.header(tx, level)?, path.child(level));
@@ -150,15 +148,11 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
             }
             added = (key, Branch::<K>::create(tx, level, link, &moved)?.offset);
         }
-        self.add_root(tx, path, added)
-    }
-
-    /// Creates a new root above the old root and its new sibling.
-    fn add_root(self, tx: &mut Transaction<'_>, path: &Path, child: (K, u64)) -> Result<()> {
+        // The root was split, so create a new root above it and its new sibling.
         let level = path.root_level + 1;
         corrupt_if(usize::from(level) >= LEVELS_MAX, LABEL)?;
         let (old_root, _) = self.root(tx)?;
-        let root = Branch::<K>::create(tx, level, old_root, &[child])?;
+        let root = Branch::<K>::create(tx, level, old_root, &[added])?;
         self.set_root(tx, root.offset, level)
     }
 }

@@ -55,7 +55,6 @@ impl NodeHeader {
         &self.order[..self.count().min(SLOTS_MAX)]
     }
 
-    /// The first unoccupied slot.
     fn free_slot(&self) -> usize {
         let slots = self.slots().iter();
         let bits = slots.map(|slot| 1u64.checked_shl((*slot).into()).unwrap_or(0));
@@ -116,7 +115,6 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         blocks::blocks_max(tx, Self::BYTES)
     }
 
-    /// Allocates a node that contains `entries`.
     pub(super) fn create(
         tx: &mut Transaction<'_>,
         level: u8,
@@ -158,7 +156,6 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         tx.get_mut(Ptr::at(self.offset)).or_corrupt(LABEL)
     }
 
-    /// Returns the slot of the entry at `position`.
     #[inline]
     fn slot(head: &NodeHeader, position: usize) -> Result<usize> {
         match head.slots().get(position) {
@@ -184,7 +181,6 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         self.value_at(Self::slot(head, position)?)
     }
 
-    /// Returns the key of the entry at `position`.
     pub(super) fn key<'t>(
         self,
         tx: &'t Transaction<'_>,
@@ -195,7 +191,6 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         tx.get(key).or_corrupt(LABEL)
     }
 
-    /// Returns a copy of the entry at `position`.
     pub(super) fn entry(
         self,
         tx: &Transaction<'_>,
@@ -213,9 +208,8 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         head: &NodeHeader,
         from: usize,
     ) -> Result<Vec<(K, V)>> {
-        (from..head.count())
-            .map(|position| self.entry(tx, head, position))
-            .collect()
+        let entry = |position| self.entry(tx, head, position);
+        (from..head.count()).map(entry).collect()
     }
 
     /// Binary search for `query`. Reading all keys as one slice adds no conflicts, because any
@@ -251,9 +245,8 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     ) -> Result<()> {
         let head = self.header_mut(tx)?;
         let (slot, count) = (head.free_slot(), head.count());
-        if slot >= Self::SLOTS || count >= Self::SLOTS || position > count {
-            return Err(corrupt(LABEL));
-        }
+        let is_full = slot >= Self::SLOTS || count >= Self::SLOTS;
+        corrupt_if(is_full || position > count, LABEL)?;
         head.order.copy_within(position..count, position + 1);
         head.order[position] = slot as u8;
         head.count += 1;

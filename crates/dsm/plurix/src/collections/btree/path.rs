@@ -123,7 +123,6 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(Node::new(node))
     }
 
-    /// Returns the path to the leaf that `descent` selects.
     pub(super) fn path(self, tx: &Transaction<'_>, descent: Descent<K::Query<'_>>) -> Result<Path> {
         let (root, root_level) = self.root(tx)?;
         let mut path = Path {
@@ -134,7 +133,6 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(path)
     }
 
-    /// Returns the root's offset and level.
     #[inline]
     pub(super) fn root(self, tx: &Transaction<'_>) -> Result<(u64, u8)> {
         let info = self.root_info(tx)?;

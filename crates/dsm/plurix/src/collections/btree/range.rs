@@ -154,8 +154,7 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
     fn backward(&mut self, mut path: Path, mut end: usize) -> Result<(Path, usize)> {
         while end == 0 {
             self.count_leaf()?;
-            let before = path.previous_leaf::<K>(self.tx)?;
-            path = before.or_corrupt(LABEL)?;
+            path = path.previous_leaf::<K>(self.tx)?.or_corrupt(LABEL)?;
             end = path.leaf::<K, V>().header(self.tx, 0)?.count();
         }
         Ok((path, end))
@@ -178,8 +177,7 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         let found = self.entry(leaf, position)?;
         let is_last = leaf == cursors.back.leaf::<K, V>().offset && position + 1 >= cursors.end;
         if !is_last {
-            let front = self.forward(leaf, position + 1)?;
-            let front = front.or_corrupt(LABEL)?;
+            let front = self.forward(leaf, position + 1)?.or_corrupt(LABEL)?;
             self.cursors = Some(Cursors { front, ..cursors });
         }
         Ok(found)

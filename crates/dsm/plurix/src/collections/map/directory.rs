@@ -117,7 +117,6 @@ impl Slot {
         Ptr::at(self.node.wrapping_add(self.index * 8))
     }
 
-    /// All slots of the node.
     pub(super) fn node(self) -> Slots {
         Ptr::slice_at(self.node, 1 << self.bits)
     }
@@ -140,7 +139,6 @@ impl Slot {
     }
 }
 
-/// The result of a directory lookup.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Walk {
     /// The slot that points to the node containing `slot`, or `None` if `slot` is the header slot.
@@ -150,10 +148,10 @@ pub(super) struct Walk {
     pub(super) leaf: Option<(u64, u32)>,
 }
 
-/// Follows the directory from the header slot `root`, which holds `link`, to the slot for `hash`.
+/// Follows the directory from `root`, the header slot and its link, to the slot for `hash`.
 #[inline]
-pub(super) fn walk(tx: &Transaction<'_>, root: Slot, link: Link, hash: u64) -> Result<Walk> {
-    let (mut parent, mut slot, mut link) = (None, root, link);
+pub(super) fn walk(tx: &Transaction<'_>, root: (Slot, Link), hash: u64) -> Result<Walk> {
+    let (mut parent, (mut slot, mut link)) = (None, root);
     // The loop terminates because each iteration consumes hash bits.
     let leaf = loop {
         match link.target()? {
@@ -178,10 +176,10 @@ pub(super) fn read(tx: &Transaction<'_>, slot: Slot) -> Result<Link> {
 }
 
 /// Allocates a directory node that contains `links`.
-pub(super) fn alloc(tx: &mut Transaction<'_>, links: &[u64]) -> Result<u64> {
+pub(super) fn alloc(tx: &mut Transaction<'_>, links: &[u64]) -> Result<Link> {
     let node = blocks::allocate(tx, size_of_val(links))?;
     tx.set_slice(Slots::slice_at(node, links.len() as u64), links)?;
-    Ok(node)
+    Ok(Link::node(node, links.len().ilog2()))
 }
 
 pub(super) fn free(tx: &mut Transaction<'_>, node: Slots) -> Result<()> {

@@ -5,7 +5,7 @@ use super::directory::{self, BITS_STEP, DEPTH_MAX, Link, Slot, Walk};
 use super::leaf::{self, LeafLayout, hash_prefix, head_mut};
 use super::{HeapMap, LABEL};
 use crate::collections::Key;
-use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt};
+use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt, corrupt_if};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
@@ -41,7 +41,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
             enlarge(tx, walk)
         } else {
             let link = Link::leaf(leaf, depth).0;
-            let child = make_node(tx, &[link; 1 << BITS_STEP])?;
+            let child = directory::alloc(tx, &[link; 1 << BITS_STEP])?;
             *tx.get_mut(walk.slot.ptr()).or_corrupt(LABEL)? = child.0;
             Ok(())
         }
@@ -57,8 +57,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let (mut kept, mut moved) = (false, false);
         for index in old.used(LeafLayout::<K, V>::SLOTS) {
             let key = LeafLayout::<K, V>::key(tx, (leaf, index))?;
-            let hash = key.hash(tx)?;
-            match hash_prefix(hash, depth + 1) {
+            match hash_prefix(key.hash(tx)?, depth + 1) {
                 found if found == high => (moving[index], moved) = (true, true),
                 found if found == low => kept = true,
                 _ => return Err(corrupt(LABEL)),
@@ -72,13 +71,12 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
             halves[1] = Link::leaf(new, depth + 1);
         }
         let old_half = usize::from(!kept && moved);
-        head_mut(tx, leaf)?.set_prefix(if old_half == 1 { high } else { low });
+        head_mut(tx, leaf)?.prefix = if old_half == 1 { high } else { low };
         halves[old_half] = Link::leaf(leaf, depth + 1);
         let slots = slot.leaf_slots(depth)?;
         let links = tx.get_mut(slots).or_corrupt(LABEL)?;
-        if links.iter().any(|&link| link != Link::leaf(leaf, depth).0) {
-            return Err(corrupt(LABEL));
-        }
+        let unsplit = Link::leaf(leaf, depth).0;
+        corrupt_if(links.iter().any(|&link| link != unsplit), LABEL)?;
         let (first, second) = links.split_at_mut(slots.len() / 2);
         first.fill(halves[0].0);
         second.fill(halves[1].0);
@@ -111,12 +109,7 @@ fn enlarge(tx: &mut Transaction<'_>, walk: &Walk) -> Result<()> {
     let old = walk.slot.node();
     let links = tx.get(old).or_corrupt(LABEL)?.iter();
     let links: Vec<u64> = links.flat_map(|&link| [link; 1 << BITS_STEP]).collect();
-    let new = make_node(tx, &links)?;
+    let new = directory::alloc(tx, &links)?;
     *tx.get_mut(parent.ptr()).or_corrupt(LABEL)? = new.0;
     directory::free(tx, old)
-}
-
-fn make_node(tx: &mut Transaction<'_>, links: &[u64]) -> Result<Link> {
-    let node = directory::alloc(tx, links)?;
-    Ok(Link::node(node, links.len().ilog2()))
 }

@@ -10,7 +10,6 @@ use crate::error::{Result, corrupt_if};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
-/// An item visited by a [`Traversal`].
 pub(super) enum Visit<'t> {
     Leaf {
         at: u64,
@@ -51,11 +50,6 @@ impl Frame {
 }
 
 impl Traversal {
-    pub(super) fn new(root: Slot, fingerprint: u64) -> Self {
-        let stack = vec![Frame::new(root, 0)];
-        Self { fingerprint, stack }
-    }
-
     pub(super) fn next<'t>(&mut self, tx: &'t Transaction<'_>) -> Result<Option<Visit<'t>>> {
         while let Some(frame) = self.stack.last_mut() {
             let slot = frame.slot;
@@ -129,14 +123,12 @@ impl<'t, K: Key, V: Plain> Iter<'t, K, V> {
 
     fn advance(&mut self) -> Result<Option<Entry>> {
         loop {
-            if let Some(head) = self.tags {
-                while self.index < LeafLayout::<K, V>::SLOTS {
-                    let index = self.index;
-                    self.index += 1;
-                    if head.tag(index) != 0 {
-                        return Ok(Some((self.leaf, index)));
-                    }
-                }
+            let mut indices = self.index..LeafLayout::<K, V>::SLOTS;
+            if let Some(head) = self.tags
+                && let Some(index) = indices.find(|&index| head.tag(index) != 0)
+            {
+                self.index = index + 1;
+                return Ok(Some((self.leaf, index)));
             }
             let Some(traversal) = &mut self.traversal else {
                 return Ok(None);
@@ -206,10 +198,13 @@ impl<K: Key, V: Plain> std::fmt::Debug for Iter<'_, K, V> {
 }
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
-    /// Collects all leaves and directory nodes.
+    pub(super) fn traverse(self, tx: &Transaction<'_>) -> Result<Traversal> {
+        let (fingerprint, stack) = (Self::FINGERPRINT, vec![Frame::new(self.root(tx)?.0, 0)]);
+        Ok(Traversal { fingerprint, stack })
+    }
+
     pub(super) fn allocations(self, tx: &Transaction<'_>) -> Result<Allocations> {
-        let (root, _) = self.root(tx)?;
-        let mut traversal = Traversal::new(root, Self::FINGERPRINT);
+        let mut traversal = self.traverse(tx)?;
         let mut allocations = Allocations::default();
         while let Some(found) = traversal.next(tx)? {
             match found {

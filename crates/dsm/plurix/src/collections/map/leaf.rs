@@ -21,7 +21,6 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Number of 64-bit words of tags.
 const TAG_WORDS: usize = 6;
 const SLOTS_MAX: usize = 8 * TAG_WORDS;
 const LOW_BITS: u64 = 0x0101_0101_0101_0101;
@@ -30,7 +29,6 @@ const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 const SIZES: [usize; 7] = [192, 256, 320, 448, 640, 896, 1344];
 /// Preferred minimum number of entries per leaf, if the entries are small enough.
 const SLOTS_PREFERRED: usize = 18;
-/// Minimum number of entries per leaf.
 const SLOTS_MIN: usize = 8;
 
 /// The first cache line of a leaf.
@@ -38,16 +36,15 @@ const SLOTS_MIN: usize = 8;
 pub(super) struct LeafHeader {
     tags: [u64; TAG_WORDS],
     fingerprint: u64,
-    prefix: u64,
+    pub(super) prefix: u64,
 }
 
 /// The offset of a leaf and the index of an entry in it.
 pub(super) type Entry = (u64, usize);
 
-/// The layout of a leaf with keys `K` and values `V`.
 pub(super) struct LeafLayout<K, V>(PhantomData<fn() -> (K, V)>);
 
-impl<K: Plain, V: Plain> LeafLayout<K, V> {
+impl<K: Key, V: Plain> LeafLayout<K, V> {
     /// Offset of the value within an entry.
     const VALUE_OFFSET: usize = size_of::<K>().next_multiple_of(align_of::<V>());
     /// Size of an entry, in bytes.
@@ -65,24 +62,16 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
     };
     /// Size of a leaf, in bytes.
     const BYTES: usize = {
-        let mut index = 0;
-        let mut bytes = 0;
-        while index < SIZES.len() && bytes == 0 {
-            if (SIZES[index] - CACHE_LINE_BYTES) / Self::STRIDE >= SLOTS_PREFERRED {
-                bytes = SIZES[index];
-            }
+        let (mut index, last) = (0, SIZES.len() - 1);
+        while index < last && (SIZES[index] - CACHE_LINE_BYTES) / Self::STRIDE < SLOTS_PREFERRED {
             index += 1;
         }
-        let largest = SIZES[SIZES.len() - 1];
-        if bytes == 0 && (largest - CACHE_LINE_BYTES) / Self::STRIDE >= SLOTS_MIN {
-            bytes = largest;
+        if (SIZES[index] - CACHE_LINE_BYTES) / Self::STRIDE >= SLOTS_MIN {
+            SIZES[index]
+        } else {
+            (CACHE_LINE_BYTES + SLOTS_MIN * Self::STRIDE).next_multiple_of(PAGE_BYTES)
         }
-        if bytes == 0 {
-            bytes = (CACHE_LINE_BYTES + SLOTS_MIN * Self::STRIDE).next_multiple_of(PAGE_BYTES);
-        }
-        bytes
     };
-    /// Number of entries per leaf.
     pub(super) const SLOTS: usize = {
         let fit = (Self::BYTES - CACHE_LINE_BYTES) / Self::STRIDE;
         if fit < SLOTS_MAX { fit } else { SLOTS_MAX }
@@ -148,10 +137,7 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
         leaf: u64,
         hash: u64,
         query: K::Query<'_>,
-    ) -> Result<Option<usize>>
-    where
-        K: Key,
-    {
+    ) -> Result<Option<usize>> {
         let pattern = u64::from(tag(hash)) * LOW_BITS;
         for word in 0..Self::SLOTS.div_ceil(8) {
             let mut matches = zero_bytes(head.tags[word] ^ pattern);
@@ -196,10 +182,6 @@ impl LeafHeader {
 
     pub(super) fn is_empty(&self) -> bool {
         self.tags == [0; TAG_WORDS]
-    }
-
-    pub(super) fn set_prefix(&mut self, prefix: u64) {
-        self.prefix = prefix;
     }
 
     /// Indices of the occupied entries, in ascending order.

@@ -31,8 +31,7 @@ use crate::plain;
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
-use directory::{Link, Slot, Walk, walk};
-use iter::Traversal;
+use directory::{Link, Slot, walk};
 use leaf::{Entry, LeafLayout, hash_prefix, head_mut, tag};
 
 /// Name of this structure in corruption errors.
@@ -243,10 +242,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// Removes `key` and returns its value.
     pub fn remove(self, tx: &mut Transaction<'_>, key: K::Query<'_>) -> Result<Option<V>> {
         let hash = K::hash_of(key);
-        match self.find(tx, hash, key)? {
-            Some(entry) => self.remove_entry(tx, entry, hash).map(Some),
-            None => Ok(None),
-        }
+        let entry = self.find(tx, hash, key)?;
+        entry.map(|at| self.remove_entry(tx, at, hash)).transpose()
     }
 
     /// Returns the number of entries. Unless the transaction is read-only, it restarts after any
@@ -264,8 +261,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
 
     /// Iterates over all entries in an arbitrary but deterministic order.
     pub fn iter<'t>(self, tx: &'t Transaction<'t>) -> Result<Iter<'t, K, V>> {
-        let (root, _) = self.root(tx)?;
-        Ok(Iter::new(tx, Traversal::new(root, Self::FINGERPRINT)))
+        Ok(Iter::new(tx, self.traverse(tx)?))
     }
 
     /// Iterates over all keys, in the order of [`iter`](Self::iter).
@@ -293,15 +289,9 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ptr::at(self.inner().offset().wrapping_add(at))
     }
 
-    fn adjust_len(self, tx: &mut Transaction<'_>, delta: i64) -> Result<()> {
-        striped_sum::add(tx, self.stripes(), delta)
-    }
-
-    /// Finds the entry of `key`, whose hash is `hash`.
     #[inline]
     fn find(self, tx: &Transaction<'_>, hash: u64, key: K::Query<'_>) -> Result<Option<Entry>> {
-        let (root, link) = self.root(tx)?;
-        let Some((leaf, depth)) = walk(tx, root, link, hash)?.leaf else {
+        let Some((leaf, depth)) = walk(tx, self.root(tx)?, hash)?.leaf else {
             return Ok(None);
         };
         let head = leaf::head(tx, leaf, Self::FINGERPRINT, hash_prefix(hash, depth))?;
@@ -317,8 +307,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         key: K::Query<'_>,
     ) -> Result<EntrySearch> {
         loop {
-            let (root, link) = self.root(tx)?;
-            let lookup: Walk = walk(tx, root, link, hash)?;
+            let lookup = walk(tx, self.root(tx)?, hash)?;
             let Some((leaf, depth)) = lookup.leaf else {
                 let leaf = Self::add_leaf(tx, &lookup, hash)?;
                 return Ok(Err((leaf, 0)));
@@ -336,7 +325,6 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         }
     }
 
-    /// Stores a new key and value in a vacant entry.
     fn insert_at(
         self,
         tx: &mut Transaction<'_>,
@@ -348,6 +336,6 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let key = K::store(tx, key)?;
         LeafLayout::put(tx, entry, (key, value))?;
         head_mut(tx, entry.0)?.set_tag(entry.1, tag(hash));
-        self.adjust_len(tx, 1)
+        striped_sum::add(tx, self.stripes(), 1)
     }
 }

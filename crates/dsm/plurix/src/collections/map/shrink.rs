@@ -9,7 +9,6 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
-    /// Removes an entry from the leaf for `hash` and returns its value.
     pub(super) fn remove_entry(
         self,
         tx: &mut Transaction<'_>,
@@ -26,22 +25,20 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         if head.is_empty() {
             self.prune(tx, hash)?;
         }
-        self.adjust_len(tx, -1)?;
+        striped_sum::add(tx, self.stripes(), -1)?;
         Ok(value)
     }
 
     /// Frees the empty leaf for `hash`, and any directory nodes that become empty as a result.
     fn prune(self, tx: &mut Transaction<'_>, hash: u64) -> Result<()> {
-        let (root, link) = self.root(tx)?;
-        let found = walk(tx, root, link, hash)?;
+        let found = walk(tx, self.root(tx)?, hash)?;
         if let Some((leaf, depth)) = found.leaf {
             LeafLayout::<K, V>::free(tx, leaf)?;
             let slots = found.slot.leaf_slots(depth)?;
             tx.get_mut(slots).or_corrupt(LABEL)?.fill(Link::NONE.0);
         }
         loop {
-            let (root, link) = self.root(tx)?;
-            let found = walk(tx, root, link, hash)?;
+            let found = walk(tx, self.root(tx)?, hash)?;
             let node = found.slot.node();
             let Some(parent) = found.parent.filter(|_| found.slot.base > 0) else {
                 return Ok(());

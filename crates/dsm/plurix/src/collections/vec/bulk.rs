@@ -125,10 +125,8 @@ impl<T: Plain> HeapVec<T> {
 
     /// Frees all unused segments. O(log n).
     pub fn shrink_to_fit(self, tx: &mut Transaction<'_>) -> Result<()> {
-        let kept = match self.len(tx)?.checked_sub(1) {
-            Some(last) => Self::locate(last).segment + 1,
-            None => 0,
-        };
+        let last = self.len(tx)?.checked_sub(1);
+        let kept = last.map_or(0, |last| Self::locate(last).segment + 1);
         self.free_segments(tx, kept)
     }
 

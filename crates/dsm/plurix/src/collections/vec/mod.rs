@@ -27,8 +27,6 @@ use crate::transaction::Transaction;
 const LABEL: &str = "vector";
 /// Maximum number of segments. The last one would be larger than any heap.
 const SEGMENTS_MAX: usize = 47;
-/// Target size of the first segment, in bytes.
-const FIRST_SEGMENT_BYTES: usize = LINE_BYTES;
 
 #[crate::plain]
 #[repr(C, align(64))]
@@ -83,14 +81,14 @@ struct Location {
 }
 
 impl<T: Plain> HeapVec<T> {
-    /// Number of elements in the first segment, a power of two.
+    /// Number of elements in the first segment: a power of two that fills about one cache line.
     const FIRST_SEGMENT_LEN: u64 = {
         assert!(size_of::<T>() > 0, "zero-sized elements are not supported");
         assert!(
             align_of::<T>() <= LINE_BYTES,
             "element alignment must not exceed a cache line"
         );
-        let fit = (FIRST_SEGMENT_BYTES / size_of::<T>()) as u64;
+        let fit = (LINE_BYTES / size_of::<T>()) as u64;
         if fit == 0 { 1 } else { fit.next_power_of_two() }
     };
 
@@ -240,10 +238,8 @@ impl<T: Plain> HeapVec<T> {
         let block = (index / Self::FIRST_SEGMENT_LEN).saturating_add(1);
         let segment = block.ilog2() as usize;
         let before = ((1 << segment) - 1) * u128::from(Self::FIRST_SEGMENT_LEN);
-        Location {
-            segment,
-            index: (u128::from(index) - before) as u64,
-        }
+        let index = (u128::from(index) - before) as u64;
+        Location { segment, index }
     }
 
     /// Number of elements in `segment`.
@@ -283,17 +279,12 @@ mod tests {
     #[test]
     fn indices_map_to_consecutive_locations() {
         fn check<T: Plain>() {
-            let mut expected = Location {
-                segment: 0,
-                index: 0,
-            };
-            for index in 0..10_000 {
-                assert_eq!(HeapVec::<T>::locate(index), expected, "{index}");
-                expected.index += 1;
-                if expected.index == HeapVec::<T>::segment_length(expected.segment) {
-                    expected.segment += 1;
-                    expected.index = 0;
-                }
+            let expected = (0..).flat_map(|segment| {
+                let indices = 0..HeapVec::<T>::segment_length(segment);
+                indices.map(move |index| Location { segment, index })
+            });
+            for (index, location) in (0..10_000).zip(expected) {
+                assert_eq!(HeapVec::<T>::locate(index), location, "{index}");
             }
             HeapVec::<T>::locate(u64::MAX);
         }

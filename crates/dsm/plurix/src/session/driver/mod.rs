@@ -18,11 +18,10 @@ use plurix_wire::message::{SessionRejection, ToStation};
 use plurix_wire::{ClusterId, Generation, Term};
 use tracing::{debug, info, warn};
 
-use super::Interrupt;
-use super::SessionWatch;
 use super::driver_lock::Flag;
 use super::metrics::Metrics;
 use super::options::{HANDSHAKE_TIMEOUT, Options};
+use super::{Interrupt, SessionWatch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::platform::{Link, Platform};
 
@@ -46,7 +45,6 @@ const PUBLISH_PERIOD: Duration = Duration::from_millis(5);
 /// Maximum time spent busy-polling between two full driver steps.
 const SPIN_STEP_INTERVAL: Duration = Duration::from_micros(200);
 
-/// The result of busy-polling the connection.
 enum SpinResult {
     Received,
     NoData,
@@ -69,8 +67,9 @@ pub(crate) struct Driver {
     publish_due: Instant,
     /// Set once a warning has been logged for the current silence of the page server.
     is_reported: bool,
-    options: Options,
-    cluster: ClusterId,
+    pub(crate) options: Options,
+    /// The cluster that the station is or was last connected to.
+    pub(crate) cluster: ClusterId,
     origin: Instant,
     last_step: Instant,
     /// Reconnection state while there is no connection.
@@ -109,7 +108,6 @@ impl Driver {
     pub(crate) fn open(mut platform: Box<dyn Platform>, options: Options) -> Result<Self> {
         let (connection, cluster) = platform.connect(None)?;
         let now = platform.now();
-        let spinner = Spinner::new(options.spin, now);
         let mut driver = Self {
             machine: Machine::new(options.protocol_settings(platform.process_id())),
             platform,
@@ -119,28 +117,19 @@ impl Driver {
             watch: SessionWatch::default(),
             publish_due: now,
             is_reported: false,
+            spinner: Spinner::new(options.spin, now),
             options,
             cluster,
             origin: now,
             last_step: now,
             outage: Outage::new(now),
-            spinner,
-            interrupt: Arc::new(Flag::new()),
+            interrupt: Arc::default(),
             rolled_back: None,
             abandoned: false,
             metrics: Metrics::default(),
         };
         driver.machine.connected(Time(0));
         Ok(driver)
-    }
-
-    pub(crate) fn options(&self) -> &Options {
-        &self.options
-    }
-
-    /// The id of the cluster that the station is or was last connected to.
-    pub(crate) fn cluster(&self) -> ClusterId {
-        self.cluster
     }
 
     /// Returns a handle that interrupts the current and all future waits.
@@ -214,9 +203,7 @@ impl Driver {
         }
         let silent = self.machine.tick(now);
         let is_timed_out = self.should_disconnect(now, silent);
-        let sent = self.connection.as_mut().map_or(Ok(()), |connection| {
-            send(&mut self.machine, &mut **connection, &mut self.metrics)
-        });
+        let sent = self.send();
         let waiting = matches!(self.machine.state(), State::Disconnected);
         if exchanged.and(sent).is_err() || is_timed_out || waiting {
             self.disconnect();
@@ -289,7 +276,7 @@ impl Driver {
             Some((Err(TryRecvError::Disconnected), started))
                 if self.last_step < started + self.backoff_max() => {}
             Some((Err(TryRecvError::Disconnected), _)) | None => {
-                let attempt = self.platform.find_leader(self.cluster());
+                let attempt = self.platform.find_leader(self.cluster);
                 self.search = attempt.map(|attempt| (attempt, self.last_step));
             }
         }
@@ -318,7 +305,7 @@ impl Driver {
         // Connecting may have taken seconds, which must not count as silence of the new connection.
         self.last_step = self.platform.now();
         self.machine.connected(self.now());
-        self.metrics.record_reconnect();
+        self.metrics.stats.reconnects += 1;
         let after = self.last_step.saturating_duration_since(self.outage.since);
         info!(target: "plurix::session", ?after, "reconnected to the page server");
         self.connection = Some(connection);
@@ -338,9 +325,21 @@ impl Driver {
 
     /// Sends pending messages without receiving. The next read reports any error.
     pub(crate) fn send_pending(&mut self) {
-        if let Some(connection) = &mut self.connection {
-            let _ = send(&mut self.machine, &mut **connection, &mut self.metrics);
+        let _ = self.send();
+    }
+
+    fn send(&mut self) -> Result<(), NetError> {
+        let Some(link) = &mut self.connection else {
+            return Ok(());
+        };
+        while let Some(message) = self.machine.poll() {
+            self.metrics.messages += 1;
+            link.queue(message)?;
         }
+        if link.is_sending() {
+            link.flush()?;
+        }
+        Ok(())
     }
 
     /// Calls [`poll`](Self::poll) unless the driver ran very recently. Without an active session it
@@ -348,10 +347,9 @@ impl Driver {
     /// a tight loop until the interval had passed.
     pub(crate) fn poll_if_stale(&mut self) -> Result<()> {
         if !self.is_active() || self.platform.now() - self.last_step >= self.options.freshness {
-            self.poll()
-        } else {
-            Ok(())
+            self.poll()?;
         }
+        Ok(())
     }
 
     /// Runs the driver until `done` returns true or `timeout` expires. Returns false on timeout.
@@ -474,11 +472,11 @@ impl Driver {
 
     /// Sends the state machine's output and feeds it the received messages.
     fn exchange(&mut self, now: Time, received: bool) -> Result<(), NetError> {
+        // Receive even if sending fails: the leader may have sent a rejection before closing.
+        let sent = self.send();
         let Some(connection) = &mut self.connection else {
             return Ok(());
         };
-        // Receive even if sending fails: the leader may have sent a rejection before closing.
-        let sent = send(&mut self.machine, &mut **connection, &mut self.metrics);
         let received = match received {
             true => Ok(true),
             false => connection.poll_input(),
@@ -515,11 +513,10 @@ impl Driver {
             rollback_point,
         }) = self.rolled_back
         {
-            let kind = ErrorKind::RolledBack {
+            return Err(Error::from(ErrorKind::RolledBack {
                 generation,
                 rollback_point,
-            };
-            return Err(kind.into());
+            }));
         }
         match self.machine.state() {
             // The requested station number is in use. Retry, because the leader may not have
@@ -564,15 +561,4 @@ impl Driver {
         self.outage.retry_at = now + self.outage.backoff;
         Ok(())
     }
-}
-
-fn send(machine: &mut Machine, link: &mut dyn Link, metrics: &mut Metrics) -> Result<(), NetError> {
-    while let Some(message) = machine.poll() {
-        metrics.messages += 1;
-        link.queue(message)?;
-    }
-    if link.is_sending() {
-        link.flush()?;
-    }
-    Ok(())
 }

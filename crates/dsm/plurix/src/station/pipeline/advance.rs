@@ -20,7 +20,6 @@ const SEND_BATCH: u32 = 8;
 /// can request the priority token.
 const REJECTIONS_MAX: u32 = 3;
 
-/// The result of trying to start the oldest queued submission.
 enum LaunchResult {
     /// The submission has been sent to the page server, or already has its final outcome.
     Done,
@@ -93,16 +92,14 @@ impl Station {
 
     /// Runs the closure of the oldest queued submission in a transaction that has already begun.
     fn attempt_oldest(&mut self, start: AttemptStart) -> Result<LaunchResult> {
-        let queued = self.pipeline.queued.pop_front();
-        let mut queued = PanicGuard(queued);
-        let submission = Arc::clone(queued.submission());
+        let queued = self.pipeline.queued.pop_front().expect("one is queued");
+        let guard = PanicGuard(&*queued.submission);
         let is_pipelined = !self.pipeline.in_flight.is_empty();
         let span = debug_span!(target: "plurix::pipeline", "attempt", snapshot = start.snapshot.0);
-        let mut body = |tx: &mut Transaction<'_>| submission.run(tx);
+        let mut body = |tx: &mut Transaction<'_>| queued.submission.run(tx);
         let retry = RetryState::default();
         let executed = span.in_scope(|| self.execute(start, &mut body, &retry, is_pipelined));
-        let queued = queued.0.take().expect("not finished yet");
-        drop(submission);
+        std::mem::forget(guard);
         let request = executed.effects().map(|effects| match effects {
             Some(effects) => (self.pages.write_set(), effects),
             // The closure failed, but its reads must still be validated: it may have seen changes
@@ -165,29 +162,26 @@ impl Station {
             assert_eq!(oldest.sequence, sequence, "outcomes arrive in order");
             match outcome {
                 Outcome::Committed(number) if oldest.writes => {
-                    driver.metrics.record_pipelined_commit();
+                    driver.metrics.stats.commits += 1;
                     self.statistics.commits += 1;
                     self.statistics.last_commit = number;
                 }
                 Outcome::Committed(_) => {
-                    driver.metrics.record_read();
+                    driver.metrics.stats.reads += 1;
                     self.statistics.reads += 1;
                 }
                 Outcome::Rejected(_) | Outcome::SessionLost | Outcome::Unknown => {}
             }
             drop(driver);
             debug!(target: "plurix::pipeline", sequence = sequence.0, ?outcome, "settled");
+            let queued = oldest.queued;
             match outcome {
-                Outcome::Committed(_) => {
-                    self.settle(oldest.queued.submission, None, oldest.on_commit)
-                }
-                Outcome::Rejected(reason) => self.requeue(oldest.queued, reason),
-                Outcome::SessionLost => {
-                    self.requeue(oldest.queued, CommitRejection::PredecessorRejected)
-                }
+                Outcome::Committed(_) => self.settle(queued.submission, None, oldest.on_commit),
+                Outcome::Rejected(reason) => self.requeue(queued, reason),
+                Outcome::SessionLost => self.requeue(queued, CommitRejection::PredecessorRejected),
                 Outcome::Unknown => {
                     let error = ErrorKind::OutcomeUnknown.into();
-                    self.settle(oldest.queued.submission, Some(error), Vec::new());
+                    self.settle(queued.submission, Some(error), Vec::new());
                 }
             }
         }
@@ -208,13 +202,12 @@ impl Station {
         }
     }
 
-    /// Runs the oldest queued submission as an ordinary transaction.
     fn run_unpipelined(&mut self) {
-        let mut queued = PanicGuard(self.pipeline.queued.pop_front());
-        let submission = Arc::clone(queued.submission());
-        let result = self.run(&mut |tx| submission.run(tx));
-        drop(queued.0.take());
-        self.settle(submission, result.err(), Vec::new());
+        let queued = self.pipeline.queued.pop_front().expect("one is queued");
+        let guard = PanicGuard(&*queued.submission);
+        let result = self.run(&mut |tx| queued.submission.run(tx));
+        std::mem::forget(guard);
+        self.settle(queued.submission, result.err(), Vec::new());
     }
 
     /// Records the final outcome of a submission and runs its commit callbacks.
@@ -235,19 +228,13 @@ impl Station {
     }
 
     /// Fails the pipeline after a fatal station error. In-flight commits get an unknown outcome,
-    /// and queued submissions are not run.
+    /// and queued submissions are not run. The oldest queued one receives `error`.
     pub(super) fn fail(&mut self, error: Error) {
         self.settle_responses();
-        if self.pipeline.queued.is_empty() {
+        let mut reason = Some(error);
+        if let Some(error) = reason.take_if(|_| self.pipeline.queued.is_empty()) {
             store_unreported(&self.pipeline.unreported, error);
-            self.abandon_all(None);
-        } else {
-            self.abandon_all(Some(error));
         }
-    }
-
-    /// Settles all submissions with errors. The oldest queued one receives `reason`.
-    fn abandon_all(&mut self, mut reason: Option<Error>) {
         if !self.pipeline.in_flight.is_empty() {
             self.shared.driver().abandon_pipeline(&mut self.pages);
         }
@@ -261,19 +248,11 @@ impl Station {
     }
 }
 
-/// Settles a submission as not run if its closure panics.
-struct PanicGuard(Option<Queued>);
+/// Settles a submission as not run if its closure panics. It is forgotten if the closure returns.
+struct PanicGuard<'s>(&'s dyn AnySubmission);
 
-impl PanicGuard {
-    fn submission(&mut self) -> &Arc<dyn AnySubmission> {
-        &self.0.as_ref().expect("not finished yet").submission
-    }
-}
-
-impl Drop for PanicGuard {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
-        if let Some(queued) = &self.0 {
-            queued.submission.settle(Some(ErrorKind::NotRun.into()));
-        }
+        self.0.settle(Some(ErrorKind::NotRun.into()));
     }
 }

@@ -14,7 +14,6 @@ mod advance;
 mod submission;
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 
 use plurix_wire::CommitSequence;
@@ -50,18 +49,6 @@ struct InFlight {
     queued: Queued,
     on_commit: CommitCallbacks,
     writes: bool,
-}
-
-impl fmt::Debug for Pipeline {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pipeline").finish_non_exhaustive()
-    }
-}
-
-impl Pipeline {
-    fn is_empty(&self) -> bool {
-        self.queued.is_empty() && self.in_flight.is_empty()
-    }
 }
 
 impl Station {
@@ -121,7 +108,7 @@ impl Station {
     /// Returns the first error since the previous `flush` among the submissions whose handles were
     /// dropped. Other errors take precedence over a closure's abort.
     pub fn flush(&mut self) -> Result<()> {
-        while !self.pipeline.is_empty() {
+        while self.submitted() > 0 {
             self.progress();
         }
         let unreported = self.pipeline.unreported.lock_unpoisoned().take();
@@ -136,10 +123,9 @@ impl Station {
 
     /// Settles all submissions before an operation that requires an empty pipeline.
     pub(crate) fn drain_pipeline(&mut self) -> Result<()> {
-        while !self.pipeline.is_empty() {
-            self.advance()
-                .and_then(|()| self.await_responses())
-                .inspect_err(|_| self.fail(ErrorKind::NotRun.into()))?;
+        while self.submitted() > 0 {
+            let progressed = self.advance().and_then(|()| self.await_responses());
+            progressed.inspect_err(|_| self.fail(ErrorKind::NotRun.into()))?;
         }
         Ok(())
     }

@@ -37,7 +37,6 @@ pub(super) trait AnySubmission: Send + Sync {
     fn take_error(&self) -> Option<Error>;
 }
 
-/// A closure and its result.
 pub(super) struct Submission<R, F>(Mutex<Inner<R, F>>);
 
 struct Inner<R, F> {
@@ -70,18 +69,12 @@ where
     fn run(&self, tx: &mut Transaction<'_>) -> Result<()> {
         let inner = &mut *self.inner();
         inner.result = None;
-        match (inner.body)(tx) {
-            Ok(value) => {
-                inner.result = Some(Ok(value));
-                Ok(())
-            }
-            Err(error) if matches!(error.kind(), ErrorKind::Restart) => Err(error),
-            Err(error) => {
-                inner.result = Some(Err(error));
-                let placeholder = "the actual error is stored in the submission";
-                Err(ErrorKind::Aborted(placeholder.into()).into())
-            }
-        }
+        let result = match (inner.body)(tx) {
+            Err(error) if matches!(error.kind(), ErrorKind::Restart) => return Err(error),
+            result => inner.result.insert(result),
+        };
+        let placeholder = "the actual error is stored in the submission";
+        result.as_ref().map(drop).map_err(|_| tx.abort(placeholder))
     }
 
     fn settle(&self, error: Option<Error>) {
@@ -94,10 +87,8 @@ where
 
     fn take_error(&self) -> Option<Error> {
         let mut inner = self.inner();
-        if inner.is_settled && matches!(inner.result, Some(Err(_))) {
-            return inner.result.take().and_then(Result::err);
-        }
-        None
+        let is_settled = inner.is_settled;
+        inner.result.take_if(|it| is_settled && it.is_err())?.err()
     }
 }
 
@@ -144,9 +135,7 @@ impl<R: Send + 'static> Commit<R> {
         while !self.submission.is_settled() && station.submitted() > 0 {
             station.progress();
         }
-        self.submission
-            .take()
-            .unwrap_or_else(|| Err(ErrorKind::NotRun.into()))
+        self.submission.take().ok_or(ErrorKind::NotRun)?
     }
 }
 

@@ -29,7 +29,6 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Returns the field-wise sum.
     pub(in crate::team) fn merge(self, other: &Self) -> Self {
         Self {
             faults: self.faults + other.faults,
@@ -45,20 +44,15 @@ impl Counts {
 }
 
 impl Core {
-    /// Returns the station's cumulative counters.
     pub(in crate::team) fn counts(&self) -> Counts {
+        let invalidated = self.peer.invalidation_counts().map(|(_, pages)| pages);
         self.counts.merge(&Counts {
             pages: self.peer.pages_fetched(),
-            write_notices: self
-                .peer
-                .invalidation_counts()
-                .map(|(_, pages)| pages)
-                .sum(),
+            write_notices: invalidated.sum(),
             ..Counts::default()
         })
     }
 
-    /// Returns the costs of a station that runs `workers` workers.
     pub(in crate::team) fn costs(&self, workers: usize) -> Costs {
         let streams = self.links.iter().flatten().map(|it| it.traffic().sent);
         let bytes = streams.chain(self.datagrams.as_ref().map(|it| it.bytes_sent));
@@ -66,16 +60,14 @@ impl Core {
         Costs::new(traffic, self.checkpoints.lost, workers)
     }
 
-    /// Returns the station's cumulative counters for each region.
     pub(in crate::team) fn region_counts(&self) -> Vec<RegionCounts> {
-        self.regions
-            .counts(&self.peer.invalidation_counts().collect::<Vec<_>>())
+        let invalidated: Vec<_> = self.peer.invalidation_counts().collect();
+        self.regions.counts(&invalidated)
     }
 
     /// Saves the protocol's own counters before the protocol is reset.
     pub(super) fn carry_counts_over(&mut self) {
         self.counts = self.counts();
-        self.regions
-            .carry_over(&self.peer.invalidation_counts().collect::<Vec<_>>());
+        self.regions.set_counts(self.region_counts());
     }
 }

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -32,7 +32,6 @@ const BUFFERED_PAGES_MAX: usize = 1 << 12;
 /// Time to wait for a missing datagram before requesting the page over the connection.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_micros(300);
 
-/// A station's datagram sockets and per-peer framing state.
 pub(crate) struct DatagramTransport {
     own: Recipient,
     sender: PageSender,
@@ -195,13 +194,9 @@ fn host(station: &Address) -> Option<Ipv4Addr> {
     if station.is_local() {
         return Some(Ipv4Addr::LOCALHOST);
     }
-    match station.host().parse() {
-        Ok(IpAddr::V4(host)) => Some(host),
-        _ => None,
-    }
+    station.host().parse().ok()
 }
 
-/// Page datagrams that this station has received.
 struct ReceiveBuffer {
     receiver: PageReceiver,
     /// For each page, the received versions in order of arrival. A version is removed when a

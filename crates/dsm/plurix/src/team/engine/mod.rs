@@ -75,7 +75,8 @@ pub(super) struct Core {
     pub(super) pending_fault: Option<PageNumber>,
     /// Set if a barrier was released and the other waiting workers have not been notified.
     barrier_released: bool,
-    failure: Option<TeamError>,
+    /// The cause of the team's failure, if it has failed.
+    pub(super) failure: Option<TeamError>,
     /// Called on a failure, before the workers continue.
     pub(super) on_failure: Option<fn(&TeamError)>,
     /// Where workers wait during recovery, if message logging allows them to be suspended.
@@ -130,9 +131,8 @@ impl Engine {
         };
         // Tell the peers that this station is polling, to match a new connection's initial state.
         core.mark_awake();
-        Ok(Self {
-            monitor: Monitor::new(core, poller, spin),
-        })
+        let monitor = Monitor::new(core, poller, spin);
+        Ok(Self { monitor })
     }
 
     /// Waits until `ready` returns a value. The caller drives the engine, unless another waiting
@@ -243,7 +243,6 @@ impl Engine {
         })
     }
 
-    /// Stops the service thread.
     pub(super) fn shutdown(&self) {
         self.monitor.shutdown();
     }
@@ -273,7 +272,8 @@ impl Core {
         let Some((epoch, checkpoint)) = bytes.split_first_chunk() else {
             return Ok(0);
         };
-        self.checkpoints.begin_epoch(u64::from_le_bytes(*epoch));
+        let epoch = u64::from_le_bytes(*epoch);
+        self.checkpoints.chain.begin_epoch(epoch);
         let Some((number, state)) = checkpoint.split_first_chunk() else {
             return Ok(0);
         };
@@ -308,7 +308,7 @@ impl Core {
         let kind = match next_phase {
             Some(phase) => {
                 let is_due = self.is_checkpoint_due();
-                self.checkpoints.barrier_kind(phase, is_due)
+                self.checkpoints.chain.barrier_kind(phase, is_due)
             }
             None => BarrierKind::WithinPhase,
         };
@@ -321,23 +321,12 @@ impl Core {
         self.peer.rank() == Rank(0) && self.checkpoints.is_due(self.peer.dirty_pages())
     }
 
-    /// Returns whether all peers are on this host and connected through the shm transport.
-    fn all_peers_local(&self) -> bool {
-        self.links.iter().flatten().all(Connection::uses_shm)
-    }
-
     /// Advances the protocol's clock, if the protocol currently needs the time.
     fn tick(&mut self) -> Result<(), TeamError> {
         if self.peer.needs_clock() {
             self.peer.tick(Time(ns(self.origin.elapsed())))?;
         }
         Ok(())
-    }
-
-    /// Returns whether a protocol timeout has expired.
-    fn is_timeout_due(&self) -> bool {
-        let due = self.peer.next_timeout().0;
-        due < u64::MAX && due <= ns(self.origin.elapsed())
     }
 
     /// Evaluates the wait condition `ready`, or returns the team's failure.
@@ -379,15 +368,8 @@ impl Core {
 
     /// Fails if the kernel rejected a memory operation of the protocol.
     fn check_memory(&mut self) -> Result<(), TeamError> {
-        match self.peer.view_mut().take_failure() {
-            Some(error) => Err(TeamError::Memory(Arc::new(error))),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the cause of the team's failure, if it has failed.
-    pub(super) fn failure(&self) -> Option<&TeamError> {
-        self.failure.as_ref()
+        let failure = self.peer.view_mut().take_failure();
+        failure.map_or(Ok(()), |error| Err(TeamError::Memory(Arc::new(error))))
     }
 
     /// Reads and handles the pending input on all connections.
@@ -467,9 +449,9 @@ impl Core {
                     let limits = self.checkpoints.buffer_limits(pages, self.links.len());
                     self.peer.limit_checkpoint_buffer(limits);
                     self.checkpoints.begin(barrier, pages, sync_state);
-                    self.datagrams
-                        .iter_mut()
-                        .for_each(DatagramTransport::start_window);
+                    if let Some(datagrams) = &mut self.datagrams {
+                        datagrams.start_window();
+                    }
                 }
             }
         }
@@ -497,11 +479,11 @@ impl StateMachine for Core {
     }
 
     fn poll_input(&mut self) -> bool {
-        if self.is_timeout_due() {
+        let due = self.peer.next_timeout().0;
+        if due < u64::MAX && due <= ns(self.origin.elapsed()) {
             return true;
         }
-        let rounds = self.spinner.polls_per_yield();
-        for _ in 0..rounds {
+        for _ in 0..self.spinner.polls_per_yield() {
             for _ in 0..self.links.len() {
                 // Poll round-robin, so that a busy peer cannot starve the others.
                 self.last_polled = (self.last_polled + 1) % self.links.len();
@@ -556,7 +538,7 @@ impl StateMachine for Core {
 
     /// Only connections without the shm transport wake the poller while a thread is polling them.
     fn can_wake_poller(&self) -> bool {
-        !self.all_peers_local()
+        !self.links.iter().flatten().all(Connection::uses_shm)
     }
 
     /// Updates the poller's timer and each connection's write interest.

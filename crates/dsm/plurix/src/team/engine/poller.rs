@@ -23,7 +23,6 @@ use rustix::time::{
 use super::monitor::Poller;
 use crate::team::membership::mesh::Links;
 
-/// The epoll flags of an armed poller.
 const ARMED: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
 
 /// Waits for events on all peer connections of a station.

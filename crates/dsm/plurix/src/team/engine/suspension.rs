@@ -110,25 +110,21 @@ impl Engine {
     ///
     /// # Errors
     /// The failure of the previous epoch, if the workers have been aborted in the meantime.
-    pub(in crate::team) fn begin_epoch(&self, resources: EpochResources) -> Result<(), TeamError> {
-        let EpochResources {
-            links,
-            datagrams,
-            mut checkpoints,
-        } = resources;
+    pub(in crate::team) fn begin_epoch(&self, mut new: EpochResources) -> Result<(), TeamError> {
         self.with(|core| {
             if !std::mem::take(&mut core.is_suspended) {
                 return Err(core.failure.clone().unwrap_or(TeamError::WorkerFailed));
             }
             core.carry_counts_over();
             core.peer.reset_for_replay();
-            checkpoints.inherit_counts(&core.checkpoints);
-            (core.links, core.datagrams, core.checkpoints) = (links, datagrams, checkpoints);
+            new.checkpoints.inherit_counts(&core.checkpoints);
+            (core.links, core.datagrams) = (new.links, new.datagrams);
+            core.checkpoints = new.checkpoints;
             core.write_blocked = plurix_wire::RankSet::default();
             (core.last_polled, core.timer_deadline) = (0, Time(u64::MAX));
             (core.pending_fault, core.barrier_released) = (None, false);
             (core.local_barrier, core.failure) = (LocalBarrier::default(), None);
-            Ok(self.monitor.poller().register(&core.links)?)
+            Ok(self.monitor.poller.register(&core.links)?)
         })
     }
 }

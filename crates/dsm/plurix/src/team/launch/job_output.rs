@@ -15,6 +15,7 @@ use std::time::Duration;
 use plurix_wire::Incarnation;
 use rustix::fs::{fstat, ftruncate};
 use rustix::io::pread;
+use rustix::stdio;
 
 use crate::error::{ErrorKind, OrCorrupt as _, Result};
 use crate::station::Station;
@@ -23,7 +24,6 @@ use crate::team::job::{Chunk, OUTPUT_BYTES_MAX, Position, State};
 
 /// Maximum size of a chunk, well below the limit of a transaction.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The stream number of standard error.
 const STDERR: u64 = 1;
 /// Time after which `main` is assumed to hold the lock of standard output.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,10 +38,7 @@ pub(super) struct Console {
 }
 
 fn streams() -> [(u64, BorrowedFd<'static>); 2] {
-    [
-        (0, rustix::stdio::stdout()),
-        (STDERR, rustix::stdio::stderr()),
-    ]
+    [(0, stdio::stdout()), (STDERR, stdio::stderr())]
 }
 
 fn system(error: impl Into<io::Error>) -> ErrorKind {

@@ -67,31 +67,23 @@ pub(super) struct Process {
     side: Mutex<Station>,
 }
 
-/// The configuration that the station passes to a Rust job in environment variables.
-struct Environment {
-    worker: WorkerEnvironment,
-    settings: Settings,
+/// Reads the configuration that the station passes to a Rust job in environment variables.
+fn read_environment() -> Result<(WorkerEnvironment, Settings), Box<dyn StdError>> {
+    Ok((WorkerEnvironment::read()?, var(environment::TEAM)?.parse()?))
 }
 
-impl Environment {
-    fn read() -> Result<Self, Box<dyn StdError>> {
-        Ok(Self {
-            worker: WorkerEnvironment::read()?,
-            settings: var(environment::TEAM)?.parse()?,
-        })
-    }
-
+impl WorkerEnvironment {
     /// Joins the cluster. Retries while the previous process of this slot holds station `number`.
     fn join(&self, number: Option<u32>) -> Result<Station> {
         let options = Options {
             station: number,
             observer: true,
-            credentials: self.worker.credentials.clone(),
+            credentials: self.credentials.clone(),
             ..Options::default()
         };
         let start = Instant::now();
         loop {
-            let joined = Station::join(&self.worker.address, options.clone());
+            let joined = Station::join(&self.address, options.clone());
             let is_taken = matches!(
                 joined.as_ref().map_err(Error::kind),
                 Err(ErrorKind::Refused(SessionRejection::StationTaken(_)))
@@ -114,12 +106,12 @@ impl Process {
         if PROCESS.get().is_some() {
             return refused("a job can call launch only once; combine the programs into one");
         }
-        let config = match Environment::read() {
+        let (worker, settings) = match read_environment() {
             Ok(config) => config,
             Err(error) => return refused(&format!("invalid PLURIX_* environment: {error}")),
         };
         set_parent_process_death_signal(Some(Signal::KILL)).map_err(ErrorKind::system)?;
-        if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(config.worker.parent) {
+        if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(worker.parent) {
             return refused("this process was not started by the station that runs its job");
         }
         plurix_sys::report_stop_signals();
@@ -128,14 +120,14 @@ impl Process {
         let name = std::env::args_os().next().unwrap_or_default();
         let name = Path::new(&name).file_name().unwrap_or_default();
         let _ = std::fs::write("/proc/self/comm", name.as_encoded_bytes());
-        let process = restart_on_failure(Self::join(config))?;
+        let process = restart_on_failure(Self::join(&worker, settings))?;
         Ok(Some(PROCESS.get_or_init(|| process)))
     }
 
-    fn join(config: Environment) -> Result<Self> {
-        let (job, slot) = (config.worker.job, config.worker.slot);
+    fn join(worker: &WorkerEnvironment, settings: Settings) -> Result<Self> {
+        let (job, slot) = (worker.job, worker.slot);
         let number = FIRST_STATION + (job as u32 % (1 << 23)) * 64 + slot as u32;
-        let (mut station, mut side) = (config.join(Some(number))?, config.join(None)?);
+        let (mut station, mut side) = (worker.join(Some(number))?, worker.join(None)?);
         let session = Session {
             pid: std::process::id().into(),
             incarnation: station.incarnation().0,
@@ -151,7 +143,7 @@ impl Process {
             job,
             slot,
             incarnation: session.incarnation,
-            settings: config.settings,
+            settings,
             console,
             station: Mutex::new(station),
             side: Mutex::new(side),

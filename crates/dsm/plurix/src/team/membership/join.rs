@@ -16,7 +16,7 @@ use plurix_protocol::team::{CheckpointClientSettings, Peer};
 use plurix_wire::message::PageRange;
 use plurix_wire::{Incarnation, PAGE_BYTES, PageNumber, Rank, Snooping};
 
-use super::mesh::MeshBuilder;
+use super::mesh::{MeshBuilder, scale_period};
 use super::watchdog::{Warnings, Watchdog};
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
@@ -81,12 +81,13 @@ impl Endpoint {
         host: IpAddr,
         incarnation: Incarnation,
     ) -> Result<Self> {
-        let credentials = station.shared.driver().options().credentials.clone();
+        let credentials = station.shared.driver().options.credentials.clone();
         let bound = Listener::check_credentials(address, &credentials)
             .and_then(|()| Listener::bind(address));
         let listener = bound.map_err(|error| TeamError::Listen(Arc::new(error)))?;
+        let address = listener.address().map_err(TeamError::from)?;
         Ok(Self {
-            address: advertised_address(&listener, host)?,
+            address: address.with_default_host(host),
             listener,
             incarnation,
         })
@@ -101,7 +102,8 @@ impl Endpoint {
     ) -> Result<()> {
         let host = other.local_ip().map_err(TeamError::from)?;
         if team.listen.is_some() {
-            self.address = advertised_address(&self.listener, host)?;
+            let address = self.listener.address().map_err(TeamError::from)?;
+            self.address = address.with_default_host(host);
         } else {
             let any_port = SocketAddr::new(host, 0).into();
             *self = Self::bind(station, &any_port, host, self.incarnation)?;
@@ -111,11 +113,6 @@ impl Endpoint {
             false => Ok(()),
         }
     }
-}
-
-/// Returns the address of `listener`, with `host` in place of a wildcard address.
-fn advertised_address(listener: &Listener, host: IpAddr) -> Result<Address, TeamError> {
-    Ok(listener.address()?.with_default_host(host))
 }
 
 /// What remains of the memory of the previous membership epoch.
@@ -174,7 +171,7 @@ pub(crate) fn connect(
     endpoint: &mut Endpoint,
 ) -> Result<(EpochResources, Epoch)> {
     let deadline = Instant::now() + team.join_timeout.min(MAX_TIMEOUT);
-    let credentials = station.shared.driver().options().credentials.clone();
+    let credentials = station.shared.driver().options.credentials.clone();
     let (epoch, mut links) = loop {
         let epoch = await_epoch(station, team, endpoint, deadline)?;
         let mesh = MeshBuilder {
@@ -190,8 +187,7 @@ pub(crate) fn connect(
         let mut last_check = Instant::now();
         let mut watchdog = Watchdog::new(station.watch_session(), &team.name, &epoch);
         let is_current = |connected: &[Rank]| {
-            if last_check.elapsed() < super::mesh::scale_period(POLL_PERIOD, epoch.addresses.len())
-            {
+            if last_check.elapsed() < scale_period(POLL_PERIOD, epoch.addresses.len()) {
                 return Ok(true);
             }
             last_check = Instant::now();
@@ -231,9 +227,7 @@ pub(crate) fn checkpoint_connector(
 ) -> Option<CheckpointConnector> {
     let mut connector = station.checkpoint_connector(epoch.team)?;
     let snoops = station.snooping() != Snooping::Off;
-    let policy = team
-        .checkpoints
-        .filter(|policy| snoops && !policy.is_blocking());
+    let policy = team.checkpoints.filter(|it| snoops && !it.is_blocking());
     connector.sender.incarnation = epoch.incarnations[usize::from(epoch.rank)];
     connector.settings = CheckpointClientSettings {
         rank: Rank(epoch.rank),
@@ -255,14 +249,9 @@ fn snoop_delay(policy: CheckpointPolicy) -> Duration {
 /// Returns the pages that overlap a range of heap offsets, or `None` if there are none.
 fn pages_of(bytes: &Range<u64>) -> Option<PageRange> {
     let first = u32::try_from(bytes.start / PAGE_BYTES as u64).ok()?;
-    let count = bytes
-        .end
-        .div_ceil(PAGE_BYTES as u64)
-        .checked_sub(first.into())?;
-    Some(PageRange::new(
-        PageNumber(first),
-        u32::try_from(count).ok()?,
-    ))
+    let end = bytes.end.div_ceil(PAGE_BYTES as u64);
+    let count = u32::try_from(end.checked_sub(first.into())?).ok()?;
+    Some(PageRange::new(PageNumber(first), count))
 }
 
 /// Registers this station, and waits until all stations have registered mutually reachable

@@ -22,7 +22,6 @@ const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(1);
 /// Maximum time of a wait after which the membership is checked, in a small team.
 const CHECK_PERIOD: Duration = Duration::from_millis(5);
-/// Maximum pause between two attempts to connect to a station.
 const RETRY_MAX: Duration = Duration::from_millis(100);
 
 /// Lengthens a polling `period` for a team of `size` stations. A poll costs time in proportion to
@@ -34,7 +33,6 @@ pub(crate) fn scale_period(period: Duration, size: usize) -> Duration {
 /// The connections to the peers, indexed by rank. The station's own entry is `None`.
 pub(crate) type Links = Vec<Option<Connection>>;
 
-/// The parameters that a station needs to connect to its peers.
 pub(crate) struct MeshBuilder<'a> {
     pub(crate) listener: &'a Listener,
     pub(crate) cluster: ClusterId,
@@ -103,7 +101,6 @@ impl MeshBuilder<'_> {
         Ok(Some(links))
     }
 
-    /// Connects to a station of lower rank.
     fn connect_to(
         &self,
         address: &Address,

@@ -21,7 +21,6 @@ use std::time::Instant;
 
 use plurix_checkpoint::CheckpointConnector;
 use plurix_protocol::team::Consistency;
-use plurix_wire::Incarnation;
 use tracing::{info, warn};
 
 use super::engine::{Engine, ParkedWorkers};
@@ -36,8 +35,7 @@ use super::statistics::recovery_timer::RecoveryTimer;
 use super::{TeamError, TeamOptions};
 use crate::checkpoint::request;
 use crate::error::{
-    Error, ErrorKind, OrCorrupt as _, Result, corrupt_if, is_checkpoint_unavailable,
-    is_station_error,
+    Error, OrCorrupt as _, Result, corrupt_if, is_checkpoint_unavailable, is_station_error,
 };
 use crate::station::Station;
 use crate::threading::spawn_named;
@@ -57,7 +55,7 @@ pub(super) struct Membership<'t> {
     pub(super) is_mixed: bool,
     /// State that the workers share if message logging is enabled.
     pub(super) parked: Option<Arc<ParkedWorkers>>,
-    endpoint: &'t mut Endpoint,
+    pub(super) endpoint: &'t mut Endpoint,
     service: Option<JoinHandle<()>>,
     /// Threads that stop at the end of the current epoch.
     threads: Vec<JoinHandle<()>>,
@@ -98,11 +96,6 @@ impl<'t> Membership<'t> {
         }
     }
 
-    /// Returns the incarnation with which this station joined the team.
-    pub(super) fn incarnation(&self) -> Incarnation {
-        self.endpoint.incarnation
-    }
-
     /// Returns the indices of the workers that run on this station.
     pub(super) fn local_workers(&self) -> Range<usize> {
         self.epoch.workers(self.team.total_workers())
@@ -122,21 +115,18 @@ impl<'t> Membership<'t> {
 
     /// Shuts down after the workers have stopped or failed to start. `error` is the cause, if any.
     pub(super) fn finish(mut self, error: Option<&Error>) {
-        match error.map(|error| (error.kind(), is_recoverable(error))) {
+        let is_supervised = self.team.exit_after_failure.is_some();
+        match error {
             // Leave without aborting the team, so that the peers treat this station as failed and
             // re-form the team.
-            Some((kind, is_recoverable)) if is_recoverable || is_station_error(kind) => {
-                self.engine.abandon()
-            }
+            Some(it) if is_recoverable(it) || is_station_error(it.kind()) => self.engine.abandon(),
             // A supervised team is stopped or retried as a whole. Aborting it would make the peers
             // record their work as failed.
-            Some((kind, _))
-                if is_checkpoint_unavailable(kind) && self.team.exit_after_failure.is_some() =>
-            {
-                self.engine.abandon()
+            Some(it) if is_checkpoint_unavailable(it) && is_supervised => self.engine.abandon(),
+            Some(error) => {
+                let reason = error.team().cloned();
+                self.engine.abort(reason.unwrap_or(TeamError::WorkerFailed));
             }
-            Some((ErrorKind::Team(reason), _)) => self.engine.abort((**reason).clone()),
-            Some(_) => self.engine.abort(TeamError::WorkerFailed),
             None => {}
         }
         self.engine.shutdown();
@@ -155,14 +145,13 @@ impl<'t> Membership<'t> {
 
     fn stop_epoch_threads(&mut self) {
         self.watchdog = None;
-        self.engine.with(|core| core.checkpoints.mailbox().close());
+        self.engine.with(|core| core.checkpoints.mailbox.close());
         for thread in self.threads.drain(..) {
             // If the thread panicked, the panic has already been printed.
             let _ = thread.join();
         }
     }
 
-    /// Starts this station's participation in a membership epoch.
     fn start_epoch(&mut self, station: &mut Station) -> Result<Start> {
         let (team, epoch) = (self.team, &self.epoch);
         let (rank, size) = (epoch.rank, epoch.size());
@@ -174,7 +163,7 @@ impl<'t> Membership<'t> {
         self.threads.push(self.spawn("plurix-watchdog", watch)?);
         let connector = join::checkpoint_connector(station, epoch, team);
         if let Some(connector) = connector.clone() {
-            let mailbox = self.engine.with(|core| core.checkpoints.mailbox().clone());
+            let mailbox = self.engine.with(|core| core.checkpoints.mailbox.clone());
             let run_client =
                 move |engine: &Engine| CheckpointDriver::new(engine, mailbox, &connector).run();
             self.threads.push(self.spawn("plurix-ckpt", run_client)?);
@@ -200,19 +189,16 @@ impl<'t> Membership<'t> {
         if epoch.rank == 0 {
             // Only rank 0 asks the page server for the latest checkpoint, so that all stations use
             // the same one even if the page server fails in between.
-            if let Some((epoch, found)) =
-                connector.map(CheckpointConnector::get_latest).transpose()?
-            {
+            if let Some(connector) = connector {
+                let (epoch, found) = connector.get_latest()?;
                 bytes.extend_from_slice(&epoch.to_le_bytes());
                 if let Some(found) = found {
                     bytes.extend_from_slice(&found.number.0.to_le_bytes());
                     bytes.extend_from_slice(&found.state);
                 }
             }
-            if station
-                .transaction(|tx| record::regions(tx, name))?
-                .is_some()
-            {
+            let regions = station.transaction(|tx| record::regions(tx, name))?;
+            if regions.is_some() {
                 engine.with(|core| core.checkpoints.scheduler.on_restart());
             }
             set_up(station, team, program, &|_| Ok(()))?;

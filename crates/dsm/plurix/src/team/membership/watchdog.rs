@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use plurix_net::Address;
 use plurix_protocol::Time;
+use plurix_protocol::team::liveness::Verdict::{Excluded, Fenced, LinkStalled, PeerFailed};
 use plurix_protocol::team::liveness::{FailureDetector, Participant, PeerAction, Verdict};
 use plurix_wire::Rank;
 use plurix_wire::message::introspection::{CheckpointTiming, TeamHealth};
@@ -149,10 +150,9 @@ impl Watchdog {
         }
         let verdict = self.tick();
         self.heartbeats.clear();
-        let warning = self.partition();
-        self.warnings.set(warning, None);
+        self.warnings.set(self.partition(), None);
         match verdict {
-            Some(verdict @ (Verdict::Excluded(_) | Verdict::Fenced)) => Err(self.error(verdict)),
+            Some(verdict @ (Excluded(_) | Fenced)) => Err(self.error(verdict)),
             // Ignore verdicts about peers: the caller detects a failed peer from the team's record
             // in the heap, and has its own timeout.
             _ => Ok(()),
@@ -177,18 +177,17 @@ impl Watchdog {
                         engine.with(|core| core.checkpoints.timing(core.peer.dirty_pages()));
                 }
                 let (warning, age) = overdue.unzip();
-                let warning = self.partition().or(warning);
-                self.warnings.set(warning, age);
+                self.warnings.set(self.partition().or(warning), age);
             }
             match self.tick() {
                 None => {}
                 // A peer that has just left the team normally has not failed, so only stop
                 // monitoring it.
-                Some(
-                    Verdict::PeerFailed(rank)
-                    | Verdict::LinkStalled(rank)
-                    | Verdict::Excluded(rank),
-                ) if engine.with(|core| core.peer.has_left(rank)) => self.detector.forget(rank),
+                Some(PeerFailed(rank) | LinkStalled(rank) | Excluded(rank))
+                    if engine.with(|core| core.peer.has_left(rank)) =>
+                {
+                    self.detector.forget(rank)
+                }
                 Some(verdict) => return engine.report_failure(self.error(verdict)),
             }
         }
@@ -265,10 +264,10 @@ impl Watchdog {
             reason: reason.into(),
         };
         match verdict {
-            Verdict::PeerFailed(rank) => lost(rank, "the cluster has declared it failed"),
-            Verdict::LinkStalled(rank) => lost(rank, "its connection has stopped delivering data"),
-            Verdict::Fenced => TeamError::Fenced,
-            Verdict::Excluded(rank) => TeamError::Excluded {
+            PeerFailed(rank) => lost(rank, "the cluster has declared it failed"),
+            LinkStalled(rank) => lost(rank, "its connection has stopped delivering data"),
+            Fenced => TeamError::Fenced,
+            Excluded(rank) => TeamError::Excluded {
                 host: self.address(self.rank).host().into(),
                 peer: self.address(rank).host().into(),
             },

@@ -31,7 +31,7 @@ impl WorkerEndpoint {
         Ok(Self {
             endpoint,
             cluster: station.cluster(),
-            credentials: station.shared.driver().options().credentials.clone(),
+            credentials: station.shared.driver().options.credentials.clone(),
             job,
         })
     }

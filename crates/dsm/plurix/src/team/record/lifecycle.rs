@@ -69,7 +69,6 @@ impl Block {
     }
 }
 
-/// The result of one attempt to enter a team.
 enum Admission {
     Entered {
         id: TeamId,
@@ -87,17 +86,13 @@ fn root(name: &str) -> String {
     format!("trun/{name}")
 }
 
-/// The run of team `name`, if the team exists.
 fn find(tx: &Transaction<'_>, name: &str) -> Result<Option<Ptr<Run>>> {
     tx.find_root(&root(name))
 }
 
 /// The identifier of the current run of team `name`, if the team exists.
 pub(crate) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
-    match find(tx, name)? {
-        Some(run) => Ok(Some(TeamId(tx.get(run)?.id))),
-        None => Ok(None),
-    }
+    find(tx, name)?.map_or(Ok(None), |run| Ok(Some(TeamId(tx.get(run)?.id))))
 }
 
 /// Records what setup has allocated, so that [`remove`] can free it.
@@ -136,30 +131,26 @@ pub(crate) fn enter(
             Some(run) if !is_running(tx, &team.name, run)? => Ok(None),
             _ => admit(tx, team, fingerprint).map(Some),
         });
-        let Some(admission) = admission.transpose() else {
-            return Ok(None);
-        };
         let error = match admission {
-            Ok(Admission::Entered { id, resumes, size }) => {
+            Ok(None) => return Ok(None),
+            Ok(Some(Admission::Entered { id, resumes, size })) => {
                 if resumes && team.announce_resume {
                     // Print instead of tracing, because most programs have no tracing subscriber.
+                    let (name, Size { workers, ranks, .. }) = (&team.name, size);
                     let _ = writeln!(
                         std::io::stderr(),
-                        "plurix: resuming the unfinished run of team '{}' (workers: {}, \
-                         stations: {})",
-                        team.name,
-                        size.workers,
-                        size.ranks
+                        "plurix: resuming the unfinished run of team '{name}' (workers: {workers}, \
+                         stations: {ranks})"
                     );
                 }
                 return Ok(Some((id, with_size(team, size))));
             }
-            Ok(Admission::Spare(id)) => {
+            Ok(Some(Admission::Spare(id))) => {
                 spare_of = Some(id);
                 std::thread::sleep(POLL_PERIOD);
                 continue;
             }
-            Ok(Admission::Finished(id)) => {
+            Ok(Some(Admission::Finished(id))) => {
                 free(station, &team.name, id)?;
                 continue;
             }
@@ -262,10 +253,7 @@ fn count_inside(tx: &Transaction<'_>, name: &str) -> Result<usize> {
 
 /// The incarnations that have left the team, and whose ranks are therefore free.
 pub(crate) fn departures<'t>(tx: &'t Transaction<'_>, name: &str) -> Result<&'t [u64]> {
-    match find(tx, name)? {
-        Some(run) => Ok(&tx.get(run)?.left),
-        None => Ok(&[]),
-    }
+    find(tx, name)?.map_or(Ok(&[]), |run| Ok(&tx.get(run)?.left))
 }
 
 /// Forgets which incarnations have left the team, after its ranks were cleared.

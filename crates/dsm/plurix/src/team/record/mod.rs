@@ -20,7 +20,6 @@ use crate::transaction::Transaction;
 
 /// Maximum length of a station's address in bytes, enough for any Unix socket path.
 const ADDRESS_BYTES_MAX: usize = 112;
-/// Maximum number of regions per team.
 pub(super) const REGIONS_MAX: usize = 64;
 /// Prefix of the heap root names of team records.
 pub(super) const PREFIX: &str = "team/";
@@ -61,7 +60,6 @@ pub(super) struct Epoch {
 }
 
 impl Epoch {
-    /// Returns the number of stations.
     pub(super) fn size(&self) -> u16 {
         self.addresses.len() as u16
     }
@@ -78,7 +76,6 @@ pub(super) fn workers_of(rank: u16, size: u16, count: usize) -> Range<usize> {
     begin(rank)..begin(rank + 1)
 }
 
-/// Returns the heap root name of a team's record.
 fn root(name: &str) -> String {
     format!("{PREFIX}{name}")
 }
@@ -210,7 +207,6 @@ pub(super) fn register(
     })
 }
 
-/// Creates the record of a team that has none.
 pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()> {
     let mut record = Record::new_zeroed();
     record.slots = tx.alloc_slice(team.stations.into())?;
@@ -218,7 +214,6 @@ pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()>
     tx.set_root(&root(&team.name), record)
 }
 
-/// Frees a team's record and name.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     resize::remove(tx, name)?;
     if let Some(record) = tx.find_root::<Record>(&root(name))? {
@@ -260,7 +255,6 @@ pub(super) fn mark_finished(tx: &mut Transaction<'_>, name: &str) -> Result<()> 
     Ok(())
 }
 
-/// The stations that are registered in a team.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Roster {
     pub(super) is_over: bool,
@@ -268,7 +262,6 @@ pub(super) struct Roster {
     pub(super) incarnations: Vec<Option<Incarnation>>,
 }
 
-/// Returns the roster of team `name`, if the team exists.
 pub(super) fn stations(tx: &Transaction<'_>, name: &str) -> Result<Option<Roster>> {
     let Some(record) = tx.find_root::<Record>(&root(name))? else {
         return Ok(None);

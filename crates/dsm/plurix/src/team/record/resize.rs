@@ -82,7 +82,6 @@ pub(super) fn adapt(tx: &mut Transaction<'_>, team: &TeamOptions, is_empty: bool
     Ok(size)
 }
 
-/// Frees the worker count of a run, if it has one.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     lifecycle::free_root::<WorkerCount>(tx, &root(name))
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use plurix_checkpoint::{Attempt, CheckpointPolicy, Mailbox, Scheduler};
 use plurix_protocol::Span;
-use plurix_protocol::team::{BarrierKind, BufferLimits, CheckpointChain, CheckpointRequest};
+use plurix_protocol::team::{BufferLimits, CheckpointChain, CheckpointRequest};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::introspection::CheckpointTiming;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, SyncState};
@@ -30,17 +30,16 @@ struct Pending {
     phase: u64,
 }
 
-/// The engine's checkpoint state.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
     policy: Option<CheckpointPolicy>,
-    mailbox: Mailbox,
+    pub(crate) mailbox: Mailbox,
     pub(crate) scheduler: Scheduler,
     /// Time that the workers took to save their external state for the latest checkpoint.
     save_time: Duration,
     /// The most recent checkpoint was abandoned.
     has_failed: bool,
-    chain: CheckpointChain,
+    pub(crate) chain: CheckpointChain,
     /// The last checkpoint that has committed, or else the one that the team resumed from.
     pub(crate) latest: Option<CommitNumber>,
     /// The pages retained from the previous epoch, until the checkpoint thread takes them.
@@ -110,11 +109,6 @@ impl Checkpoints {
         self.taken > 0 || self.has_failed || self.chain.is_in_progress()
     }
 
-    /// Starts an epoch, with the number that the page server assigned to it.
-    pub(crate) fn begin_epoch(&mut self, epoch: u64) {
-        self.chain.begin_epoch(epoch);
-    }
-
     /// Resumes at `phase` from the checkpoint that was committed as `start`.
     pub(crate) fn resume_from(&mut self, start: CommitNumber, phase: u64) {
         (self.committed_phase, self.latest) = (phase, Some(start));
@@ -137,15 +131,6 @@ impl Checkpoints {
             pages: bytes / PAGE_BYTES as u64,
             stall_timeout: STALL_TIMEOUT,
         }
-    }
-
-    pub(crate) fn mailbox(&self) -> &Mailbox {
-        &self.mailbox
-    }
-
-    /// Returns the kind of barrier that this station proposes before `phase`.
-    pub(crate) fn barrier_kind(&mut self, phase: u64, is_due: bool) -> BarrierKind {
-        self.chain.barrier_kind(phase, is_due)
     }
 
     /// Returns whether a checkpoint of `dirty_pages` is due and none is in progress.
@@ -214,11 +199,9 @@ impl Checkpoints {
         sync_state: Option<SyncState>,
     ) {
         self.lost.at_barriers += self.last_input.elapsed();
-        let mut pending = Pending {
-            attempt: self.scheduler.begin(pages),
-            phase: self.chain.phase(),
-        };
-        pending.attempt.preparation = self.save_time;
+        let (mut attempt, phase) = (self.scheduler.begin(pages), self.chain.phase());
+        attempt.preparation = self.save_time;
+        let pending = Pending { attempt, phase };
         self.pending.insert(barrier.ordinal, pending);
         self.mailbox.post(self.chain.begin(barrier, sync_state));
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use plurix_checkpoint::{CHECK_PERIOD, CheckpointConnector, ConnectedClient, Event, Mailbox};
 use plurix_protocol::team::CheckpointRequest;
+use plurix_wire::message::peer::Pages;
 
 use super::local::LocalPages;
 use crate::team::engine::Engine;
@@ -20,7 +21,6 @@ const COLLECT_BATCH_PAGES: usize = 64;
 /// Retry interval while a shard yields no pages, because its checkpoint was abandoned.
 const COLLECT_RETRY_PERIOD: Duration = Duration::from_millis(1);
 
-/// The state of the checkpoint thread.
 pub(crate) struct CheckpointDriver<'e> {
     engine: &'e Engine,
     mailbox: Mailbox,
@@ -75,12 +75,7 @@ impl<'e> CheckpointDriver<'e> {
                     (self.client.machine).submit(CheckpointRequest::Load { checkpoint, range });
                 }
                 for pages in found {
-                    // Ignore a failure of the team, which the workers report.
-                    let _ = self.engine.wait(|core| {
-                        core.checkpoints.retained += u64::from(pages.range.count);
-                        core.checkpoints.loads += 1;
-                        Ok(Some(core.peer.on_pages_loaded(&pages)?))
-                    });
+                    self.install(&pages, pages.range.count.into());
                 }
             }
             CheckpointRequest::Upload { .. } => {
@@ -89,6 +84,16 @@ impl<'e> CheckpointDriver<'e> {
             }
             CheckpointRequest::Abandon(_) => self.client.machine.submit(job),
         }
+    }
+
+    /// Passes `pages` of the checkpoint to the protocol, of which `retained` were kept locally.
+    fn install(&self, pages: &Pages, retained: u64) {
+        // Ignore a failure of the team, which the workers report.
+        let _ = self.engine.wait(|core| {
+            core.checkpoints.retained += retained;
+            core.checkpoints.loads += 1;
+            Ok(Some(core.peer.on_pages_loaded(pages)?))
+        });
     }
 
     /// Returns the time until pages may be collected, if it is not zero.
@@ -105,12 +110,9 @@ impl<'e> CheckpointDriver<'e> {
 
     /// Collects the next batch of pages of this station's shard. Returns whether it made progress.
     fn collect(&mut self) -> bool {
-        let wanted = self.client.wants_pages();
-        if self.remaining_delay().is_some()
-            && self
-                .engine
-                .with(|core| core.peer.is_checkpoint_buffer_full())
-        {
+        let (engine, wanted) = (self.engine, self.client.wants_pages());
+        let is_buffer_full = || engine.with(|core| core.peer.is_checkpoint_buffer_full());
+        if self.remaining_delay().is_some() && is_buffer_full() {
             // The full copy-on-write buffer blocks the workers, so upload now instead of giving the
             // page server more time to snoop the pages.
             self.collect_at = Instant::now();
@@ -118,9 +120,7 @@ impl<'e> CheckpointDriver<'e> {
         let Some(barrier) = wanted.filter(|_| self.remaining_delay().is_none()) else {
             return false;
         };
-        let collected = self
-            .engine
-            .with_peer(|peer| Ok(peer.collect(barrier, COLLECT_BATCH_PAGES)));
+        let collected = engine.with_peer(|peer| Ok(peer.collect(barrier, COLLECT_BATCH_PAGES)));
         // A failed team has no shard to upload.
         let collected = collected.unwrap_or_default();
         let is_waiting = matches!(&collected, Some((pages, false)) if pages.is_empty());
@@ -133,13 +133,7 @@ impl<'e> CheckpointDriver<'e> {
         while let Some(event) = self.client.next_event() {
             match event {
                 Event::Rewrite(ranges) => self.engine.with(|core| core.peer.rewrite(ranges)),
-                Event::Loaded(pages) => {
-                    // Ignore a failure of the team, which the workers report.
-                    let _ = self.engine.wait(|core| {
-                        core.checkpoints.loads += 1;
-                        Ok(Some(core.peer.on_pages_loaded(&pages)?))
-                    });
-                }
+                Event::Loaded(pages) => self.install(&pages, 0),
                 Event::Finished(barrier, commit, snooped) => {
                     self.engine.end_checkpoint(barrier, commit, snooped);
                 }

@@ -42,7 +42,6 @@ impl LocalPages {
         })
     }
 
-    /// Returns whether the remaining pages should be released.
     pub(crate) fn is_expired(&mut self) -> bool {
         self.used.get_or_insert_with(Instant::now).elapsed() > IDLE_TIMEOUT
     }

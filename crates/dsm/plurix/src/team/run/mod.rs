@@ -28,9 +28,7 @@ use super::statistics::recovery_timer::RecoveryTimer;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
 use super::worker::{CurrentSection, Memory, PageBackend, select_synchronizer};
-use super::{
-    Program, Registry, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional,
-};
+use super::{Program, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional};
 use crate::checkpoint::CheckpointPolicy;
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
@@ -90,7 +88,7 @@ pub struct Report<T> {
 
 impl<T> Report<T> {
     /// Returns the report of a station that has run no worker.
-    fn of_spare() -> Self {
+    pub(super) fn of_spare() -> Self {
         Self {
             outputs: Vec::new(),
             rank: u16::MAX,
@@ -110,7 +108,6 @@ impl<T> Report<T> {
         }
     }
 
-    /// Returns a copy of the report with different outputs.
     pub(super) fn with_outputs<U>(&self, outputs: Vec<U>) -> Report<U> {
         Report {
             outputs,
@@ -313,7 +310,7 @@ fn run_member(
     let results = run_workers(station, member, (first, &phases))?;
     let elapsed = start.elapsed();
     // A team failure takes precedence over the errors that it caused.
-    let failure = engine.with(|core| core.failure().cloned());
+    let failure = engine.with(|core| core.failure.clone());
     if let Some(reason) = failure.filter(|reason| !matches!(reason, TeamError::WorkerFailed)) {
         return Err(reason.into());
     }
@@ -336,7 +333,7 @@ fn run_member(
         preserved_phases: (core.peer.message_log()).map_or(0, MessageLog::phases_preserved),
     });
     station.transaction(|tx| {
-        record::fence(tx, member.incarnation())?;
+        record::fence(tx, member.endpoint.incarnation)?;
         finish(tx, &report)?;
         record::mark_finished(tx, &team.name)
     })?;
@@ -359,7 +356,7 @@ fn run_workers(
     let waits = WaitTimes::new(local_workers.len());
     let totals = || {
         engine.with(|core| {
-            core.failure().is_none().then(|| Totals {
+            core.failure.is_none().then(|| Totals {
                 counts: core.counts(),
                 checkpoints: core.checkpoints.taken,
                 checkpoint_pages: core.checkpoints.pages,
@@ -393,13 +390,7 @@ fn run_workers(
             waits_for_checkpoints: team.checkpoints.is_some_and(CheckpointPolicy::is_blocking),
             section: is_mixed.then(CurrentSection::default),
         };
-        let worker = Worker {
-            index,
-            count,
-            waits,
-            memory: Memory::Pages(pages),
-            external: Registry::new(),
-        };
+        let worker = Worker::new(index, count, waits, Memory::Pages(pages));
         run_worker(program, worker, engine, (first_phase, &on_phase_end))
     };
     worker_threads::run(station, local_workers.clone(), &reporter, member, &work)
@@ -433,9 +424,7 @@ fn run_worker(
         Ok(Ok(result)) => result.map(|output| (output, worker.waited())),
         Ok(Err(error)) => Err(ErrorKind::system(error).into()),
         // After a team failure the worker computes on invalid memory, so a panic is expected.
-        Err(_) if engine.with(|core| core.failure().is_some()) => {
-            Err(TeamError::WorkerFailed.into())
-        }
+        Err(_) if engine.with(|core| core.failure.is_some()) => Err(TeamError::WorkerFailed.into()),
         Err(panic) => {
             engine.abort(TeamError::WorkerFailed);
             std::panic::resume_unwind(panic);
@@ -473,7 +462,6 @@ pub(super) fn set_up(
     })
 }
 
-/// Returns the heap root name of the program's data.
 pub(super) fn data_name(name: &str) -> String {
     format!("data/{name}")
 }

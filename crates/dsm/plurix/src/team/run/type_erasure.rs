@@ -23,10 +23,8 @@ pub(crate) trait ErasedProgram: Sync {
     /// Loads the program's data from the heap root `name`.
     fn load_data(&self, tx: &Transaction<'_>, name: &str) -> Result<()>;
 
-    /// Creates the external state of a worker.
     fn restore(&self, worker: &Worker<'_>) -> Result<Registry>;
 
-    /// Runs one phase of a worker.
     fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>>;
 }
 

@@ -196,7 +196,6 @@ pub fn names(tx: &Transaction<'_>) -> Result<Vec<String>> {
     Ok(roots.iter().filter_map(team_name).collect())
 }
 
-/// Allocates the statistics slots of a team.
 pub(super) fn set_up(
     tx: &mut Transaction<'_>,
     name: &str,
@@ -212,7 +211,6 @@ pub(super) fn set_up(
     tx.set_root(&regions_root(name), slots)
 }
 
-/// Frees the statistics of a team.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     free_root::<[Slot]>(tx, &root_name(name))?;
     free_root::<[RegionCounts]>(tx, &regions_root(name))
@@ -224,10 +222,9 @@ pub(super) fn region_slots(
     name: &str,
     rank: u16,
 ) -> Result<Option<Ptr<[RegionCounts]>>> {
-    let (Some(regions), Some(slots)) = (
-        record::regions(tx, name)?,
-        tx.find_root::<[RegionCounts]>(&regions_root(name))?,
-    ) else {
+    let regions = record::regions(tx, name)?;
+    let slots = tx.find_root::<[RegionCounts]>(&regions_root(name))?;
+    let (Some(regions), Some(slots)) = (regions, slots) else {
         return Ok(None);
     };
     let first = usize::from(rank) * regions.len();

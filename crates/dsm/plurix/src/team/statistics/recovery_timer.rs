@@ -24,7 +24,6 @@ struct Stopwatch {
 }
 
 /// Tracks a station's progress across membership epochs, and times its recoveries.
-#[derive(Debug)]
 pub(crate) struct RecoveryTimer {
     observer: Option<Observer>,
     /// The highest number of completed phases that this station has seen, plus one. Zero until its
@@ -78,7 +77,7 @@ impl RecoveryTimer {
         if let Some((stopwatch, observer)) = stopwatch.zip(self.observer.as_ref()) {
             let running = stopwatch.started.elapsed();
             let loading = loading().min(running);
-            observer.0(Recovery {
+            observer(Recovery {
                 restore: stopwatch.started.duration_since(stopwatch.formed) + loading,
                 recomputation: running - loading,
                 phases: phases - stopwatch.first_phase,

@@ -36,7 +36,6 @@ pub struct RegionCounts {
 }
 
 impl RegionCounts {
-    /// Returns the field-wise sum.
     pub(crate) fn merge(self, other: &Self) -> Self {
         Self {
             loads: self.loads + other.loads,
@@ -63,9 +62,7 @@ impl RegionTable {
         }
     }
 
-    /// Adds the protocol's write notice counts to the totals, before the protocol resets them.
-    pub(crate) fn carry_over(&mut self, write_notices: &[(PageRange, u64)]) {
-        let totals = self.counts(write_notices);
+    pub(crate) fn set_counts(&mut self, totals: Vec<RegionCounts>) {
         for ((_, counts), total) in self.0.iter_mut().zip(totals) {
             *counts = total;
         }
@@ -152,13 +149,11 @@ impl RegionTable {
     /// Returns the counters of all regions, including the protocol's current `write_notices`
     /// counts.
     pub(crate) fn counts(&self, write_notices: &[(PageRange, u64)]) -> Vec<RegionCounts> {
-        let write_notices =
-            |range: &PageRange| write_notices.iter().find(|(region, _)| region == range);
-        let regions = self.0.iter().map(|(range, counts)| RegionCounts {
-            invalidations: counts.invalidations
-                + write_notices(range).map_or(0, |(_, pages)| *pages),
-            ..*counts
-        });
-        regions.collect()
+        let with_notices = |&(range, mut counts): &(PageRange, RegionCounts)| {
+            let notices = write_notices.iter().find(|(region, _)| *region == range);
+            counts.invalidations += notices.map_or(0, |(_, pages)| *pages);
+            counts
+        };
+        self.0.iter().map(with_notices).collect()
     }
 }

@@ -19,9 +19,7 @@ use crate::team::{Consistency, Counts, RegionCounts, TeamOptions};
 
 /// Exit code of a process whose workers do not stop after a team failure.
 const EXIT_STUCK: i32 = 75;
-/// Interval between two updates of [`TeamOptions::progress`].
 const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
-/// Interval between two updates of the station's statistics.
 const STATISTICS_PERIOD: Duration = Duration::from_millis(250);
 
 /// A station's cumulative counters for its team.
@@ -160,12 +158,8 @@ impl Reporter<'_> {
                 return Ok(());
             }
             tx.set(slot, now)?;
-            match last.regions {
-                Some(regions) if regions.len() == totals.regions.len() => {
-                    tx.set_slice(regions, &totals.regions)
-                }
-                _ => Ok(()),
-            }
+            let regions = last.regions.filter(|it| it.len() == totals.regions.len());
+            regions.map_or(Ok(()), |regions| tx.set_slice(regions, &totals.regions))
         })
     }
 
@@ -195,7 +189,6 @@ impl Reporter<'_> {
 }
 
 impl ReportState {
-    /// Returns the time until the next report is due.
     fn time_until_due(&self) -> Duration {
         let due = match self.progress {
             Some(_) => self.progress_due.min(self.statistics_due),
@@ -208,12 +201,9 @@ impl ReportState {
 /// Ignores a reporting error unless the station's session has failed. A lack of space for
 /// statistics must not stop the team.
 fn ignore_unless_fatal<T>(reported: Result<T>) -> Result<Option<T>> {
+    let is_fatal = |kind: &ErrorKind| is_station_error(kind) && !matches!(kind, ErrorKind::LogFull);
     match reported {
-        Err(error)
-            if is_station_error(error.kind()) && !matches!(error.kind(), ErrorKind::LogFull) =>
-        {
-            Err(error)
-        }
+        Err(error) if is_fatal(error.kind()) => Err(error),
         reported => Ok(reported.ok()),
     }
 }

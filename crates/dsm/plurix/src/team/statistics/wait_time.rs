@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 /// Bit that is set in a worker's published value while the worker waits.
 const WAITING: u64 = 1 << 63;
 
-/// The wait times of a station's workers.
 #[derive(Debug)]
 pub(crate) struct WaitTimes {
     origin: Instant,
@@ -39,7 +38,6 @@ impl WaitTimes {
         }
     }
 
-    /// Returns the number of workers.
     pub(crate) fn count(&self) -> usize {
         self.cells.len()
     }
@@ -49,7 +47,6 @@ impl WaitTimes {
         self.origin.elapsed()
     }
 
-    /// Returns the clock of each worker.
     pub(crate) fn clocks(&self) -> impl Iterator<Item = WaitClock<'_>> {
         self.cells.iter().map(|cell| WaitClock {
             origin: self.origin,
@@ -74,13 +71,11 @@ impl WaitClock<'_> {
         result
     }
 
-    /// Marks the start of a wait.
     pub(crate) fn start(&self) {
         let computed = self.origin.elapsed().saturating_sub(self.waited());
         self.cell.store(WAITING | ns(computed), Ordering::Relaxed);
     }
 
-    /// Marks the end of a wait.
     pub(crate) fn stop(&self) {
         self.cell.store(ns(self.waited()), Ordering::Relaxed);
     }

@@ -43,10 +43,7 @@ impl Changes {
             }
         }
         self.bytes.clear();
-        pages
-            .iter()
-            .map(|(page, mask)| event(*page, mask))
-            .collect()
+        pages.iter().map(|(page, it)| event(*page, it)).collect()
     }
 }
 
@@ -55,9 +52,7 @@ fn compare(offset: usize, old: &[u8], new: &[u8], pages: &mut BTreeMap<u32, Page
     let mut done = 0;
     while done < old.len() {
         let at = offset + done;
-        let end = old
-            .len()
-            .min(done + CACHE_LINE_BYTES - at % CACHE_LINE_BYTES);
+        let end = (done + CACHE_LINE_BYTES - at % CACHE_LINE_BYTES).min(old.len());
         if old[done..end] != new[done..end] {
             let pairs = old[done..end].iter().zip(&new[done..end]).rev();
             let bits = pairs.fold(0, |bits, (old, new)| bits << 1 | u64::from(old != new));

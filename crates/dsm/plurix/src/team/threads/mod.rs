@@ -15,7 +15,7 @@ use super::run::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
 use super::run::worker_threads::{run_phases, values_or_root_cause};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::{Memory, ThreadBackend, ThreadSync};
-use super::{Consistency, Program, Registry, Setup, TeamError, Worker};
+use super::{Consistency, Program, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
 use crate::threading::join_scoped;
 use trace::{Event, TraceSink};
@@ -104,13 +104,7 @@ fn run_erased(
             sink,
             changes: Mutex::default(),
         };
-        let mut worker = Worker {
-            index: worker,
-            count: workers,
-            waits,
-            memory: Memory::Threads(memory),
-            external: Registry::new(),
-        };
+        let mut worker = Worker::new(worker, workers, waits, Memory::Threads(memory));
         let result = catch_unwind(AssertUnwindSafe(|| {
             run_phases(program, &mut worker, 0, &|_| ())
         }));

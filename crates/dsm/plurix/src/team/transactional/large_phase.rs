@@ -23,7 +23,6 @@ use crate::team::TeamError;
 /// Approximate size of a journal chunk, in bytes.
 const CHUNK_BYTES: usize = 8 << 20;
 
-/// Returns whether `changes` is too large for a single commit.
 pub(super) fn is_large(changes: &WriteSet) -> bool {
     // Half of the limit leaves space for the rest of the commit request.
     changes.as_bytes().len() > COMMIT_BYTES_MAX / 2

@@ -20,7 +20,6 @@ pub(super) struct LocalWorkers {
     pub(super) incarnation: Incarnation,
     /// Total number of workers in the team.
     pub(super) count: usize,
-    /// Number of stations in the team.
     stations: u16,
     pub(super) join_timeout: Duration,
 }

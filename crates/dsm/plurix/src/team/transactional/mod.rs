@@ -42,7 +42,7 @@ use super::statistics::recovery_timer::RecoveryTimer;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::Memory;
-use super::{Phase, Registry, Report, TeamError, TeamOptions, Worker, record};
+use super::{Phase, Report, TeamError, TeamOptions, Worker, record};
 use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
 use crate::threading::MutexExt as _;
@@ -143,13 +143,8 @@ fn run_rank(
     let work = |worker, waits: WaitClock<'_>| {
         let body = AssertUnwindSafe(|| {
             let mut session = local.sessions.join()?;
-            let result = run_worker(
-                &mut session,
-                program,
-                (&local, worker),
-                waits,
-                &on_phase_end,
-            )?;
+            let context = (&local, worker);
+            let result = run_worker(&mut session, program, context, waits, &on_phase_end)?;
             if team.discard_regions && session.shared.driver().machine.retains_whole_pages() {
                 finished.lock_unpoisoned().push(session);
             }
@@ -178,24 +173,14 @@ fn run_rank(
         waited,
         counts: local.sessions.counts(),
         costs: local.sessions.costs(),
-        mechanism: None,
-        restarts: 0,
-        checkpoints: 0,
-        checkpoint_pages: 0,
-        snooped_pages: 0,
-        retained_pages: 0,
-        preserved_phases: 0,
+        ..Report::of_spare()
     })
 }
 
-/// Prefix of the root of the table that records each worker's phase.
-const PROGRESS_ROOT: &str = "phase";
-
 fn progress_root(name: &str) -> String {
-    format!("{PROGRESS_ROOT}/{name}")
+    format!("phase/{name}")
 }
 
-/// Frees the progress table of a team, if it has one.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     let table = take_root::<ProgressTable>(tx, &progress_root(name))?;
     table.map_or(Ok(()), |table| table.destroy(tx))
@@ -203,10 +188,8 @@ pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
 
 /// Forgets which rank has aborted the team, because that rank may not exist after a resize.
 pub(super) fn clear_abort(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
-    match tx.find_root::<ProgressTable>(&progress_root(name))? {
-        Some(table) => tx.set(tx.get(table)?.aborted_by, 0),
-        None => Ok(()),
-    }
+    let table = tx.find_root::<ProgressTable>(&progress_root(name))?;
+    table.map_or(Ok(()), |table| tx.set(tx.get(table)?.aborted_by, 0))
 }
 
 /// Runs setup if necessary, and assigns the `workers` of `rank` to this station.
@@ -245,7 +228,6 @@ fn claim_workers(
     Ok(Arc::new(local))
 }
 
-/// Runs the phases of one worker.
 fn run_worker(
     station: &mut Station,
     program: &dyn ErasedProgram,
@@ -309,21 +291,14 @@ fn run_phase(
             return Err(TeamError::Fenced.into());
         }
         side.lock_unpoisoned().begin(phase);
-        let mut handle = Worker {
-            index: worker,
-            count: local.count,
+        let memory = PhaseTransaction {
+            slices: tx.slices(),
             waits,
-            memory: Memory::Heap(PhaseTransaction {
-                slices: tx.slices(),
-                waits,
-                side: Some(side),
-            }),
-            external: Registry::new(),
+            side: Some(side),
         };
+        let mut handle = Worker::new(worker, local.count, waits, Memory::Heap(memory));
         let outcome = program.phase(&mut handle, phase);
-        let Memory::Heap(memory) = handle.memory else {
-            unreachable!("the worker was created with heap memory")
-        };
+        let memory = handle.into_transaction();
         let has_written = memory.slices.has_writes();
         let accesses = memory.slices.end();
         tx.resume(&accesses);

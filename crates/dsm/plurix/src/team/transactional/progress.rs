@@ -55,7 +55,6 @@ struct Journal {
     unused: [u64; 6],
 }
 
-/// Selects one of a worker's journals.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum JournalKind {
     /// The results of atomic sections and counter operations.
@@ -66,7 +65,6 @@ pub(super) enum JournalKind {
     Changes,
 }
 
-/// Identifies a journal entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EntryKey {
     pub(super) kind: JournalKind,
@@ -110,7 +108,6 @@ impl ProgressTable {
         tx.free(self.aborted_by)
     }
 
-    /// Returns a pointer to the slot of `worker`.
     pub(super) fn slot(&self, worker: usize) -> Result<Ptr<WorkerSlot>> {
         self.slots.get(worker).or_corrupt("team")
     }

@@ -7,7 +7,7 @@ use plurix_net::Address;
 
 use crate::error::Result;
 use crate::session::{Interrupt, Options};
-use crate::station::{Station, Statistics, WriteHook};
+use crate::station::{Station, Statistics};
 use crate::team::run::worker_threads::Supervisor;
 use crate::team::statistics::costs::{Costs, LostTime};
 use crate::team::statistics::region_counts::RegionTable;
@@ -21,11 +21,10 @@ pub(super) struct JoinConfig {
 }
 
 impl JoinConfig {
-    /// Derives the configuration from that of `station`.
     pub(super) fn for_station(station: &Station, team: &TeamOptions) -> Result<Self> {
         let route = station.route.as_ref();
         let address = route.ok_or(TeamError::NoServerAddress)?.address();
-        let mut options = station.shared.driver().options().clone();
+        let mut options = station.shared.driver().options.clone();
         // Worker sessions have no station number, and do not count as workers of the cluster.
         options.station = None;
         options.observer = true;
@@ -74,7 +73,6 @@ struct OpenSessions {
 }
 
 impl WorkerSessions {
-    /// Creates an empty set of sessions for the workers of `station`.
     pub(super) fn for_station(station: &Station, team: &TeamOptions) -> Result<Self> {
         Ok(Self {
             config: JoinConfig::for_station(station, team)?,
@@ -85,12 +83,11 @@ impl WorkerSessions {
         })
     }
 
-    /// Opens a new session.
     pub(super) fn join(self: &Arc<Self>) -> Result<Station> {
         let mut station = self.config.join()?;
         let all = Arc::clone(self);
         let observe = move |writes: &_| all.regions().record_commit(writes);
-        station.write_hook = Some(WriteHook(Box::new(observe)));
+        station.write_hook = Some(Box::new(observe));
         let interrupt = station.interrupt_handle();
         let mut joined = self.joined.lock_unpoisoned();
         if joined.is_interrupted {

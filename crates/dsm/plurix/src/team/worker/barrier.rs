@@ -71,10 +71,8 @@ impl Worker<'_> {
     fn gather_at<T: Plain>(&mut self, value: T, next_phase: Option<u64>) -> Result<Vec<T>> {
         const { assert!(size_of::<T>() > 0, "cannot gather a zero-sized type") };
         let contributions = self.sync().barrier(value.as_bytes(), next_phase)?;
-        let values: Vec<T> = contributions
-            .chunks(size_of::<T>())
-            .filter_map(|bytes| T::read_from_bytes(bytes).ok())
-            .collect();
+        let chunks = contributions.chunks(size_of::<T>());
+        let values: Vec<T> = chunks.flat_map(T::read_from_bytes).collect();
         if values.len() != self.count {
             return Err(TeamError::CollectiveMismatch.into());
         }

@@ -81,10 +81,8 @@ impl DeferredWrite {
         // The protocol stores the bytes. This borrow only excludes references to them.
         let _borrow = self.view.reserve(offset, len)?;
         let engine = self.engine.upgrade().ok_or(TeamError::WorkerFailed)?;
-        for (offset, batch) in (offset..)
-            .step_by(BATCH_BYTES)
-            .zip(from.chunks(BATCH_BYTES))
-        {
+        let offsets = (offset..).step_by(BATCH_BYTES);
+        for (offset, batch) in offsets.zip(from.chunks(BATCH_BYTES)) {
             engine.with_peer(|peer| {
                 peer.store_deferred(offset, batch);
                 Ok(())

@@ -141,10 +141,8 @@ impl Worker<'_> {
         }
         let name = type_name::<S>();
         let state = self.external.find::<S>();
-        match state
-            .ok_or(TeamError::ExternalStateMissing(name))?
-            .try_lock()
-        {
+        let state = state.ok_or(TeamError::ExternalStateMissing(name))?;
+        match state.try_lock() {
             Ok(state) => Ok(state),
             Err(TryLockError::Poisoned(error)) => Ok(error.into_inner()),
             Err(TryLockError::WouldBlock) => Err(TeamError::ExternalStateBorrowed(name).into()),
@@ -176,12 +174,9 @@ impl Worker<'_> {
         let is_saved = self.save_external_state()?;
         let all_saved = self.reduce(u8::from(is_saved), u8::min)? == 1;
         if let Memory::Pages(pages) = &self.memory {
-            pages.engine.with(|core| {
-                if all_saved {
-                    core.checkpoints.on_external_state_saved(start.elapsed());
-                } else {
-                    core.checkpoints.scheduler.postpone();
-                }
+            pages.engine.with(|core| match all_saved {
+                true => core.checkpoints.on_external_state_saved(start.elapsed()),
+                false => core.checkpoints.scheduler.postpone(),
             });
         }
         if all_saved {

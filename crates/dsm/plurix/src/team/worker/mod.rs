@@ -27,7 +27,6 @@ use super::transactional::PhaseTransaction;
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::plain::Plain;
-use crate::transaction::Slices;
 pub use deferred::DeferredWrite;
 pub use external::{ExternalState, Registry};
 pub use locks::LockGuard;
@@ -57,7 +56,6 @@ pub struct Worker<'t> {
     pub(super) external: Registry,
 }
 
-/// The memory backend of a worker.
 pub(super) enum Memory<'t> {
     /// Pages that the DSM protocol transfers between stations.
     Pages(PageBackend<'t>),
@@ -67,14 +65,30 @@ pub(super) enum Memory<'t> {
     Threads(ThreadBackend<'t>),
 }
 
-/// The backend that holds a particular region.
-enum Backing<'w, 't> {
-    Pages(&'w PageBackend<'t>),
-    Heap(&'w Slices<'t>),
-    Threads(&'w ThreadBackend<'t>),
-}
-
 impl<'t> Worker<'t> {
+    pub(super) fn new(
+        index: usize,
+        count: usize,
+        waits: WaitClock<'t>,
+        memory: Memory<'t>,
+    ) -> Self {
+        Self {
+            index,
+            count,
+            waits,
+            memory,
+            external: Registry::new(),
+        }
+    }
+
+    /// Returns the transaction of a worker that was created with [`Memory::Heap`].
+    pub(super) fn into_transaction(self) -> PhaseTransaction<'t> {
+        let Memory::Heap(memory) = self.memory else {
+            unreachable!("the worker was created with heap memory")
+        };
+        memory
+    }
+
     pub(super) fn sync(&self) -> &dyn Synchronizer {
         match &self.memory {
             Memory::Pages(pages) => pages.sync,
@@ -83,17 +97,14 @@ impl<'t> Worker<'t> {
         }
     }
 
-    fn backing<T: Plain>(&self, region: Region<T>) -> Result<Backing<'_, 't>> {
-        Ok(match &self.memory {
-            Memory::Pages(pages) => {
-                if region.consistency() == Consistency::Transactional {
-                    pages.open_transactional(None)?;
-                }
-                Backing::Pages(pages)
-            }
-            Memory::Heap(phase) => Backing::Heap(&phase.slices),
-            Memory::Threads(threads) => Backing::Threads(threads),
-        })
+    /// Returns the backend, after checking that the worker may access `region` now.
+    fn backing<T: Plain>(&self, region: Region<T>) -> Result<&Memory<'t>> {
+        if let Memory::Pages(pages) = &self.memory
+            && region.consistency() == Consistency::Transactional
+        {
+            pages.open_transactional(None)?;
+        }
+        Ok(&self.memory)
     }
 
     /// Returns the index of this worker in the team, starting at 0.
@@ -137,9 +148,9 @@ impl<'t> Worker<'t> {
     pub fn read<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<Shared<'_, T>> {
         let (offset, count) = region.locate(&range)?;
         match self.backing(region)? {
-            Backing::Pages(pages) => pages.read(offset, count),
-            Backing::Heap(slices) => slices.read(offset, count),
-            Backing::Threads(threads) => {
+            Memory::Pages(pages) => pages.read(offset, count),
+            Memory::Heap(phase) => phase.slices.read(offset, count),
+            Memory::Threads(threads) => {
                 threads.trace(Event::Read(offset, bytes_of::<T>(count)));
                 Ok(threads.view.slice(offset, count)?)
             }
@@ -158,14 +169,14 @@ impl<'t> Worker<'t> {
     ) -> Result<Exclusive<'_, T>> {
         let (offset, count) = region.locate(&range)?;
         match self.backing(region)? {
-            Backing::Pages(pages) => {
+            Memory::Pages(pages) => {
                 if region.consistency() == Consistency::Transactional {
                     pages.open_transactional(region.pages(&range))?;
                 }
                 pages.write(offset, count)
             }
-            Backing::Heap(slices) => slices.write(offset, count),
-            Backing::Threads(threads) => {
+            Memory::Heap(phase) => phase.slices.write(offset, count),
+            Memory::Threads(threads) => {
                 threads.trace(Event::Write(offset, bytes_of::<T>(count)));
                 Ok(threads.view.slice_mut(offset, count)?)
             }
@@ -228,9 +239,9 @@ impl<'t> Worker<'t> {
     pub fn prefetch<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<()> {
         let (offset, count) = region.locate(&range)?;
         match (self.backing(region)?, region.pages(&range)) {
-            (Backing::Pages(memory), Some(pages)) => memory.prefetch(pages)?,
-            (Backing::Heap(slices), Some(_)) => slices.prefetch(offset, count * size_of::<T>()),
-            (Backing::Threads(threads), Some(_)) => {
+            (Memory::Pages(memory), Some(pages)) => memory.prefetch(pages)?,
+            (Memory::Heap(phase), Some(_)) => phase.slices.prefetch(offset, count * size_of::<T>()),
+            (Memory::Threads(threads), Some(_)) => {
                 threads.trace(Event::Prefetch(offset, bytes_of::<T>(count)));
             }
             _ => {}
@@ -268,9 +279,9 @@ impl<'t> Worker<'t> {
     /// [`read_into`](Self::read_into).
     pub fn write_from<T: Plain>(&self, region: Region<T>, start: usize, from: &[T]) -> Result<()> {
         let range = start..start.saturating_add(from.len());
-        if let Backing::Heap(slices) = self.backing(region)? {
+        if let Memory::Heap(phase) = self.backing(region)? {
             let (offset, _) = region.locate(&range)?;
-            return slices.overwrite(offset, from.as_bytes());
+            return phase.slices.overwrite(offset, from.as_bytes());
         }
         self.trace(Event::Overwrite);
         if let Some(view) = self.racy_view(region) {
@@ -310,13 +321,11 @@ impl<'t> Worker<'t> {
         access: Access,
     ) -> Result<()> {
         match (self.backing(region)?, region.pages(range)) {
-            (Backing::Pages(memory), Some(pages)) => memory.prefault(pages, access),
-            (Backing::Threads(threads), Some(_)) => {
-                threads.trace(Event::Prefault);
-                Ok(())
-            }
-            _ => Ok(()),
+            (Memory::Pages(memory), Some(pages)) => memory.prefault(pages, access)?,
+            (Memory::Threads(threads), Some(_)) => threads.trace(Event::Prefault),
+            _ => {}
         }
+        Ok(())
     }
 
     /// Sends this station's writes to part of a region to the pages' home stations, and waits until
@@ -329,9 +338,9 @@ impl<'t> Worker<'t> {
     pub fn publish<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
         region.locate(&range)?;
         match self.backing(region)? {
-            Backing::Pages(pages) => pages.publish(region.pages(&range)),
-            Backing::Heap(_) => Err(TeamError::UnsupportedInTransactions("publish").into()),
-            Backing::Threads(_) => Ok(()),
+            Memory::Pages(pages) => pages.publish(region.pages(&range)),
+            Memory::Heap(_) => Err(TeamError::UnsupportedInTransactions("publish").into()),
+            Memory::Threads(_) => Ok(()),
         }
     }
 
@@ -343,8 +352,8 @@ impl<'t> Worker<'t> {
     pub fn refresh<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
         region.locate(&range)?;
         match (self.backing(region)?, region.pages(&range)) {
-            (Backing::Pages(memory), Some(pages)) => memory.refresh(pages),
-            (Backing::Heap(_), _) => Err(TeamError::UnsupportedInTransactions("refresh").into()),
+            (Memory::Pages(memory), Some(pages)) => memory.refresh(pages),
+            (Memory::Heap(_), _) => Err(TeamError::UnsupportedInTransactions("refresh").into()),
             _ => Ok(()),
         }
     }
@@ -365,7 +374,8 @@ impl<'t> Worker<'t> {
     /// prepare for checkpoints. Always `false` on stations other than rank 0.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
-        matches!(&self.memory, Memory::Pages(pages) if pages.engine.is_checkpoint_due())
+        let is_due = |pages: &PageBackend<'_>| pages.engine.with(|core| core.is_checkpoint_due());
+        matches!(&self.memory, Memory::Pages(pages) if is_due(pages))
     }
 
     /// Runs `section` atomically with respect to other workers.
@@ -416,18 +426,9 @@ impl<'t> Worker<'t> {
                 }
             }
             Memory::Heap(phase) => phase.atomic_section(|memory| {
-                let worker = Worker {
-                    index: self.index,
-                    count: self.count,
-                    waits: memory.waits,
-                    memory: Memory::Heap(memory),
-                    external: Registry::new(),
-                };
-                let result = section(&worker);
-                let Memory::Heap(memory) = worker.memory else {
-                    unreachable!("the worker was created with heap memory")
-                };
-                (result, memory)
+                let worker =
+                    Worker::new(self.index, self.count, memory.waits, Memory::Heap(memory));
+                (section(&worker), worker.into_transaction())
             }),
         }
     }

@@ -22,7 +22,6 @@ const BARRIER_SPINS: u32 = 10_000;
 /// Size in bytes below which saving a before-image is cheaper than measuring its CPU time.
 const UNTIMED_BYTES_MIN: u64 = 4096;
 
-/// The state of one worker thread.
 pub(in super::super) struct ThreadBackend<'t> {
     pub(in super::super) view: ViewHandle,
     pub(in super::super) sync: &'t ThreadSync,
@@ -106,10 +105,9 @@ impl ThreadBackend<'_> {
         let mut changes = self.changes.lock_unpoisoned();
         if let Event::Write(offset, bytes) = event {
             let mut save = || changes.before_write(&self.view, offset, bytes as usize);
-            if bytes < UNTIMED_BYTES_MIN {
-                save()
-            } else {
-                untimed(save)
+            match bytes {
+                ..UNTIMED_BYTES_MIN => save(),
+                _ => untimed(save),
             }
         } else if event.is_sync() {
             let trace = |changed| sink(self.worker, changed);

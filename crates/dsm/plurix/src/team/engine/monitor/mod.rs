@@ -105,7 +105,7 @@ pub(crate) struct Monitor<D: StateMachine> {
     progress: AtomicU64,
     /// How long a worker spins while another one drives, before it sleeps.
     spin: Duration,
-    poller: D::Poller,
+    pub(crate) poller: D::Poller,
     is_shut_down: AtomicBool,
 }
 
@@ -227,11 +227,6 @@ impl<D: StateMachine> Monitor<D> {
         self.notify_workers(&guard);
     }
 
-    pub(crate) fn poller(&self) -> &D::Poller {
-        &self.poller
-    }
-
-    /// Stops the service thread.
     pub(crate) fn shutdown(&self) {
         self.is_shut_down.store(true, Ordering::Release);
         self.poller.wake();

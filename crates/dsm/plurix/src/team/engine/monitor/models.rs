@@ -14,7 +14,6 @@ use plurix_sys::model_check::{explore_bounded, failure_message};
 use super::*;
 use Message::{Request, Response};
 
-/// A message from the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Message {
     /// A response that a worker is waiting for.
@@ -23,7 +22,6 @@ enum Message {
     Request,
 }
 
-/// The kind of connection to the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Transport {
     Socket,
@@ -68,7 +66,6 @@ impl MockKernel {
         change(&mut self.state.lock().unwrap())
     }
 
-    /// Sends a message from the peer to the station.
     fn send(&self, message: Message) {
         self.with(|state| {
             state.sent.push(message);
@@ -373,7 +370,6 @@ fn abort_wakes_waiting_worker() {
     check_model(3, "abort during a wait", abort_while_waiting);
 }
 
-/// Asserts that `loom` finds a deadlock in `model`.
 fn assert_deadlock(model: impl Fn() + Send + Sync + 'static) {
     let message = failure_message(model);
     assert!(message.starts_with("deadlock"), "{message}");

@@ -50,7 +50,6 @@ pub(crate) trait Synchronizer {
         Ok(checkpoint_phase)
     }
 
-    /// Returns whether this station needs a checkpoint soon.
     fn wants_checkpoint(&self) -> bool {
         false
     }

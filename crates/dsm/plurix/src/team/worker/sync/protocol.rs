@@ -18,18 +18,11 @@ pub(super) struct ProtocolSync<'t> {
     pub(super) local_count: usize,
 }
 
-impl Engine {
-    /// Returns whether this station is the coordinator and a checkpoint is due.
-    pub(in crate::team) fn is_checkpoint_due(&self) -> bool {
-        self.with(|core| core.is_checkpoint_due())
-    }
-}
-
 impl ProtocolSync<'_> {
     /// Tries an operation that involves no other worker or station. Skipping the clock read and the
     /// wake-ups halves its cost.
     fn try_fast_path(&self, act: impl FnOnce(&mut Core) -> bool) -> bool {
-        let act = |core: &mut Core| core.failure().is_none() && act(core);
+        let act = |core: &mut Core| core.failure.is_none() && act(core);
         self.local_count == 1 && self.engine.with(act)
     }
 
