@@ -90,7 +90,6 @@ fn join(address: Option<&str>) -> Result<Station, c_int> {
     Station::join(&address, options).map_err(|error| error_code(&error))
 }
 
-/// Calls `f` with the station that the handle refers to.
 fn with_station(station: Handle, f: impl FnOnce(&mut Station) -> c_int) -> c_int {
     handles::with(station, f).unwrap_or(BAD_ARGUMENT)
 }

@@ -24,9 +24,8 @@ pub(crate) fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenS
     let size_check = size_check(&input, fields, representation);
     // A helper attribute must come after every derive that declares it, including the user's.
     let zerocopy = quote!(#plurix::zerocopy).to_string();
-    input
-        .attrs
-        .push(parse_quote!(#[zerocopy(crate = #zerocopy)]));
+    let helper = parse_quote!(#[zerocopy(crate = #zerocopy)]);
+    input.attrs.push(helper);
     Ok(quote! {
         #repr
         #[derive(#(#missing),*)]
@@ -41,9 +40,8 @@ fn library_path(arguments: TokenStream) -> Result<Path> {
     let mut library: Path = parse_quote!(::plurix);
     let parser = syn::meta::parser(|meta| {
         if !meta.path.is_ident("crate") {
-            return Err(
-                meta.error("unknown argument; `plain` takes only `crate = \"path::to::plurix\"`")
-            );
+            let message = "unknown argument; `plain` takes only `crate = \"path::to::plurix\"`";
+            return Err(meta.error(message));
         }
         let value: LitStr = meta.value()?.parse()?;
         library = value.parse_with(Path::parse_mod_style)?;
@@ -63,32 +61,25 @@ fn library_path(arguments: TokenStream) -> Result<Path> {
 /// Checks that `input` is a struct that can be stored in the heap, and returns its fields.
 fn validated_fields(input: &DeriveInput) -> Result<&Fields> {
     let Data::Struct(data) = &input.data else {
-        return Err(Error::new(
-            input.ident.span(),
-            "only structs can be `plain`: every bit pattern must be a valid value, which enums and \
-             unions do not guarantee; store an integer and convert it",
-        ));
+        let message = "only structs can be `plain`: every bit pattern must be a valid value, \
+                       which enums and unions do not guarantee; store an integer and convert it";
+        return Err(Error::new(input.ident.span(), message));
     };
     if !input.generics.params.is_empty() {
-        return Err(Error::new(
-            input.generics.span(),
-            "a `plain` struct cannot be generic: it needs a fixed layout without padding or \
-             references; define a separate struct for each stored type",
-        ));
+        let message = "a `plain` struct cannot be generic: it needs a fixed layout without \
+                       padding or references; define a separate struct for each stored type";
+        return Err(Error::new(input.generics.span(), message));
     }
     if data.fields.is_empty() {
-        return Err(Error::new(
-            input.ident.span(),
-            "a `plain` struct needs a field: zero-sized values cannot be stored in the heap",
-        ));
+        let message = "a `plain` struct needs a field: zero-sized values cannot be stored in the \
+                       heap";
+        return Err(Error::new(input.ident.span(), message));
     }
     for attribute in data.fields.iter().flat_map(|field| &field.attrs) {
         if attribute.path().is_ident("cfg") {
-            return Err(Error::new(
-                attribute.span(),
-                "a field of a `plain` struct cannot be conditional: all programs on one heap must \
-                 agree on its layout",
-            ));
+            let message = "a field of a `plain` struct cannot be conditional: all programs on one \
+                           heap must agree on its layout";
+            return Err(Error::new(attribute.span(), message));
         }
     }
     Ok(&data.fields)
@@ -155,9 +146,7 @@ fn attributes_named<'a>(
     attributes: &'a [Attribute],
     name: &str,
 ) -> impl Iterator<Item = &'a Attribute> {
-    attributes
-        .iter()
-        .filter(move |attribute| attribute.path().is_ident(name))
+    attributes.iter().filter(move |it| it.path().is_ident(name))
 }
 
 fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStream {
@@ -218,13 +207,13 @@ fn size_check(input: &DeriveInput, fields: &Fields, representation: Representati
 
 /// Generates assertions that there is no padding between the fields or after the last one.
 fn padding_assertions(name: &Ident, fields: &Fields) -> TokenStream {
+    let type_name = name.unraw();
     let mut assertions = TokenStream::new();
     let mut end = quote!(0);
     for (member, field) in fields.members().zip(fields) {
         let message = format!(
-            "`{}` has padding before field `{}`: add a field that fills it, or order the fields \
-             by decreasing alignment",
-            name.unraw(),
+            "`{type_name}` has padding before field `{}`: add a field that fills it, or order the \
+             fields by decreasing alignment",
             member_text(&member)
         );
         let start = quote!(::core::mem::offset_of!(Self, #member));
@@ -234,10 +223,7 @@ fn padding_assertions(name: &Ident, fields: &Fields) -> TokenStream {
         let ty = &field.ty;
         end = quote!(#start + ::core::mem::size_of::<#ty>());
     }
-    let message = format!(
-        "`{}` has padding at its end: add a field that fills it",
-        name.unraw()
-    );
+    let message = format!("`{type_name}` has padding at its end: add a field that fills it");
     assertions.extend(quote_spanned! {name.span()=>
         ::core::assert!(::core::mem::size_of::<Self>() == #end, #message);
     });
@@ -322,15 +308,14 @@ mod tests {
 
     #[test]
     fn does_not_derive_traits_twice() {
+        let qualified =
+            "#[derive(::core::clone::Clone)] #[derive(zerocopy::FromBytes,)] struct A(u32);";
         for (item, missing) in [
             ("struct A(u32);", 6),
             ("#[derive(Debug)] struct A(u32);", 6),
             ("#[derive(Clone)] struct A(u32);", 5),
             ("#[derive(Copy, Clone)] struct A(u32);", 4),
-            (
-                "#[derive(::core::clone::Clone)] #[derive(zerocopy::FromBytes,)] struct A(u32);",
-                4,
-            ),
+            (qualified, 4),
         ] {
             let input: DeriveInput = syn::parse_str(item).unwrap();
             let found = missing_traits(&input.attrs, &parse_quote!(::plurix)).unwrap();

@@ -27,7 +27,6 @@ type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 const OUTBOX: &str = "receipts";
 const ACCOUNTS: &str = "accounts";
-/// Initial balance of the first account.
 const INITIAL_BALANCE: u64 = 1 << 40;
 const PAYMENTS_PER_DELIVERY: u64 = 10;
 const MIN_KILL_INTERVAL: Duration = Duration::from_millis(150);
@@ -44,7 +43,6 @@ fn main() -> Result<()> {
     }
 }
 
-/// Paths of the files in the working directory.
 struct Paths(PathBuf);
 
 impl Paths {
@@ -79,9 +77,9 @@ fn work(paths: &Paths) -> Result<()> {
     let mut journal = Journal::open(paths.receipts())?;
     loop {
         let is_last = paths.stop_file().exists();
-        let result = pay_batch(&mut station, is_last)
-            .and_then(|()| station.deliver_to(OUTBOX, &mut journal));
-        match result {
+        let payments = if is_last { 0 } else { PAYMENTS_PER_DELIVERY };
+        let paid = (1..=payments).try_for_each(|amount| pay(&mut station, amount).map(drop));
+        match paid.and_then(|()| station.deliver_to(OUTBOX, &mut journal)) {
             Ok(Delivery::Done(_)) if is_last => return Ok(()),
             // On `Claimed`, retry: the killed worker still holds the outbox until the page server
             // notices its failure.
@@ -93,11 +91,6 @@ fn work(paths: &Paths) -> Result<()> {
         }
         station.latest()?;
     }
-}
-
-fn pay_batch(station: &mut Station, is_last: bool) -> plurix::Result<()> {
-    let payments = if is_last { 0 } else { PAYMENTS_PER_DELIVERY };
-    (1..=payments).try_for_each(|amount| pay(station, amount).map(drop))
 }
 
 /// Transfers `amount`, increments the payment count and queues the receipt, all atomically.
@@ -173,23 +166,21 @@ fn verify_receipts(paths: &Paths) -> Result<u64> {
     // The first line names the format.
     for line in receipts.lines().skip(1) {
         count += 1;
-        balance = match line.split_once(", balance ") {
-            Some((_, balance)) => balance.parse()?,
-            None => return Err(format!("line {count} is not a receipt: {line}").into()),
-        };
+        let parts = line.split_once(", balance ");
+        let (_, amount) = parts.ok_or_else(|| format!("line {count} is not a receipt: {line}"))?;
+        balance = amount.parse()?;
         let number = line.split(' ').next();
         let is_next = number == Some(&count.to_string());
         if !is_next || !line.contains(&format!(" payment {count}: ")) {
-            return Err(
-                format!("line {count} is not the receipt for payment {count}: {line}").into(),
-            );
+            let message = format!("line {count} is not the receipt for payment {count}: {line}");
+            return Err(message.into());
         }
     }
     if accounts != [INITIAL_BALANCE - balance, balance, count] {
-        return Err(format!(
+        let message = format!(
             "{count} receipts for a total of {balance} do not match the accounts {accounts:?}"
-        )
-        .into());
+        );
+        return Err(message.into());
     }
     Ok(count)
 }
