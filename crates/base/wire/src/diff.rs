@@ -317,13 +317,9 @@ mod tests {
     fn parse_errors_name_the_violated_rule() {
         let good = sample().as_bytes().to_vec();
         let second = page_length(&good);
+        let unordered = "pages are not in ascending order";
         for (at, bytes, offset, reason) in [
-            (
-                second,
-                &[3, 0][..],
-                second,
-                "pages are not in ascending order",
-            ),
+            (second, &[3, 0][..], second, unordered),
             (4, &[0; 8], 0, "page has no cache lines"),
             (12, &[0; 8], 0, "cache line has no changed bytes"),
             (4, &[0xff; 8], 0, "truncated cache lines"),

@@ -65,9 +65,8 @@ impl Format {
     }
 
     fn split(self, bytes: &[u8]) -> Option<(u32, &[u8])> {
-        let rest = bytes
-            .strip_prefix(b"plurix ")?
-            .strip_prefix(self.name.as_bytes())?;
+        let rest = bytes.strip_prefix(b"plurix ")?;
+        let rest = rest.strip_prefix(self.name.as_bytes())?;
         let mut parts = rest.strip_prefix(b" ")?.splitn(2, |it| *it == b'\n');
         let version = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
         Some((version, parts.next()?))
@@ -98,10 +97,8 @@ mod tests {
             let other = Format::new("list", version).payload(&bytes);
             assert!(matches!(other, Err(FormatError::Version { found: 12, .. })));
         }
-        assert_eq!(
-            Format::new("map", 12).payload(&bytes),
-            Err(FormatError::Damaged("map"))
-        );
+        let other = Format::new("map", 12).payload(&bytes);
+        assert_eq!(other, Err(FormatError::Damaged("map")));
         for length in 0..bytes.len() {
             let decoded = format.decode::<[u8; 2]>(&bytes[..length]);
             assert_eq!(decoded, Err(FormatError::Damaged("list")));

@@ -178,17 +178,8 @@ pub fn transcript(
     cluster: ClusterId,
     channel: &[u8],
 ) -> Vec<u8> {
-    let version = VERSION.to_le_bytes();
-    [
-        &MAGIC[..],
-        side,
-        &version,
-        client,
-        server,
-        &cluster.0,
-        channel,
-    ]
-    .concat()
+    let prefix = [&MAGIC[..], side, &VERSION.to_le_bytes()].concat();
+    [&prefix[..], client, server, &cluster.0, channel].concat()
 }
 
 #[cfg(test)]

@@ -54,13 +54,10 @@ impl StagedTeamCheckpoint {
     /// Clears the staged chunks and returns their pages. Returns `None` unless exactly `chunks`
     /// chunks of `team` were staged. A checkpoint with zero chunks is always complete.
     pub fn take(&mut self, team: TeamId, chunks: u32) -> Option<TeamCheckpointPages> {
-        let mut staged = std::mem::take(self);
+        let staged = std::mem::take(self);
         if chunks == 0 {
             // This checkpoint has no chunks, so drop any staged ones, which belong to another.
-            staged = Self {
-                team,
-                ..Self::default()
-            };
+            return Some(TeamCheckpointPages(Vec::new()));
         }
         let is_complete = staged.team == team && staged.chunks.len() == chunks as usize;
         is_complete.then_some(TeamCheckpointPages(staged.chunks))
@@ -100,12 +97,8 @@ mod tests {
 
     fn pages(staged: &mut StagedTeamCheckpoint, chunks: u32) -> Option<Vec<(u32, u8)>> {
         let pages = staged.take(TEAM, chunks)?;
-        Some(
-            pages
-                .iter()
-                .map(|(page, bytes)| (page.0, bytes[70]))
-                .collect(),
-        )
+        let values = pages.iter().map(|(page, bytes)| (page.0, bytes[70]));
+        Some(values.collect())
     }
 
     #[test]

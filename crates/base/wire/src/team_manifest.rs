@@ -14,7 +14,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{CommitNumber, PageNumber};
+use crate::ids::CommitNumber;
 use crate::message::PageRange;
 use crate::message::shards::ShardRef;
 use crate::mutant::{self, Mutant};
@@ -160,14 +160,6 @@ pub fn page_count(ranges: &[PageRange]) -> u64 {
 #[must_use]
 pub fn subtract(ranges: &[PageRange], removed: &[PageRange]) -> Vec<PageRange> {
     let mut rest = Vec::new();
-    let mut keep = |first: u64, end: u64| {
-        if first < end {
-            rest.push(PageRange::new(
-                PageNumber(first as u32),
-                (end - first) as u32,
-            ));
-        }
-    };
     for range in ranges {
         let mut first = u64::from(range.first.0);
         let holes = &removed[removed.partition_point(|hole| hole.end() <= first)..];
@@ -175,10 +167,10 @@ pub fn subtract(ranges: &[PageRange], removed: &[PageRange]) -> Vec<PageRange> {
             if u64::from(hole.first.0) >= range.end() {
                 break;
             }
-            keep(first, hole.first.0.into());
+            rest.extend(PageRange::between(first, hole.first.0.into()));
             first = hole.end();
         }
-        keep(first, range.end());
+        rest.extend(PageRange::between(first, range.end()));
     }
     rest
 }
@@ -199,7 +191,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ids::{Rank, TeamId};
+    use crate::ids::{PageNumber, Rank, TeamId};
     use crate::message::shards::ShardId;
 
     fn commit(ordinal: u32, shards: &[BTreeSet<u32>]) -> ManifestUpdate {

@@ -295,9 +295,8 @@ pub fn decode(segment: &Bytes, index: u64, at: usize) -> Result<Decoded, Error> 
     let (generation, term) = (Generation(u32_at(rest, 12)), Term(u64_at(rest, 16)));
     let stamp = Stamp::new(generation, term, CommitNumber(u64_at(rest, 24)));
     if !stamp.has_successor() {
-        return Err(Error::Record(
-            "term, generation or commit number out of range",
-        ));
+        let reason = "term, generation or commit number out of range";
+        return Err(Error::Record(reason));
     }
     let body = decode_body(rest[8], &segment.slice(at + HEADER_BYTES..at + length))?;
     Ok(Decoded::Record {

@@ -179,6 +179,12 @@ impl PageRange {
         Self { first, count }
     }
 
+    /// Returns the range of the pages `first..end`, or `None` if it is empty.
+    #[must_use]
+    pub fn between(first: u64, end: u64) -> Option<Self> {
+        (first < end).then(|| Self::new(PageNumber(first as u32), (end - first) as u32))
+    }
+
     /// Returns the number of the first page after the range.
     #[must_use]
     pub const fn end(self) -> u64 {
@@ -202,8 +208,7 @@ impl PageRange {
     #[must_use]
     pub fn intersection(self, other: Self) -> Option<Self> {
         let first = self.first.max(other.first);
-        let count = self.end().min(other.end()).checked_sub(first.0.into())?;
-        (count > 0).then(|| Self::new(first, count as u32))
+        Self::between(first.0.into(), self.end().min(other.end()))
     }
 
     /// Splits the range into chunks of at most `max_pages` pages.

@@ -183,12 +183,8 @@ pub struct Pages {
 /// Abbreviates the contents to a checksum. The model checker distinguishes states by this output.
 impl fmt::Debug for Pages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:?} crc {:08x}",
-            self.range,
-            crc32fast::hash(&self.bytes)
-        )
+        let checksum = crc32fast::hash(&self.bytes);
+        write!(f, "{:?} crc {checksum:08x}", self.range)
     }
 }
 
