@@ -120,11 +120,7 @@ impl CheckpointChain {
     /// Records that the checkpoint of `barrier` was committed, or abandoned if `commit` is `None`.
     /// Does nothing unless that checkpoint is the one in progress.
     pub fn finish(&mut self, barrier: CheckpointBarrier, commit: Option<CommitNumber>) {
-        if self
-            .in_progress
-            .take_if(|in_progress| *in_progress == barrier)
-            .is_none()
-        {
+        if self.in_progress.take_if(|it| *it == barrier).is_none() {
             return;
         }
         self.base = match commit {
@@ -138,13 +134,14 @@ impl CheckpointChain {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use CheckpointBase::{Cumulative, Incremental};
 
     const START: CommitNumber = CommitNumber(5);
 
     #[test]
     fn checkpoint_is_incremental_unless_the_previous_one_failed() {
         let mut chain = CheckpointChain::default();
-        let first = CheckpointBase::Incremental(CommitNumber(0));
+        let first = Incremental(CommitNumber(0));
         assert_eq!(chain.barrier_kind(1, true), BarrierKind::Checkpoint(first));
         chain.restore(START);
         let mut next = |ended| {
@@ -155,25 +152,15 @@ mod tests {
             let barrier = CheckpointBarrier { ordinal: 1, base };
             let _request = chain.begin(barrier, None);
             assert!(chain.is_in_progress());
-            assert_eq!(
-                chain.barrier_kind(2, true),
-                BarrierKind::PhaseEnd,
-                "already in progress"
-            );
+            assert_eq!(chain.barrier_kind(2, true), BarrierKind::PhaseEnd);
             chain.finish(barrier, ended);
             base
         };
-        assert_eq!(
-            next(Some(CommitNumber(7))),
-            CheckpointBase::Incremental(START)
-        );
-        assert_eq!(next(None), CheckpointBase::Incremental(CommitNumber(7)));
-        assert_eq!(next(None), CheckpointBase::Cumulative(START));
-        assert_eq!(
-            next(Some(CommitNumber(8))),
-            CheckpointBase::Cumulative(START)
-        );
-        assert_eq!(next(None), CheckpointBase::Incremental(CommitNumber(8)));
+        assert_eq!(next(Some(CommitNumber(7))), Incremental(START));
+        assert_eq!(next(None), Incremental(CommitNumber(7)));
+        assert_eq!(next(None), Cumulative(START));
+        assert_eq!(next(Some(CommitNumber(8))), Cumulative(START));
+        assert_eq!(next(None), Incremental(CommitNumber(8)));
     }
 
     #[test]
@@ -182,28 +169,21 @@ mod tests {
         chain.restore(START);
         let barrier = |ordinal, base| CheckpointBarrier { ordinal, base };
         let newest = CommitNumber(7);
-        let first = barrier(1, CheckpointBase::Incremental(START));
-        let second = barrier(2, CheckpointBase::Incremental(newest));
+        let first = barrier(1, Incremental(START));
+        let second = barrier(2, Incremental(newest));
         let _request = chain.begin(first, None);
         // The second checkpoint starts before this station has the result of the first. This can
         // happen because the coordinator may receive that result earlier.
         let _request = chain.begin(second, None);
         for late in [Some(newest), None] {
             chain.finish(first, late);
-            assert!(
-                chain.is_in_progress(),
-                "the second checkpoint is still in progress"
-            );
+            assert!(chain.is_in_progress(), "the second checkpoint continues");
         }
         chain.finish(second, Some(CommitNumber(8)));
         assert!(!chain.is_in_progress());
         chain.finish(second, None);
-        let next = CheckpointBase::Incremental(CommitNumber(8));
-        assert_eq!(
-            chain.barrier_kind(3, true),
-            BarrierKind::Checkpoint(next),
-            "a checkpoint finishes once"
-        );
+        let next = BarrierKind::Checkpoint(Incremental(CommitNumber(8)));
+        assert_eq!(chain.barrier_kind(3, true), next, "it finishes only once");
     }
 
     #[test]
@@ -218,13 +198,9 @@ mod tests {
         chain.begin_epoch(9);
         chain.restore(START);
         let range = PageRange::from(plurix_wire::PageNumber(3));
-        assert_eq!(
-            chain.load(range),
-            CheckpointRequest::Load {
-                checkpoint: START,
-                range
-            }
-        );
+        let checkpoint = START;
+        let load = CheckpointRequest::Load { checkpoint, range };
+        assert_eq!(chain.load(range), load);
         let BarrierKind::Checkpoint(base) = chain.barrier_kind(4, true) else {
             panic!("expected a checkpoint barrier");
         };

@@ -8,9 +8,8 @@
 //!
 //! **Invariant**: a shard that has a deferred page is not complete until the write has finished.
 
-use plurix_wire::PAGE_BYTES;
-use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
+use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use crate::team::{Peer, View};
 

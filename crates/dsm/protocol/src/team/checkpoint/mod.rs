@@ -38,7 +38,7 @@ use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, S
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, PageNumber};
 
-use super::{Command, Context, Peer, View};
+use super::{Command, Peer, View};
 use crate::Time;
 use crate::page_set::PageSet;
 use buffer::Buffer;
@@ -113,12 +113,9 @@ impl CheckpointState {
 
     /// Copies up to `max_pages` pending pages, and returns whether they are the last.
     fn collect(&mut self, max_pages: usize, view: &impl View) -> (Vec<Pages>, bool) {
-        let next: Vec<PageNumber> = self
-            .pending
-            .iter_from(self.cursor)
-            .filter(|page| !self.deferred.contains(*page))
-            .take(max_pages)
-            .collect();
+        let pending = self.pending.iter_from(self.cursor);
+        let ready = pending.filter(|page| !self.deferred.contains(*page));
+        let next: Vec<PageNumber> = ready.take(max_pages).collect();
         for page in &next {
             self.pending.remove(*page);
             self.cursor = *page;
@@ -150,17 +147,15 @@ impl<V: View> Peer<V> {
         barrier: CheckpointBarrier,
         max_pages: usize,
     ) -> Option<(Vec<Pages>, bool)> {
-        if self.context.checkpoint.barrier != Some(barrier) {
+        let checkpoint = &mut self.context.checkpoint;
+        if checkpoint.barrier != Some(barrier) {
             return None;
         }
-        if self.context.checkpoint.is_abandoned {
+        if checkpoint.is_abandoned {
             return Some((Vec::new(), false));
         }
-        let (mut pages, max_pages) = self.context.checkpoint.buffer.take(max_pages);
-        let Context {
-            checkpoint, view, ..
-        } = &mut self.context;
-        let (copied, is_last) = checkpoint.collect(max_pages, view);
+        let (mut pages, max_pages) = checkpoint.buffer.take(max_pages);
+        let (copied, is_last) = checkpoint.collect(max_pages, &self.context.view);
         pages.extend(copied);
         Some((pages, is_last && checkpoint.buffer.pages() == 0))
     }
@@ -203,17 +198,17 @@ impl<V: View> Peer<V> {
     /// The result is empty with message logging, whose replay bypasses the page protocol.
     #[must_use]
     pub fn unchanged_pages(&self) -> Vec<PageRange> {
-        let CheckpointState {
-            dirty, uncommitted, ..
-        } = &self.context.checkpoint;
+        if self.message_logging.is_some() {
+            return Vec::new();
+        }
         let mut pages = PageSet::default();
-        for protocol in self
-            .protocols
-            .states()
-            .filter(|_| self.message_logging.is_none())
-        {
+        for protocol in self.protocols.states() {
             pages.extend(&protocol.resident_pages());
         }
+        let (dirty, uncommitted) = (
+            &self.context.checkpoint.dirty,
+            &self.context.checkpoint.uncommitted,
+        );
         let is_unchanged = |page: &_| !dirty.contains(*page) && !uncommitted.contains(*page);
         PageRange::coalesce(pages.iter().filter(is_unchanged))
     }
@@ -288,10 +283,9 @@ impl<V: View> Peer<V> {
 fn copy_pages(pages: impl IntoIterator<Item = PageNumber>, view: &impl View) -> Vec<Pages> {
     let whole = PageRange::coalesce(pages).into_iter();
     let ranges = whole.flat_map(|range| range.chunks(SERVED_PAGES_MAX));
-    ranges
-        .map(|range| Pages {
-            range,
-            bytes: view.copy_range(range),
-        })
-        .collect()
+    let copy = |range| Pages {
+        range,
+        bytes: view.copy_range(range),
+    };
+    ranges.map(copy).collect()
 }

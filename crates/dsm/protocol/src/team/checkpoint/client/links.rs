@@ -7,7 +7,7 @@ use plurix_wire::message::peer::Pages;
 use plurix_wire::message::shards::{ShardId, StoreAddress, StoreRequest};
 use plurix_wire::message::team_checkpoint::TeamCheckpointRequest;
 
-use super::CheckpointCommand;
+use super::{CheckpointClientSettings, CheckpointCommand};
 use crate::{Span, Time};
 
 /// Identifies one connection to a shard store. A client never reuses an id.
@@ -39,9 +39,11 @@ pub(super) struct Link {
     waiting_since: Option<Time>,
 }
 
-/// The connections to the leader and the stores, and the queue of commands for the driver.
-#[derive(Debug, Clone, Default)]
+/// The connections to the leader and the stores, the queue of commands for the driver, and the
+/// settings that loads and uploads share.
+#[derive(Debug, Clone)]
 pub(super) struct Links {
+    pub(super) settings: CheckpointClientSettings,
     pub(super) is_leader_connected: bool,
     pub(super) commands: VecDeque<CheckpointCommand>,
     stores: BTreeMap<LinkId, Link>,
@@ -49,6 +51,16 @@ pub(super) struct Links {
 }
 
 impl Links {
+    pub(super) fn new(settings: CheckpointClientSettings) -> Self {
+        Self {
+            settings,
+            is_leader_connected: false,
+            commands: VecDeque::new(),
+            stores: BTreeMap::new(),
+            next_id: 0,
+        }
+    }
+
     pub(super) fn emit(&mut self, command: CheckpointCommand) {
         self.commands.push_back(command);
     }

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use plurix_wire::CommitNumber;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::shards::{Holder, ShardId, ShardRef, StoreRequest};
@@ -19,10 +20,9 @@ use plurix_wire::message::team_checkpoint::{
     LocatedShard, TeamCheckpointError, TeamCheckpointRequest,
 };
 use plurix_wire::mutant::{self, Mutant};
-use plurix_wire::{CommitNumber, PageNumber};
 
+use super::CheckpointCommand;
 use super::links::{Expected, Links};
-use super::{CheckpointClientSettings, CheckpointCommand};
 use crate::{Span, Time};
 
 /// Maximum number of pages in one read. Several reads are in flight, so that the store reads from
@@ -69,9 +69,9 @@ impl Loads {
     }
 
     /// Returns the time after which a store that has not answered a read is considered failed.
-    pub(super) fn timeout(&self, settings: &CheckpointClientSettings) -> Span {
+    pub(super) fn timeout(&self, failure_timeout: Span) -> Span {
         let factor = 1 << self.failed_links.min(BACK_OFF_STEPS_MAX);
-        Span(settings.failure_timeout.0.saturating_mul(factor))
+        Span(failure_timeout.0.saturating_mul(factor))
     }
 
     pub(super) fn request(
@@ -79,22 +79,17 @@ impl Loads {
         checkpoint: CommitNumber,
         range: PageRange,
         links: &mut Links,
-        settings: &CheckpointClientSettings,
     ) {
         self.checkpoint = checkpoint;
-        self.read(range, links, settings);
+        self.read(range, links);
         if self.locations.is_none() {
-            self.locate(links, settings);
+            self.locate(links);
         }
     }
 
-    pub(super) fn on_leader_connected(
-        &mut self,
-        links: &mut Links,
-        settings: &CheckpointClientSettings,
-    ) {
+    pub(super) fn on_leader_connected(&mut self, links: &mut Links) {
         self.is_locating &= mutant::triggers(Mutant::ForgetLoad);
-        self.locate(links, settings);
+        self.locate(links);
     }
 
     pub(super) fn on_located(
@@ -102,7 +97,6 @@ impl Loads {
         shards: Vec<LocatedShard>,
         is_final: bool,
         links: &mut Links,
-        settings: &CheckpointClientSettings,
     ) {
         self.is_locating = false;
         let mut ranges = Vec::new();
@@ -115,7 +109,7 @@ impl Loads {
         ranges.sort_unstable_by_key(|(range, _)| range.first);
         self.locations = Some(Locations { shards, ranges });
         for range in std::mem::take(&mut self.waiting) {
-            self.read(range, links, settings);
+            self.read(range, links);
         }
         if let Some((shard, _)) = self.failing.filter(|_| is_final && self.needs_leader()) {
             let lost = TeamCheckpointError::ShardLost(shard);
@@ -135,38 +129,29 @@ impl Loads {
         address: &str,
         (shard, range): (ShardId, PageRange),
         links: &mut Links,
-        settings: &CheckpointClientSettings,
     ) {
         let locations = self.locations.as_mut();
         if let Some((_, holders)) = locations.and_then(|it| it.shards.get_mut(&shard)) {
             holders.retain(|holder| holder.address != address);
         }
-        self.read(range, links, settings);
+        self.read(range, links);
     }
 
     /// Stops reading from the store at `address`, whose connection has failed during a read.
     pub(super) fn on_store_failed(&mut self, address: &str) {
         self.failed_links += 1;
-        for (_, holders) in self
-            .locations
-            .iter_mut()
-            .flat_map(|it| it.shards.values_mut())
-        {
+        let locations = self.locations.iter_mut();
+        for (_, holders) in locations.flat_map(|it| it.shards.values_mut()) {
             holders.retain(|holder| holder.address != address);
         }
     }
 
-    pub(super) fn tick(
-        &mut self,
-        now: Time,
-        links: &mut Links,
-        settings: &CheckpointClientSettings,
-    ) {
-        let Span(timeout) = settings.failure_timeout;
+    pub(super) fn tick(&mut self, now: Time, links: &mut Links) {
+        let Span(timeout) = links.settings.failure_timeout;
         if self.needs_leader() && !self.is_locating {
             let pause = Span(timeout / LOCATES_PER_TIMEOUT);
             if now >= *self.locate_at.get_or_insert(now + pause) {
-                self.locate(links, settings);
+                self.locate(links);
             }
         }
         if let Some((shard, since)) = &mut self.failing {
@@ -181,22 +166,21 @@ impl Loads {
         }
     }
 
-    fn locate(&mut self, links: &mut Links, settings: &CheckpointClientSettings) {
+    fn locate(&mut self, links: &mut Links) {
         if self.needs_leader() && !self.is_locating && links.is_leader_connected {
             (self.is_locating, self.locate_at) = (true, None);
-            let (team, checkpoint) = (settings.team, self.checkpoint);
+            let (team, checkpoint) = (links.settings.team, self.checkpoint);
             links.send_to_leader(TeamCheckpointRequest::Locate { team, checkpoint });
         }
     }
 
     /// Reads each part of `range` from a holder of its shard, or adds the part to `waiting`.
-    fn read(&mut self, range: PageRange, links: &mut Links, settings: &CheckpointClientSettings) {
+    fn read(&mut self, range: PageRange, links: &mut Links) {
         let Some(Locations { shards, ranges }) = &self.locations else {
             return self.waiting.push_back(range);
         };
         let load_zeros = |links: &mut Links, first: u64, end: u64| {
-            if first < end {
-                let range = PageRange::new(PageNumber(first as u32), (end - first) as u32);
+            if let Some(range) = PageRange::between(first, end) {
                 let bytes = Bytes::new();
                 links.emit(CheckpointCommand::Loaded(Pages { range, bytes }));
             }
@@ -212,7 +196,7 @@ impl Loads {
                 self.waiting.push_back(part);
                 continue;
             }
-            let local = holders.iter().find(|holder| holder.host == settings.host);
+            let local = holders.iter().find(|it| it.host == links.settings.host);
             for piece in part.chunks(READ_PAGES) {
                 let stripe = (piece.first.0 / STRIPE_PAGES) as usize % holders.len();
                 let link = links.open(&local.unwrap_or(&holders[stripe]).address);

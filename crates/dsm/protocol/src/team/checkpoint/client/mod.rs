@@ -138,7 +138,6 @@ pub struct CheckpointClientSettings {
 /// Uploads a station's checkpoint shards, and loads checkpointed pages.
 #[derive(Debug, Clone)]
 pub struct CheckpointClient {
-    settings: CheckpointClientSettings,
     links: Links,
     loads: Loads,
     upload: Option<Upload>,
@@ -155,8 +154,7 @@ impl CheckpointClient {
     #[must_use]
     pub fn new(settings: CheckpointClientSettings) -> Self {
         Self {
-            settings,
-            links: Links::default(),
+            links: Links::new(settings),
             loads: Loads::default(),
             upload: None,
             aborted: None,
@@ -167,7 +165,7 @@ impl CheckpointClient {
 
     /// Changes the station's rank and the size of its team, for the uploads that follow.
     pub fn set_role(&mut self, rank: Rank, size: u16) {
-        (self.settings.rank, self.settings.size) = (rank, size);
+        (self.links.settings.rank, self.links.settings.size) = (rank, size);
     }
 
     /// Returns whether the client has no connection to the leader and needs none.
@@ -186,20 +184,21 @@ impl CheckpointClient {
     pub fn submit(&mut self, request: CheckpointRequest) {
         match request {
             CheckpointRequest::Load { checkpoint, range } => {
-                (self.loads).request(checkpoint, range, &mut self.links, &self.settings);
+                self.loads.request(checkpoint, range, &mut self.links);
             }
             CheckpointRequest::Upload {
                 epoch,
                 barrier,
                 state,
             } => {
+                let settings = &self.links.settings;
                 let header = ShardHeader {
-                    team: self.settings.team,
+                    team: settings.team,
                     epoch,
                     ordinal: barrier.ordinal,
                     base: barrier.base,
-                    rank: self.settings.rank,
-                    size: self.settings.size,
+                    rank: settings.rank,
+                    size: settings.size,
                 };
                 let state = match header.rank {
                     COORDINATOR => state.to_bytes(),
@@ -225,7 +224,7 @@ impl CheckpointClient {
     /// Reports a new connection to the leader, and resends the outstanding requests.
     pub fn on_connected(&mut self) {
         self.links.is_leader_connected = true;
-        (self.loads).on_leader_connected(&mut self.links, &self.settings);
+        self.loads.on_leader_connected(&mut self.links);
         if let Some(header) = self.aborted
             && !mutant::triggers(Mutant::ForgetShardAbort)
         {
@@ -247,13 +246,9 @@ impl CheckpointClient {
 
     /// Advances the clock. Call it several times per failure timeout, after handling the input.
     pub fn tick(&mut self, now: Time) {
-        let upload_timeout = Span(
-            self.settings
-                .failure_timeout
-                .0
-                .saturating_mul(self.upload_timeouts),
-        );
-        let read_timeout = self.loads.timeout(&self.settings);
+        let failure_timeout = self.links.settings.failure_timeout;
+        let upload_timeout = Span(failure_timeout.0.saturating_mul(self.upload_timeouts));
+        let read_timeout = self.loads.timeout(failure_timeout);
         let timeout = |link| match self.upload.as_ref().is_some_and(|it| it.uses(link)) {
             true => upload_timeout.max(read_timeout),
             false => read_timeout,
@@ -266,7 +261,7 @@ impl CheckpointClient {
             }
             self.on_store_closed(link, "it did not respond in time");
         }
-        self.loads.tick(now, &mut self.links, &self.settings);
+        self.loads.tick(now, &mut self.links);
     }
 
     /// Returns the checkpoint for which the client is ready to send more pages. Pass the result of
@@ -281,7 +276,7 @@ impl CheckpointClient {
     /// upload, because a later checkpoint has superseded it or the team has stopped.
     pub fn on_collected(&mut self, collected: Option<(Vec<Pages>, bool)>) {
         match (&mut self.upload, collected) {
-            (Some(upload), Some(batch)) => upload.send(batch, &mut self.links, &self.settings),
+            (Some(upload), Some(batch)) => upload.send(batch, &mut self.links),
             _ => _ = self.cancel_upload(),
         }
     }
@@ -297,7 +292,7 @@ impl CheckpointClient {
         };
         match response {
             TeamCheckpointResponse::Located { shards, is_final } => {
-                (self.loads).on_located(shards, is_final, &mut self.links, &self.settings);
+                self.loads.on_located(shards, is_final, &mut self.links);
             }
             TeamCheckpointResponse::Placed { ordinal, stores } => {
                 if let Some(upload) = current(&mut self.upload, ordinal) {
@@ -333,7 +328,7 @@ impl CheckpointClient {
 
     /// Handles a response from a store.
     pub fn handle_store(&mut self, link: LinkId, response: StoreResponse) {
-        let (links, settings) = (&mut self.links, &self.settings);
+        let links = &mut self.links;
         let Some((address, expected)) = links.on_response(link) else {
             return self.on_store_closed(link, "unexpected response");
         };
@@ -342,14 +337,14 @@ impl CheckpointClient {
                 self.loads.on_loaded(pages, links);
             }
             (Expected::Read(shard, range), response) => {
-                (self.loads).on_read_failed(&address, (shard, range), links, settings);
+                self.loads.on_read_failed(&address, (shard, range), links);
                 if let StoreResponse::Failed(reason) = response {
                     links.emit(CheckpointCommand::StoreFailed { address, reason });
                 }
             }
             (Expected::Upload(ordinal, request), response) => {
                 if let Some(upload) = current(&mut self.upload, ordinal) {
-                    match upload.on_response(link, (request, response), links, settings) {
+                    match upload.on_response(link, (request, response), links) {
                         Ok(()) => self.finish_rejected(),
                         Err(reason) => self.fail_upload(address, reason),
                     }
@@ -373,7 +368,7 @@ impl CheckpointClient {
             self.loads.on_store_failed(&address);
         }
         for read in &reads {
-            (self.loads).on_read_failed(&address, *read, &mut self.links, &self.settings);
+            self.loads.on_read_failed(&address, *read, &mut self.links);
         }
         if self.upload.as_ref().is_some_and(|upload| upload.uses(id)) {
             self.fail_upload(address, reason);
@@ -386,12 +381,12 @@ impl CheckpointClient {
     fn announce(&mut self) {
         if let Some(upload) = &mut self.upload {
             upload.place(Vec::new());
-            self.links
-                .send_to_leader(TeamCheckpointRequest::BeginShard {
-                    header: upload.header,
-                    host: self.settings.host,
-                    avoid: self.avoided.keys().cloned().collect(),
-                });
+            let request = TeamCheckpointRequest::BeginShard {
+                header: upload.header,
+                host: self.links.settings.host,
+                avoid: self.avoided.keys().cloned().collect(),
+            };
+            self.links.send_to_leader(request);
         }
     }
 

@@ -19,7 +19,6 @@ use plurix_wire::message::team_checkpoint::{
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_manifest::page_count;
 
-use super::CheckpointClientSettings;
 use super::links::{Expected, LinkId, Links, UploadRequest};
 use crate::page_set::PageSet;
 
@@ -133,22 +132,17 @@ impl Upload {
     }
 
     /// Sends the next pages of the shard.
-    pub(super) fn send(
-        &mut self,
-        (batch, is_last): (Vec<Pages>, bool),
-        links: &mut Links,
-        settings: &CheckpointClientSettings,
-    ) {
+    pub(super) fn send(&mut self, (batch, is_last): (Vec<Pages>, bool), links: &mut Links) {
         (self.is_started, self.is_collected) = (true, is_last);
         let (mut direct, mut announced, mut digests) = (Vec::new(), Vec::new(), Vec::new());
         for pages in batch {
             self.pages.insert_all(pages.range.pages());
-            let published = settings.published.iter();
-            for range in published.filter_map(|range| range.intersection(pages.range)) {
+            let published = links.settings.published.iter();
+            for range in Vec::from_iter(published.filter_map(|it| it.intersection(pages.range))) {
                 links.send_to_leader(TeamCheckpointRequest::Pages(pages.slice(range)));
             }
             // Pages that were never written have no payload, and therefore need no digest.
-            if let Some(digest) = settings.digest.filter(|_| !pages.bytes.is_empty()) {
+            if let Some(digest) = links.settings.digest.filter(|_| !pages.bytes.is_empty()) {
                 digests.push(PageDigests {
                     range: pages.range,
                     digests: pages.iter().filter_map(|(_, it)| it.map(digest)).collect(),
@@ -181,7 +175,7 @@ impl Upload {
                 target.request(StoreRequest::Ping, expected, links);
             }
         }
-        self.advance(links, settings);
+        self.advance(links);
     }
 
     /// Handles a store's `response` to `request`. Returns the reason if the upload has failed.
@@ -190,7 +184,6 @@ impl Upload {
         link: LinkId,
         (request, response): (UploadRequest, StoreResponse),
         links: &mut Links,
-        settings: &CheckpointClientSettings,
     ) -> Result<(), String> {
         let stored = self.targets.iter().find_map(|it| it.checksum);
         let Some(target) = self.targets.iter_mut().find(|it| it.link == Some(link)) else {
@@ -218,12 +211,12 @@ impl Upload {
             (_, StoreResponse::Failed(reason)) => return Err(reason),
             _ => return Err("unexpected response".to_owned()),
         }
-        self.advance(links, settings);
+        self.advance(links);
         Ok(())
     }
 
     /// Finishes the copies that have all their pages, and reports the shard once all are stored.
-    fn advance(&mut self, links: &mut Links, settings: &CheckpointClientSettings) {
+    fn advance(&mut self, links: &mut Links) {
         if !self.is_collected || self.is_withdrawn {
             return;
         }
@@ -235,11 +228,7 @@ impl Upload {
                 target.request(StoreRequest::Finish { pages }, expected, links);
             }
         }
-        let copies = self
-            .targets
-            .iter()
-            .filter(|it| it.checksum.is_some())
-            .count();
+        let copies = self.targets.iter().filter_map(|it| it.checksum).count();
         let is_stored = pages == 0
             || copies == self.targets.len()
             || copies > 0 && mutant::triggers(Mutant::AckFirstCopy);
@@ -248,7 +237,7 @@ impl Upload {
                 state,
                 ranges: PageRange::coalesce(self.pages.iter()),
                 checksum: self.targets.iter().find_map(|it| it.checksum).unwrap_or(0),
-                snooped_pages: settings.digest.map(|_| self.snooped_pages()),
+                snooped_pages: links.settings.digest.map(|_| self.snooped_pages()),
             }));
         }
     }
