@@ -25,7 +25,7 @@ pub(super) struct Log {
     /// The latest commit when this server started to lead. `None` while it only replays records.
     pub(super) term_start: Option<CommitNumber>,
     /// Size in bytes of the largest record that is guaranteed to fit in the log.
-    space: u64,
+    pub(super) space: u64,
     /// The commit at which each generation after the first began.
     rollback_points: Vec<(Generation, CommitNumber)>,
     /// Largest number of rolled-back commits that any one station had seen.
@@ -58,18 +58,10 @@ impl Log {
         self.logged
     }
 
-    pub(super) fn space(&self) -> u64 {
-        self.space
-    }
-
     /// Returns the commit at which the current generation began.
     pub(super) fn rollback_point(&self) -> CommitNumber {
         let last = self.rollback_points.last();
         last.map_or(CommitNumber(0), |(_, point)| *point)
-    }
-
-    pub(super) fn set_space(&mut self, bytes: u64) {
-        self.space = bytes;
     }
 
     /// Reserves space for records of `bytes` bytes. Returns `false` if they do not fit.

@@ -49,7 +49,7 @@ impl Leader {
                 self.cx.log.on_synced(through);
                 self.notify_durable(now);
             }
-            Event::LogSpace(bytes) => self.cx.log.set_space(bytes),
+            Event::LogSpace(bytes) => self.cx.log.space = bytes,
             Event::Tick => self.tick(now),
             Event::Checkpointed => {
                 self.checkpoints.on_stored(&mut self.cx);

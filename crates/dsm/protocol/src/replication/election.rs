@@ -292,9 +292,8 @@ impl Replica {
     /// Counts the votes of recovering servers once the grace period has passed without a quorum.
     fn count_recovering_votes(&mut self, now: Time) {
         if let Some(campaign) = &mut self.campaign
-            && campaign
-                .recovering_votes_due()
-                .is_some_and(|due| due <= now)
+            && let Some(due) = campaign.recovering_votes_due()
+            && due <= now
         {
             let term = campaign.term;
             for from in std::mem::take(&mut campaign.recovering_votes) {

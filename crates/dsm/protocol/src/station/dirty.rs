@@ -290,13 +290,8 @@ impl Station {
     /// commits that the leader may still accept.
     #[must_use]
     pub fn needs_write_back(&self) -> bool {
-        let DirtyPages {
-            changes,
-            unacknowledged,
-            abandoned,
-            ..
-        } = &self.dirty;
-        changes.page_count() > 0 || !unacknowledged.is_empty() || !abandoned.is_empty()
+        let dirty = &self.dirty;
+        self.dirty_pages() > 0 || !dirty.unacknowledged.is_empty() || !dirty.abandoned.is_empty()
     }
 
     /// Returns the number of pages with writes that exist only on this station.

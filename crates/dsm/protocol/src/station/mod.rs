@@ -281,12 +281,10 @@ impl Station {
     /// Returns the next message to send to the leader. The message is borrowed because the station
     /// retains commit requests until their results arrive.
     pub fn poll(&mut self) -> Option<&ToLeader> {
-        let (transaction, pipeline) = (&self.transaction, &self.pipeline);
-        self.send_queue.pop(|sequence| match transaction {
-            Transaction::Committing(submitted) => {
-                Some(submitted).filter(|submitted| submitted.commit().sequence == sequence)
-            }
-            _ => pipeline.get(sequence),
+        let (committing, pipeline) = (self.transaction.committing(), &self.pipeline);
+        self.send_queue.pop(|sequence| match committing {
+            Some(it) => (it.commit().sequence == sequence).then_some(it),
+            None => pipeline.get(sequence),
         })
     }
 
@@ -389,10 +387,8 @@ impl Station {
             Transaction::Doomed => return,
             _ => panic!("no transaction is running"),
         }
-        assert!(
-            self.pipeline.is_empty(),
-            "commits are in flight; use `submit`"
-        );
+        let is_drained = self.pipeline.is_empty();
+        assert!(is_drained, "commits are in flight; use `submit`");
         self.token.on_commit();
         let snapshot = match mutant::triggers(Mutant::EarlySnapshot) {
             true => self.cache.through(),

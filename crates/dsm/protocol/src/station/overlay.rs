@@ -119,11 +119,8 @@ impl PageOverlay {
         let mut word = offset / WORD_BITS;
         let mut mask = u64::MAX.checked_shl((offset % WORD_BITS) as u32)?;
         while word < self.changed.len() {
-            let bits = if changed {
-                self.changed[word]
-            } else {
-                !self.changed[word]
-            };
+            let marked = self.changed[word];
+            let bits = if changed { marked } else { !marked };
             if bits & mask != 0 {
                 return Some(word * WORD_BITS + (bits & mask).trailing_zeros() as usize);
             }

@@ -191,10 +191,8 @@ impl Station {
     fn fetch(&mut self, range: PageRange) {
         if matches!(self.state, State::Active) {
             self.pending_fetches.insert_all(range.pages());
-            self.request(Request::Fetch {
-                range,
-                snapshot: self.cache.snapshot(),
-            });
+            let snapshot = self.cache.snapshot();
+            self.request(Request::Fetch { range, snapshot });
         }
     }
 }

@@ -45,12 +45,8 @@ pub enum StreamError {
 impl Station {
     /// Handles a new connection to a page server by queuing a join or resume request.
     pub fn connected(&mut self, now: Time) {
-        assert_ne!(
-            self.state,
-            State::Active,
-            "the station is already connected"
-        );
-        self.state = State::Opening;
+        let before = std::mem::replace(&mut self.state, State::Opening);
+        assert_ne!(before, State::Active, "the station is already connected");
         (*self.last_received, *self.last_heartbeat) = (now, now);
         self.send_queue.clear();
         let message = match &mut self.session {
@@ -213,9 +209,8 @@ impl Station {
         if let Some(session) = &self.session
             && (session.incarnation != welcome.incarnation || welcome.term < session.term)
         {
-            return Err(StreamError::Violation(
-                "welcome message for another incarnation or an older term",
-            ));
+            let violation = "welcome message for another incarnation or an older term";
+            return Err(StreamError::Violation(violation));
         }
         let failure_timeout = Span::from_millis(welcome.failure_timeout_ms.into());
         *self.failure_timeout = failure_timeout;
@@ -340,9 +335,8 @@ impl Station {
             return Err(StreamError::Violation("the update stream moved backward"));
         }
         if !is_valid_batch(&batch, |page| self.pending_fetches.contains(page)) {
-            return Err(StreamError::Violation(
-                "malformed, duplicate or unrequested page",
-            ));
+            let violation = "malformed, duplicate or unrequested page";
+            return Err(StreamError::Violation(violation));
         }
         (session.last_batch, session.through) = (batch.sequence, batch.through);
         self.update_durable(&batch);

@@ -116,11 +116,8 @@ mod tests {
         ];
         for writes in first.into_iter().chain((0..20).map(|it| page(2, it))) {
             index.add(&writes, |earlier, section| {
-                spilled.push((
-                    section.page().0,
-                    earlier.map(|it| it[0]),
-                    section.payload()[0],
-                ));
+                let earlier = earlier.map(|it| it[0]);
+                spilled.push((section.page().0, earlier, section.payload()[0]));
             });
         }
         assert_eq!(spilled, [(9, Some(8), 1), (1, None, 7)]);

@@ -133,16 +133,12 @@ impl HeapCheckpoints {
     /// checkpoint is needed, because neither the latest one nor the one in progress covers them.
     pub(super) fn add_waiter(&mut self, connection: ConnectionId, cx: &mut Context) -> bool {
         let (latest, last_commit) = (cx.log.checkpoint, cx.log.last_commit());
-        let is_covered = match self.stage {
-            Stage::Idle if latest != Stamp::default() && latest.number == last_commit => {
-                cx.emit(Command::SendCheckpoint { connection });
-                return false;
-            }
-            Stage::Idle => false,
-            Stage::Collecting(Collection { position, .. }) | Stage::Writing { position } => {
-                position.number == last_commit
-            }
-        };
+        let position = self.running_position();
+        if position.is_none() && latest != Stamp::default() && latest.number == last_commit {
+            cx.emit(Command::SendCheckpoint { connection });
+            return false;
+        }
+        let is_covered = position.is_some_and(|it| it.number == last_commit);
         let waiters = match is_covered {
             true => &mut self.current_waiters,
             false => &mut self.next_waiters,

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::redo::{RedoBuffer, RedoChain};
-use plurix_wire::{CommitNumber, PAGE_BYTES, PageBytes, PageNumber};
+use plurix_wire::{CommitNumber, PageBytes, PageNumber};
 
 use super::validation::LastWrite;
-use super::{Entry, PageTable};
+use super::{Entry, PageTable, zeros};
 use crate::page_set::PageSet;
 use crate::state_hash::Unhashed;
 
@@ -100,7 +100,7 @@ impl PageTable {
         let Some(redo) = redo.filter(|redo| !redo.is_empty()) else {
             return stored;
         };
-        let mut bytes = stored.unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
+        let mut bytes = stored.unwrap_or_else(zeros);
         self.disk.redo.apply(redo, Arc::make_mut(&mut bytes));
         Some(bytes)
     }

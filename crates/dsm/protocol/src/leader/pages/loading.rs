@@ -84,10 +84,8 @@ impl PageTable {
         for page in pages {
             if self.owners.contains(page) {
                 if self.loading.add_waiter(page, waiter) {
-                    self.recall(
-                        page,
-                        matches!(waiter, Waiter::Connection(_) | Waiter::Token),
-                    );
+                    let is_shared = matches!(waiter, Waiter::Connection(_) | Waiter::Token);
+                    self.recall(page, is_shared);
                 }
                 count += 1;
             } else if self.is_on_disk(page) {

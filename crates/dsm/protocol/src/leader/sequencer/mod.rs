@@ -220,10 +220,8 @@ pub(super) fn load_dirty_pages(
     waiter: Waiter,
     pages: &mut PageTable,
 ) -> usize {
-    let dirty = dirty.map(|changed| changed.page);
-    let needed: Vec<_> = dirty
-        .filter(|it| !pages.is_exclusive_to(*it, writer))
-        .collect();
+    let is_needed = |page: &_| !pages.is_exclusive_to(*page, writer);
+    let needed: Vec<_> = dirty.map(|it| it.page).filter(is_needed).collect();
     pages.load(needed, waiter)
 }
 
@@ -241,12 +239,8 @@ fn check_well_formed(commit: &Commit, cx: &Context) -> Result<(), Violation> {
     let is_noop = commit.is_read_only() && commit.follows.is_none();
     let follows_later_request = commit.follows >= Some(commit.sequence);
     let is_wrong_mode = !commit.dirty.is_empty() && !cx.is_invalidate_mode();
-    let is_dirty = |page| {
-        commit
-            .dirty
-            .binary_search_by_key(&page, |it| it.page)
-            .is_ok()
-    };
+    let dirty = &commit.dirty;
+    let is_dirty = |page| dirty.binary_search_by_key(&page, |it| it.page).is_ok();
     let overlaps = commit.sent_writes().pages().any(is_dirty);
     if !has_valid_lists || overlaps || is_noop || follows_later_request || is_wrong_mode {
         return Err(Violation::MalformedList);

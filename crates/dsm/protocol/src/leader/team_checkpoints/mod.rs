@@ -115,12 +115,8 @@ impl TeamCheckpoints {
                 avoid,
             } => {
                 let (host, rank, ordinal) = (Some(host), header.rank, header.ordinal);
-                let shard = Shard::new(
-                    connection,
-                    sender,
-                    &header,
-                    Preference { host, rank, avoid },
-                );
+                let preference = Preference { host, rank, avoid };
+                let shard = Shard::new(connection, sender, &header, preference);
                 let newest = self.catalog.number(header.team);
                 if let Err(reason) = self.uploads.begin_shard(shard, &header, newest, cx) {
                     self.uploads.withdraw_shard(&header, cx);
@@ -138,13 +134,8 @@ impl TeamCheckpoints {
         None
     }
 
-    fn stage_pages(
-        &mut self,
-        connection: ConnectionId,
-        pages: &Pages,
-        cx: &Context,
-    ) -> RequestResult {
-        let Some(shard) = self.uploads.shard(connection) else {
+    fn stage_pages(&mut self, from: ConnectionId, pages: &Pages, cx: &Context) -> RequestResult {
+        let Some(shard) = self.uploads.shard(from) else {
             // Ignore the pages, because their checkpoint was abandoned.
             return Ok(());
         };
@@ -262,7 +253,7 @@ impl TeamCheckpoints {
 
     /// Returns whether a partly written checkpoint is waiting for log space.
     pub(super) fn is_stalled(&self) -> bool {
-        self.wal.is_waiting_for_space() && self.is_writing()
+        self.wal.stalled_since.is_some() && self.is_writing()
     }
 
     /// Returns whether the log ends in the middle of a team checkpoint, written or replayed.
@@ -271,7 +262,7 @@ impl TeamCheckpoints {
     }
 
     pub(super) fn set_paused(&mut self, is_paused: bool) {
-        self.wal.set_paused(is_paused);
+        self.wal.is_paused = is_paused;
     }
 
     pub(super) fn on_closed(&mut self, now: Time, connection: ConnectionId, cx: &mut Context) {

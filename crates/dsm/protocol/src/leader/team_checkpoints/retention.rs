@@ -90,10 +90,8 @@ impl Retention {
         for (team, manifests) in catalog.iter() {
             let previous = manifests.previous.iter();
             let previous = previous.filter(|_| !self.released.contains(&team));
-            let shards = previous
-                .chain([&manifests.latest])
-                .flat_map(|it| &it.shards);
-            needed.extend(shards.map(|live| live.shard.id));
+            let retained = previous.chain([&manifests.latest]);
+            needed.extend(retained.flat_map(|it| &it.shards).map(|it| it.shard.id));
         }
         let mut retired = BTreeSet::new();
         for (shard, live) in &self.retired {
@@ -128,15 +126,13 @@ fn is_reachable(live: &Range<CommitNumber>, checkpoints: &[Stamp], cx: &Context)
 pub(super) fn pages_to_rewrite(shards: &[LiveShard], stations: usize) -> Vec<PageRange> {
     let shards = shards.iter().map(|it| (page_count(&it.ranges), it));
     let all_live: u64 = shards.clone().map(|it| it.0).sum();
-    let superseded = shards
-        .clone()
-        .map(|(live, it)| it.pages.saturating_sub(live));
-    let wastes_space = superseded.sum::<u64>() * LIVE_PER_SUPERSEDED_MAX >= all_live;
+    let superseded = |(live, it): (u64, &LiveShard)| it.pages.saturating_sub(live);
+    let superseded: u64 = shards.clone().map(superseded).sum();
+    let wastes_space = superseded * LIVE_PER_SUPERSEDED_MAX >= all_live;
     let (mut compacted, mut others): (Vec<_>, Vec<_>) =
         shards.partition(|(live, it)| wastes_space && live * LIVE_FRACTION_MIN <= it.pages);
-    let excess = others
-        .len()
-        .saturating_sub(SHARDS_PER_STATION_MAX * stations);
+    let shards_max = SHARDS_PER_STATION_MAX * stations;
+    let excess = others.len().saturating_sub(shards_max);
     others.sort_by_key(|(live, _)| *live);
     compacted.extend(others.drain(..excess));
     let ranges = compacted.into_iter().flat_map(|(_, it)| &it.ranges);

@@ -190,11 +190,8 @@ impl TeamCheckpoints {
     /// Forgets the stores that have stopped reporting.
     pub(in crate::leader) fn expire_stores(&mut self, now: Time, cx: &Context) {
         for address in self.stores.expire(now, &cx.settings) {
-            let ShardStatus {
-                copying,
-                unavailable,
-                ..
-            } = self.shard_status(cx);
+            let status = self.shard_status(cx);
+            let (copying, unavailable) = (status.copying, status.unavailable);
             if copying + unavailable > 0 {
                 self.warn(format!(
                     "the page server at {address} is unreachable: {copying} checkpoint shards are \

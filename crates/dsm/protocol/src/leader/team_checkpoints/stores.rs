@@ -92,12 +92,7 @@ impl Stores {
     }
 
     /// Replaces the state of a store with its `report`.
-    pub(super) fn on_report(
-        &mut self,
-        now: Time,
-        connection: ConnectionId,
-        mut report: StoreReport,
-    ) {
+    pub(super) fn on_report(&mut self, now: Time, from: ConnectionId, mut report: StoreReport) {
         let mut shards: BTreeSet<_> = report.shards.drain(..).collect();
         if let Some(before) = self.known.get_mut(&report.address) {
             shards.append(&mut before.acknowledged);
@@ -105,7 +100,7 @@ impl Stores {
         self.missing.remove(&report.address);
         self.departed.remove(&report.address);
         let store = Store {
-            connection,
+            connection: from,
             reported: now,
             report,
             shards,
@@ -137,10 +132,9 @@ impl Stores {
         if !self.is_settled(now) {
             return Vec::new();
         }
-        let departed = std::mem::take(&mut self.departed).into_iter();
-        departed
-            .filter(|it| self.missing.insert(it.clone()))
-            .collect()
+        let mut departed = std::mem::take(&mut self.departed);
+        departed.retain(|it| self.missing.insert(it.clone()));
+        Vec::from_iter(departed)
     }
 
     fn remove(&mut self, now: Time, settings: &Settings, is_gone: impl Fn(&Store) -> bool) {
@@ -244,12 +238,8 @@ impl Stores {
                 let is_avoided = report.is_unwritable || preference.avoid.contains(&report.address);
                 let is_remote = preference.host != Some(report.host);
                 let distance = (index + count - start) % count;
-                (
-                    hosts.contains(&report.host) && !ignores_hosts,
-                    is_avoided,
-                    is_remote,
-                    distance,
-                )
+                let shares_host = hosts.contains(&report.host) && !ignores_hosts;
+                (shares_host, is_avoided, is_remote, distance)
             });
             match best {
                 Some((_, it)) if copies.len() < replicas || !hosts.contains(&it.report.host) => {

@@ -139,9 +139,7 @@ impl Uploads {
         }
         let pending = self.pending.get(&header.team);
         if pending.is_none_or(|pending| !pending.matches_header(header)) {
-            if pending
-                .is_some_and(|other| other.epoch == header.epoch && other.ordinal > header.ordinal)
-            {
+            if pending.is_some_and(|it| it.epoch == header.epoch && it.ordinal > header.ordinal) {
                 return Err(TeamCheckpointError::Aborted);
             }
             self.abandon(header.team, cx);

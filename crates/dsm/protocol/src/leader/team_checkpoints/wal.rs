@@ -49,14 +49,14 @@ pub(super) struct WalWriter {
     /// When the next batch is due.
     due: Time,
     /// When the writer started to wait for log space.
-    stalled_since: Option<Time>,
+    pub(super) stalled_since: Option<Time>,
     /// Since when a checkpoint has waited for the previous one to be replicated.
     backlog_since: Option<Time>,
     /// End of the pause after a wait for replication. The pause lets a heartbeat renew the leader's
     /// lease.
     resume_at: Time,
     /// Set while no new team checkpoint may start, so that heap checkpoints can run.
-    is_paused: bool,
+    pub(super) is_paused: bool,
 }
 
 impl WalWriter {
@@ -64,18 +64,10 @@ impl WalWriter {
         self.team.map(|_| self.due)
     }
 
-    pub(super) fn set_paused(&mut self, is_paused: bool) {
-        self.is_paused = is_paused;
-    }
-
     /// Returns whether a team checkpoint is partly written to the log.
     pub(super) fn is_writing(&self, uploads: &Uploads) -> bool {
         let pending = self.team.and_then(|team| uploads.get(team));
         pending.is_some_and(|pending| pending.chunks() > 0)
-    }
-
-    pub(super) fn is_waiting_for_space(&self) -> bool {
-        self.stalled_since.is_some()
     }
 
     /// Appends the next batch of a team checkpoint to the WAL. If no checkpoint is being written,
@@ -136,7 +128,7 @@ fn write_batch(team: TeamId, uploads: &mut Uploads, cx: &mut Context) -> Option<
     let mut left = BATCH_PAGES;
     while left > 0 {
         // Leave half of the log space for concurrent commits.
-        let fits = (cx.log.space() / 2 / PAGE_RECORD_BYTES).min(left as u64) as usize;
+        let fits = (cx.log.space / 2 / PAGE_RECORD_BYTES).min(left as u64) as usize;
         let Some(pages) = pending.next_unwritten(fits) else {
             let bytes = commit_record_bytes(&pending.update());
             return cx.log.reserve(bytes).then_some(true);

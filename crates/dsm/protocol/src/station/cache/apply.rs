@@ -70,9 +70,7 @@ pub(super) fn reapply_own_writes(
 ) {
     for section in writes.sections().take_while(|_| !refreshed.is_empty()) {
         let page = section.page();
-        let is_newer = refreshed
-            .get(&page)
-            .is_some_and(|refresh| *refresh < number);
+        let is_newer = refreshed.get(&page).is_some_and(|it| *it < number);
         if is_newer && held.contains(page) {
             memory.apply(&section);
         }

@@ -78,11 +78,8 @@ impl Cache {
     /// Returns whether `page` is queued and can be installed now without having to be reinstalled
     /// later.
     fn is_ready(&self, page: PageNumber) -> bool {
-        let arrived = self.arrived.get(&page);
-        arrived.is_some_and(|arrived| {
-            arrived.is_group_complete
-                && arrived.installed_at.is_none()
-                && arrived.page.base <= self.snapshot
+        self.arrived.get(&page).is_some_and(|it| {
+            it.is_group_complete && it.installed_at.is_none() && it.page.base <= self.snapshot
         })
     }
 
@@ -107,8 +104,7 @@ impl Cache {
     /// install `page` or report that the snapshot is too old.
     pub(in super::super) fn can_install(&self, page: PageNumber) -> bool {
         let arrived = self.arrived.get(&page);
-        arrived
-            .is_some_and(|arrived| arrived.page.base <= self.snapshot || arrived.is_group_complete)
+        arrived.is_some_and(|it| it.page.base <= self.snapshot || it.is_group_complete)
     }
 }
 

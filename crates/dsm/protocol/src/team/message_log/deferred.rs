@@ -106,9 +106,7 @@ impl DeferredStores {
     /// Copies all stores that are still deferred.
     pub(super) fn copy_all(&mut self, view: &impl View) {
         let pages = self.pages.iter_mut();
-        let mut all: Vec<_> = pages
-            .filter_map(|(page, it)| it.copy(*page, view))
-            .collect();
+        let mut all = Vec::from_iter(pages.filter_map(|(page, it)| it.copy(*page, view)));
         all.sort_by_key(|store| store.offset);
         self.copied.extend(all);
     }

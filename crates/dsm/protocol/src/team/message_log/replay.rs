@@ -270,11 +270,8 @@ impl<V: View> Peer<V> {
         };
         let (view, length) = (&self.context.view, bytes.end - bytes.start);
         let copy = || Event::Store(bytes.start, view.read_bytes(bytes.start, length as usize));
-        let size = size_of::<Event>() as u64 + length;
-        if logging
-            .log
-            .append((logging.position.phase, worker), size, copy)
-        {
+        let (phase, size) = (logging.position.phase, size_of::<Event>() as u64 + length);
+        if logging.log.append((phase, worker), size, copy) {
             logging.worker(worker).events_done += 1;
         }
     }

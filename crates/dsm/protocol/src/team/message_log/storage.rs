@@ -213,9 +213,8 @@ impl MessageLog {
             }
             return;
         }
-        let discarded = self
-            .phases
-            .extract_if(from.phase..to.phase, |_, it| it.is_non_replayable);
+        let passed = from.phase..to.phase;
+        let discarded = self.phases.extract_if(passed, |_, it| it.is_non_replayable);
         self.bytes -= discarded.map(|(_, phase)| phase.bytes()).sum::<u64>();
         if !self.phases.contains_key(&to.phase) {
             let new = self.phases.entry(to.phase).or_default();

@@ -154,9 +154,8 @@ impl<V: View> Peer<V> {
             LockMessage::Acquire(id) => self.sync.lock_manager.on_acquire(from, id),
             LockMessage::Return(batch) => {
                 // After a barrier, the successor may have left the team.
-                let successor = batch
-                    .successor
-                    .filter(|_| interval == self.context.interval);
+                let is_current = interval == self.context.interval;
+                let successor = batch.successor.filter(|_| is_current);
                 (self.sync.lock_manager).on_return(from, &batch.locks, successor)?
             }
             LockMessage::Revoke(id, waiter) => return self.on_revoke(from, id, waiter),

@@ -92,14 +92,11 @@ impl<V: View> Peer<V> {
         from: Rank,
         mut message: ToCoordinator,
     ) -> Result<(), Error> {
-        let (own, subtree) = (
-            (self.context.rank, self.context.size),
-            &mut self.sync.subtree,
-        );
+        let (own, subtree) = (self.context.rank, &mut self.sync.subtree);
         let mut is_last = false;
         if let ToCoordinator::Arrivals(arrivals) = &mut message {
-            is_last = subtree.on_report(own, from, arrivals)?;
-            if let Some(parent) = tree::parent(own.0) {
+            is_last = subtree.on_report(own, self.context.size, from, arrivals)?;
+            if let Some(parent) = tree::parent(own) {
                 subtree.arrivals.append(arrivals);
                 if is_last {
                     let all = std::mem::take(&mut subtree.arrivals);

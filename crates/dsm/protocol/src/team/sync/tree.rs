@@ -63,7 +63,8 @@ impl Subtree {
     /// Checks and counts the report of `from` at station `own`. Returns whether it is the last.
     pub(super) fn on_report(
         &mut self,
-        (own, size): (Rank, u16),
+        own: Rank,
+        size: u16,
         from: Rank,
         arrivals: &[(Rank, Arrive)],
     ) -> Result<bool, Error> {

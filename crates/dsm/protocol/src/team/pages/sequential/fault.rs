@@ -131,14 +131,13 @@ impl<V: View> Sequential<'_, V> {
             true => self.pages.write_streams.record_request(range),
             false => self.pages.read_streams.record_request(range),
         }
-        let request = PageRequest {
+        let request = SequentialMessage::Request(PageRequest {
             interval: self.context.interval,
             requester: self.context.rank,
             range,
             is_write,
-        };
-        self.context
-            .send(owner, SequentialMessage::Request(request));
+        });
+        self.context.send(owner, request);
         range.count
     }
 

@@ -211,13 +211,12 @@ impl<V: View> Sequential<'_, V> {
                 GrantContent::Attached => self.context.view.export(range),
                 GrantContent::Untouched | GrantContent::Cached => Default::default(),
             };
-            let grant = Grant {
+            let grant = SequentialMessage::Grant(Grant {
                 pages: Pages { range, bytes },
                 content,
                 copyset: copyset.clone(),
-            };
-            self.context
-                .send(fetch.requester, SequentialMessage::Grant(grant));
+            });
+            self.context.send(fetch.requester, grant);
         }
         for page in fetch.range.pages() {
             if content != GrantContent::Untouched {
