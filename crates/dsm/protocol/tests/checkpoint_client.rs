@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use CheckpointCommand::{Close, Connect, Loaded, SendToStore, StoreFailed, Unavailable};
+use CheckpointCommand::{Close, Connect, Loaded, Rewrite, SendToStore, StoreFailed, Unavailable};
 use bytes::Bytes;
 use plurix_protocol::team::{
     CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest, LinkId,
@@ -16,7 +16,7 @@ use plurix_wire::message::team_checkpoint::{
     TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse, TeamCheckpointState,
 };
 use plurix_wire::message::{PageRange, ToStation};
-use plurix_wire::{CommitNumber, Digest, HostId, PAGE_BYTES, PageBytes, PageNumber, Rank, TeamId};
+use plurix_wire::{CommitNumber, Digest, HostId, PAGE_BYTES, PageNumber, Rank, TeamId};
 use proptest::prelude::*;
 
 const TEAM: TeamId = TeamId(8);
@@ -140,11 +140,11 @@ fn placed(ordinal: u32, stores: &str) -> TeamCheckpointResponse {
     TeamCheckpointResponse::Placed { ordinal, stores }
 }
 
-fn committed(ordinal: u32) -> TeamCheckpointResponse {
+fn committed(ordinal: u32, rewrite: &[PageRange]) -> TeamCheckpointResponse {
     TeamCheckpointResponse::Committed {
         ordinal,
         number: NUMBER,
-        rewrite: Vec::new(),
+        rewrite: rewrite.to_vec(),
     }
 }
 
@@ -227,19 +227,8 @@ fn shard_is_reported_once_all_stores_have_it() {
     });
     assert_eq!(drain(&mut client), [CheckpointCommand::Send(end)]);
 
-    let (ordinal, number, rewrite) = (1, NUMBER, vec![range(7, 1)]);
-    let expected = [
-        CheckpointCommand::Rewrite(rewrite.clone()),
-        finished(1, Some(NUMBER)),
-    ];
-    receive(
-        &mut client,
-        TeamCheckpointResponse::Committed {
-            ordinal,
-            number,
-            rewrite,
-        },
-    );
+    receive(&mut client, committed(1, &[range(7, 1)]));
+    let expected = [Rewrite(vec![range(7, 1)]), finished(1, Some(NUMBER))];
     client.on_disconnected();
     assert_eq!(drain(&mut client), expected, "results survive a disconnect");
     assert!(client.is_idle());
@@ -284,7 +273,7 @@ fn stale_and_unsolicited_responses_have_no_effect() {
     client.on_collected(None);
     client.submit(upload(2));
     assert_eq!(drain(&mut client).pop(), Some(begin(2, "")));
-    for response in [placed(1, "a"), rejected(1), committed(1)] {
+    for response in [placed(1, "a"), rejected(1), committed(1, &[])] {
         receive(&mut client, response);
     }
     client.handle_store(LINKS[0], StoreResponse::Failed(String::new()));
@@ -332,10 +321,9 @@ fn failed_store_ends_the_upload_and_is_avoided_for_some_checkpoints() {
         drain(&mut client);
         fault(&mut client);
         let commands = drain(&mut client);
-        assert!(
-            matches!(&commands[..], [.., StoreFailed { address, .. }, _, _] if address == "b"),
-            "{commands:?}"
-        );
+        let names_b =
+            matches!(&commands[..], [.., StoreFailed { address, .. }, _, _] if address == "b");
+        assert!(names_b, "{commands:?}");
         assert!(commands.ends_with(&[abort(1), finished(1, None)]));
         for ordinal in 2..=10 {
             client.submit(upload(ordinal));
@@ -353,10 +341,7 @@ fn slowest_store_limits_the_data_in_flight() {
         client.handle_store(LINKS[0], StoreResponse::Done);
         client.on_collected(Some((vec![pages(batches * 256, 256)], false)));
         batches += 1;
-        assert!(
-            batches < 100,
-            "the upload does not wait for the second store"
-        );
+        assert!(batches < 100, "the second store does not limit the upload");
     }
     client.handle_store(LINKS[1], StoreResponse::Done);
     assert_eq!(client.wants_pages(), Some(barrier(1)));
@@ -378,15 +363,9 @@ fn stalled_upload_finishes_only_when_the_leader_and_the_stores_answer() {
 
 #[test]
 fn digests_are_sent_first_and_only_missing_pages_follow() {
-    let digest: fn(&PageBytes) -> Digest = |bytes| Digest([bytes[0]; 32]);
-    let digest = Some(digest);
-    let mut client = uploading(
-        CheckpointClientSettings {
-            digest,
-            ..settings()
-        },
-        "a",
-    );
+    let mut settings = settings();
+    settings.digest = Some(|bytes| Digest([bytes[0]; 32]));
+    let mut client = uploading(settings, "a");
     let filled = |first, values: &[u8]| Pages {
         range: range(first, values.len() as u32),
         bytes: values.iter().flat_map(|it| [*it; PAGE_BYTES]).collect(),
@@ -406,7 +385,7 @@ fn digests_are_sent_first_and_only_missing_pages_follow() {
     let expected = [first, second, StoreRequest::Finish { pages: 5 }].map(send);
     assert_eq!(drain(&mut client), expected);
     client.handle_store(LINKS[0], StoreResponse::Stored(CHECKSUM));
-    receive(&mut client, committed(1));
+    receive(&mut client, committed(1, &[]));
     let finished = CheckpointCommand::Finished {
         barrier: barrier(1),
         commit: Some(NUMBER),
@@ -616,7 +595,7 @@ impl World {
                     TeamCheckpointRequest::EndShard(summary) => {
                         assert_eq!(summary.ranges, [range(0, self.collected)]);
                         assert_eq!(self.copies, 2);
-                        committed(self.ordinal)
+                        committed(self.ordinal, &[])
                     }
                     other => panic!("{other:?}"),
                 };

@@ -147,11 +147,11 @@ fn durable_position_is_clamped_in_a_new_generation() {
     let run_session = |station: &mut Station, term, durable| {
         let generation = Generation(term as u32);
         let term = Term(term);
-        let welcome = Welcome {
+        let welcome = ToStation::Welcome(Welcome {
             term,
             generation,
             ..cluster::welcome(3)
-        };
+        });
         let batch = Batch {
             term,
             generation,
@@ -159,9 +159,7 @@ fn durable_position_is_clamped_in_a_new_generation() {
             ..cluster::batch(1, 3, Vec::new())
         };
         station.connected(Time(0));
-        station
-            .handle(Time(0), ToStation::Welcome(welcome))
-            .unwrap();
+        station.handle(Time(0), welcome).unwrap();
         let after_welcome = station.durable().0;
         station.handle(Time(0), ToStation::Batch(batch)).unwrap();
         station.disconnected();

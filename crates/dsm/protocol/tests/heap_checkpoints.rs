@@ -2,7 +2,7 @@
 //! position despite concurrent operations, and a leader recovered from it must match the original.
 use std::collections::BTreeSet;
 
-use plurix_protocol::leader::{CheckpointSettings, Event};
+use plurix_protocol::leader::Event;
 use plurix_protocol::{Span, Time};
 use plurix_wire::message::Request;
 use plurix_wire::{CheckpointStrategy, PAGE_BYTES};
@@ -122,7 +122,7 @@ proptest! {
     }
 }
 
-/// Returns a leader with `pages` modified pages and a checkpoint in progress.
+/// Returns a leader with `pages` modified pages and an unpaced checkpoint in progress.
 fn with_running_checkpoint(pages: u32) -> Server {
     let mut server = Server::with_member(settings(CheckpointStrategy::NonBlocking));
     for page in 0..pages {
@@ -130,6 +130,7 @@ fn with_running_checkpoint(pages: u32) -> Server {
     }
     server.handle(checkpoint_request());
     assert!(server.running.is_some());
+    server.leader.expedite_checkpoint();
     server
 }
 
@@ -137,7 +138,6 @@ fn with_running_checkpoint(pages: u32) -> Server {
 fn pages_of_failed_checkpoint_are_in_the_next_one() {
     for collected in [1, 3, 10] {
         let mut server = with_running_checkpoint(10);
-        server.leader.expedite_checkpoint();
         server.collect(collected);
         server.commit(0, 4, 9, &[2]);
         assert!(server.finish_checkpoint(false));
@@ -153,7 +153,6 @@ fn pages_of_failed_checkpoint_are_in_the_next_one() {
 #[test]
 fn only_pages_modified_since_last_checkpoint_are_collected() {
     let mut server = with_running_checkpoint(10);
-    server.leader.expedite_checkpoint();
     server.commit(0, 7, 9, &[2]);
     server.collect(64);
     assert!(server.finish_checkpoint(true));
@@ -168,7 +167,6 @@ fn only_pages_modified_since_last_checkpoint_are_collected() {
 #[test]
 fn repeatedly_modified_page_is_collected_as_of_checkpoint() {
     let mut server = with_running_checkpoint(3);
-    server.leader.expedite_checkpoint();
     server.commit(0, 1, 0, &[5]);
     server.commit(0, 1, 0, &[1]);
     server.commit(0, 1, 0, &[6]);
@@ -181,11 +179,7 @@ fn repeatedly_modified_page_is_collected_as_of_checkpoint() {
 fn size_triggered_checkpoint_is_paced_by_write_rate() {
     let mut settings = settings(CheckpointStrategy::NonBlocking);
     settings.resident_pages_max = usize::MAX;
-    settings.checkpoint = Some(CheckpointSettings {
-        strategy: CheckpointStrategy::NonBlocking,
-        interval: Span::from_millis(3_600_000),
-        changed_bytes: 100 * PAGE_BYTES as u64,
-    });
+    settings.checkpoint = periodic(Span::from_millis(3_600_000), 100 * PAGE_BYTES as u64);
     let mut server = Server::with_member(settings);
     for page in 0..100 {
         server.now = Time(1 + u64::from(page) * 1_000_000);
@@ -209,11 +203,7 @@ fn size_triggered_checkpoint_is_paced_by_write_rate() {
 fn small_paced_checkpoint_sleeps_until_a_batch_is_due() {
     let mut settings = settings(CheckpointStrategy::NonBlocking);
     settings.resident_pages_max = usize::MAX;
-    settings.checkpoint = Some(CheckpointSettings {
-        strategy: CheckpointStrategy::NonBlocking,
-        interval: Span::from_millis(400),
-        changed_bytes: u64::MAX,
-    });
+    settings.checkpoint = periodic(Span::from_millis(400), u64::MAX);
     let mut server = Server::with_member(settings);
     (0..2).for_each(|page| server.commit(0, page, 0, &[1]));
     server.now = server.leader.next_checkpoint();

@@ -1,16 +1,17 @@
 //! Invalidate mode: which commits are lost when a station with dirty pages fails, and which
 //! stations must roll back.
 
-use plurix_protocol::leader::{CheckpointSettings, Command, Event, Settings};
+use plurix_protocol::leader::{Command, Event, Settings};
 use plurix_protocol::station::{Miss, Outcome};
 use plurix_protocol::{Span, station};
 use plurix_wire::message::{SessionRejection, ToStation};
 use plurix_wire::{
-    CheckpointStrategy, Coherence, CommitNumber, Generation, PageNumber, StationCheckpoints,
-    StationId, WriteSet, WriteSetBuilder,
+    Coherence, CommitNumber, Generation, PageNumber, StationCheckpoints, StationId, WriteSet,
+    WriteSetBuilder,
 };
 
 use crate::harness::cluster::*;
+use crate::harness::server::periodic;
 
 /// Returns three stations in invalidate mode, after the first checkpoint. If `process` is nonzero,
 /// the first two stations share that process.
@@ -18,11 +19,7 @@ fn cluster_with_process(process: u64, checkpoints: StationCheckpoints) -> Cluste
     let mut cluster = Cluster::new(0, |settings: &mut Settings| {
         settings.coherence = Coherence::Invalidate;
         settings.station_checkpoints = checkpoints;
-        settings.checkpoint = Some(CheckpointSettings {
-            strategy: CheckpointStrategy::NonBlocking,
-            interval: Span::from_millis(1 << 30),
-            changed_bytes: u64::MAX,
-        });
+        settings.checkpoint = periodic(Span::from_millis(1 << 30), u64::MAX);
     });
     for process in [process, process, 0] {
         cluster.join(station::Settings {

@@ -174,10 +174,8 @@ fn heartbeat_interval_follows_failure_timeout() {
         while station.poll().is_some() {}
         assert!(!station.tick(due));
         let sent = station.poll();
-        assert!(matches!(
-            sent,
-            Some(ToLeader::Request(_, Request::Heartbeat))
-        ));
+        let is_heartbeat = matches!(sent, Some(ToLeader::Request(_, Request::Heartbeat)));
+        assert!(is_heartbeat, "{sent:?}");
     }
 }
 

@@ -9,7 +9,7 @@ use plurix_wire::message::peer::{ToPeer, WeakMessage};
 use plurix_wire::{PageNumber, Rank, SyncId};
 use proptest::prelude::*;
 
-use crate::harness::team::{LOCK, Team};
+use crate::harness::team::{LOCK, Team, any_placement};
 
 const PAGES: u32 = 12;
 /// Maximum number of prefetched pages in flight.
@@ -480,11 +480,7 @@ proptest! {
     #[test]
     fn race_free_programs_read_the_latest_writes(
         size in 1..5_u16,
-        placement in prop_oneof![
-            Just(Placement::FirstTouch),
-            Just(Placement::Block),
-            Just(Placement::Cyclic(2)),
-        ],
+        placement in any_placement(),
         block_pages in prop_oneof![Just(1_u32), Just(4)],
         plans in prop::collection::vec(
             prop::collection::vec(prop::collection::vec(any_op(), 0..8), 4),

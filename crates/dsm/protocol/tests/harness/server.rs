@@ -13,8 +13,8 @@ use plurix_wire::message::{
 use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
-    CheckpointStrategy, CommitNumber, CommitSequence, Durability, Generation, PAGE_BYTES,
-    PageBytes, PageNumber, Term, WriteSet,
+    CheckpointStrategy, CommitNumber, CommitSequence, Durability, PAGE_BYTES, PageBytes,
+    PageNumber, Term, WriteSet,
 };
 
 pub(crate) const ZERO: PageBytes = [0; PAGE_BYTES];
@@ -117,17 +117,12 @@ impl Server {
         server
     }
 
-    /// Replaces the leader with a new one that has replayed `log`.
-    pub(crate) fn restart_from_log(
-        &mut self,
-        log: &[Record],
-        term: Term,
-        generation: Option<Generation>,
-    ) {
-        self.leader = Leader::new(self.settings.clone());
-        replay(&mut self.leader, log);
-        self.log = Vec::new();
-        self.leader.start(self.now, term, generation);
+    /// Replaces the leader with one for the next term that has replayed the entire log.
+    pub(crate) fn restart_from_log(&mut self) {
+        let term = self.leader.term().next();
+        self.leader = self.replayed();
+        self.log.clear();
+        self.leader.start(self.now, term, None);
         self.run_commands();
     }
 
@@ -403,6 +398,15 @@ impl Server {
         true
     }
 
+    /// Returns a new leader that has replayed the entire log.
+    fn replayed(&self) -> Leader {
+        let mut leader = Leader::new(self.settings.clone());
+        for record in &self.log {
+            leader.replay(record).expect("valid log");
+        }
+        leader
+    }
+
     /// Returns a new leader recovered from the latest checkpoint and the log after it.
     pub(crate) fn recovered(&self) -> Leader {
         let mut leader = Leader::new(self.settings.clone());
@@ -425,12 +429,9 @@ impl Server {
     pub(crate) fn restart(&mut self, rolls_back: bool) {
         self.running = None;
         self.loads.clear();
-        let mut replayed = Leader::new(self.settings.clone());
-        replay(&mut replayed, &self.log);
-        let term = Term(self.leader.term().0 + 1);
+        let term = self.leader.term().next();
         let next = rolls_back.then(|| self.leader.generation().next());
-        let mut recovered = self.recovered();
-        let states = [&mut replayed, &mut recovered].map(|leader| {
+        let states = [self.replayed(), self.recovered()].map(|mut leader| {
             leader.start(self.now, term, next);
             let state = leader.encode_state();
             (leader.generation(), leader.last_commit(), state)
@@ -485,10 +486,13 @@ fn read(stored: &Heap, page: PageNumber) -> Arc<PageBytes> {
     Arc::new(*bytes.expect("only checkpointed pages are read from disk"))
 }
 
-pub(crate) fn replay(leader: &mut Leader, records: &[Record]) {
-    for record in records {
-        leader.replay(record).expect("valid log");
-    }
+/// Returns the settings for periodic checkpoints that do not block commits.
+pub(crate) fn periodic(interval: Span, changed_bytes: u64) -> Option<CheckpointSettings> {
+    Some(CheckpointSettings {
+        strategy: CheckpointStrategy::NonBlocking,
+        interval,
+        changed_bytes,
+    })
 }
 
 /// Returns a checkpoint request from a client that ignores the response.

@@ -11,6 +11,7 @@ use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, ToPeer};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CommitNumber, Interval, PAGE_BYTES, PageBytes, PageNumber, Rank, SyncId};
+use proptest::prelude::*;
 
 use super::mock_view::{self, MockView};
 
@@ -18,6 +19,15 @@ pub(crate) const LOCK: SyncId = SyncId(7);
 
 /// Page contents. Pages that were never written are omitted.
 pub(crate) type Memory = BTreeMap<PageNumber, Box<PageBytes>>;
+
+pub(crate) fn any_placement() -> impl Strategy<Value = Placement> {
+    let all = [
+        Placement::FirstTouch,
+        Placement::Block,
+        Placement::Cyclic(2),
+    ];
+    prop::sample::select(all.to_vec())
+}
 
 /// The stations of a team and the network between them.
 pub(crate) struct Team {
@@ -183,8 +193,7 @@ impl Team {
     }
 
     pub(crate) fn acquire(&mut self, station: usize, lock: SyncId) -> bool {
-        let acquired = self.stations[station].acquire(lock);
-        acquired.expect("no team error")
+        self.stations[station].acquire(lock).expect("no team error")
     }
 
     /// Delivers messages until the station has acquired `lock`.
@@ -200,8 +209,7 @@ impl Team {
     }
 
     pub(crate) fn unlock(&mut self, station: usize) {
-        let unlocked = self.stations[station].unlock(LOCK);
-        unlocked.expect("no team error");
+        self.stations[station].unlock(LOCK).expect("no team error");
     }
 
     pub(crate) fn interval(&self, station: usize) -> Interval {
@@ -291,6 +299,10 @@ impl Team {
     /// Ends the phase and collects the modified pages of all stations.
     pub(crate) fn checkpoint_all(&mut self) {
         self.finish_phase();
+        self.collect_all();
+    }
+
+    pub(crate) fn collect_all(&mut self) {
         (0..self.stations.len()).for_each(|index| self.collect(index, 100));
     }
 

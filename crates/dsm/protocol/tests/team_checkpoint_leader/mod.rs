@@ -4,7 +4,7 @@
 mod stores;
 
 use bytes::Bytes;
-use plurix_protocol::leader::{CheckpointSettings, Event, Settings};
+use plurix_protocol::leader::{Event, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::shards::{ShardRef, StoreAddress, StoreOrders, StoreReport};
@@ -14,11 +14,10 @@ use plurix_wire::message::team_checkpoint::{
 };
 use plurix_wire::message::{PageRange, ToLeader, ToStation};
 use plurix_wire::{
-    CheckpointStrategy, CommitNumber, Durability, HostId, Incarnation, PAGE_BYTES, PageNumber,
-    Rank, TeamId,
+    CommitNumber, Durability, HostId, Incarnation, PAGE_BYTES, PageNumber, Rank, TeamId,
 };
 
-use crate::harness::server::{Server, checkpoint_request};
+use crate::harness::server::{Server, checkpoint_request, periodic};
 
 const TEAM: TeamId = TeamId(64);
 const PAGES: u64 = 32;
@@ -30,6 +29,8 @@ const SHARD: [ConnectionId; 2] = [ConnectionId(11), ConnectionId(12)];
 const FIRST_STORE: u64 = 30;
 const CHECKSUM: u64 = 77;
 
+type Responses = Vec<TeamCheckpointResponse>;
+
 /// A leader with two members, on the hosts 0 and 1, and with simulated shard stores.
 struct Fixture {
     server: Server,
@@ -39,7 +40,7 @@ struct Fixture {
     /// Each member's current shard, with the stores on which the leader has placed it.
     uploads: [Option<(ShardRef, Vec<StoreAddress>)>; 2],
     /// The responses to each member's shards that the test has not consumed yet.
-    inboxes: [Vec<TeamCheckpointResponse>; 2],
+    inboxes: [Responses; 2],
     /// Whether a requested WAL sync completes immediately.
     syncs_log: bool,
 }
@@ -118,15 +119,12 @@ impl Fixture {
         self.handle(Event::Message(connection, message));
     }
 
-    /// Removes and returns the responses on `connection`, except for the placements of shards.
-    fn responses(&mut self, connection: ConnectionId) -> Vec<TeamCheckpointResponse> {
-        match SHARD.iter().position(|it| *it == connection) {
-            Some(rank) => std::mem::take(&mut self.inboxes[rank]),
-            None => self.take_sent_on(connection),
-        }
+    /// Removes and returns the responses to a member's shards, except for their placements.
+    fn inbox(&mut self, rank: usize) -> Responses {
+        std::mem::take(&mut self.inboxes[rank])
     }
 
-    fn take_sent_on(&mut self, connection: ConnectionId) -> Vec<TeamCheckpointResponse> {
+    fn take_sent_on(&mut self, connection: ConnectionId) -> Responses {
         let messages = self.server.take_sent_on(connection).into_iter();
         let responses = messages.map(|message| match message {
             ToStation::TeamCheckpoint(response) => response,
@@ -139,7 +137,7 @@ impl Fixture {
     fn ask(&mut self, request: TeamCheckpointRequest) -> TeamCheckpointResponse {
         let connection = ConnectionId(99);
         self.send(0, connection, request);
-        self.responses(connection).pop().expect("a response")
+        self.take_sent_on(connection).pop().expect("a response")
     }
 
     /// Requests the latest checkpoint, which starts a new epoch.
@@ -187,9 +185,8 @@ impl Fixture {
     fn end_shard_with(&mut self, rank: usize, ranges: Vec<PageRange>) {
         let (shard, placed) = self.uploads[rank].as_ref().expect("a shard was begun");
         for store in self.stores.iter_mut().filter(|_| !ranges.is_empty()) {
-            store
-                .shards
-                .extend(placed.contains(&store.address).then_some(*shard));
+            let is_placed = placed.contains(&store.address);
+            store.shards.extend(is_placed.then_some(*shard));
         }
         let summary = ShardSummary {
             state: vec![rank as u8 + 7],
@@ -200,23 +197,23 @@ impl Fixture {
         self.send(rank, SHARD[rank], TeamCheckpointRequest::EndShard(summary));
     }
 
+    fn upload_shard(&mut self, rank: usize, ordinal: u32, base: CheckpointBase, value: u8) {
+        self.begin_shard(rank, ordinal, base, value);
+        self.end_shard(rank);
+    }
+
     /// Uploads both members' shards and returns the responses, which must be the same for both.
-    fn checkpoint(
-        &mut self,
-        ordinal: u32,
-        base: CheckpointBase,
-        value: u8,
-    ) -> Vec<TeamCheckpointResponse> {
+    fn checkpoint(&mut self, ordinal: u32, base: CheckpointBase, value: u8) -> Responses {
         for rank in [1, 0] {
-            self.begin_shard(rank, ordinal, base, value);
-            self.end_shard(rank);
+            self.upload_shard(rank, ordinal, base, value);
         }
-        let responses = [self.responses(SHARD[0]), self.responses(SHARD[1])];
-        assert_eq!(
-            responses[0], responses[1],
-            "both members get the same response"
-        );
-        responses.concat().split_off(responses[1].len())
+        let responses = self.inbox(0);
+        assert_eq!(responses, self.inbox(1), "the members' responses differ");
+        responses
+    }
+
+    fn last_commit(&self) -> u64 {
+        self.server.leader.last_commit().0
     }
 
     fn first_byte(&self, page: u32) -> u8 {
@@ -258,7 +255,7 @@ fn begin_request(header: ShardHeader, avoid: &str) -> TeamCheckpointRequest {
     }
 }
 
-fn committed(ordinal: u32, number: u64) -> Vec<TeamCheckpointResponse> {
+fn committed(ordinal: u32, number: u64) -> Responses {
     vec![TeamCheckpointResponse::Committed {
         ordinal,
         number: CommitNumber(number),
@@ -266,11 +263,11 @@ fn committed(ordinal: u32, number: u64) -> Vec<TeamCheckpointResponse> {
     }]
 }
 
-fn rejected(ordinal: u32, reason: TeamCheckpointError) -> Vec<TeamCheckpointResponse> {
+fn rejected(ordinal: u32, reason: TeamCheckpointError) -> Responses {
     vec![TeamCheckpointResponse::Rejected { ordinal, reason }]
 }
 
-fn aborted(ordinal: u32) -> Vec<TeamCheckpointResponse> {
+fn aborted(ordinal: u32) -> Responses {
     rejected(ordinal, TeamCheckpointError::Aborted)
 }
 
@@ -278,47 +275,38 @@ fn incremental(number: u64) -> CheckpointBase {
     CheckpointBase::Incremental(CommitNumber(number))
 }
 
+fn cumulative(number: u64) -> CheckpointBase {
+    CheckpointBase::Cumulative(CommitNumber(number))
+}
+
 #[test]
 fn all_shards_form_one_commit() {
     let mut fixture = Fixture::new();
-    fixture.begin_shard(0, 1, incremental(0), 5);
-    fixture.end_shard(0);
+    fixture.upload_shard(0, 1, incremental(0), 5);
     fixture.begin_shard(1, 1, incremental(0), 5);
-    assert_eq!(
-        fixture.server.leader.last_commit(),
-        CommitNumber(0),
-        "one shard is incomplete"
-    );
-    assert_eq!(
-        fixture.first_byte(0),
-        0,
-        "uncommitted pages are not visible"
-    );
+    assert_eq!(fixture.last_commit(), 0, "one shard is incomplete");
+    assert_eq!(fixture.first_byte(0), 0, "uncommitted pages are hidden");
     fixture.end_shard(1);
-    assert_eq!(fixture.responses(SHARD[0]), committed(1, 1));
-    assert_eq!(fixture.responses(SHARD[1]), committed(1, 1));
+    assert_eq!(fixture.inbox(0), committed(1, 1));
+    assert_eq!(fixture.inbox(1), committed(1, 1));
     assert_eq!((fixture.first_byte(0), fixture.first_byte(1)), (5, 5));
     let latest = fixture.latest().expect("a checkpoint exists");
-    assert_eq!(
-        (latest.number, latest.state),
-        (CommitNumber(1), vec![7]),
-        "the state comes from the coordinator"
-    );
+    assert_eq!(latest.number, CommitNumber(1));
+    assert_eq!(latest.state, [7], "the state comes from the coordinator");
 }
 
 #[test]
 fn failure_or_disconnect_aborts_the_checkpoint() {
     for process_exited in [true, false] {
         let mut fixture = Fixture::new();
-        fixture.begin_shard(1, 1, incremental(0), 5);
-        fixture.end_shard(1);
+        fixture.upload_shard(1, 1, incremental(0), 5);
         fixture.begin_shard(0, 1, incremental(0), 5);
         match process_exited {
             true => fixture.close(SESSION[1], true),
             false => fixture.close(SHARD[1], false),
         }
         fixture.end_shard(0);
-        assert_eq!(fixture.responses(SHARD[0]), aborted(1));
+        assert_eq!(fixture.inbox(0), aborted(1));
         assert_eq!((fixture.latest(), fixture.first_byte(1)), (None, 0));
     }
 }
@@ -336,16 +324,10 @@ fn aborted_shard_aborts_the_checkpoint() {
         if !is_early {
             fixture.send(1, SHARD[1], abort);
         }
-        assert_eq!(fixture.responses(SHARD[0]), aborted(2));
+        assert_eq!(fixture.inbox(0), aborted(2));
         fixture.end_shard(0);
-        assert_eq!(
-            fixture.responses(SHARD[0]),
-            vec![],
-            "the aborted shard gets no second response"
-        );
-        let cumulative = CheckpointBase::Cumulative(CommitNumber(0));
-        let next = fixture.checkpoint(3, cumulative, 6);
-        assert_eq!(next, committed(3, 1));
+        assert_eq!(fixture.inbox(0), [], "the shard gets no second response");
+        assert_eq!(fixture.checkpoint(3, cumulative(0), 6), committed(3, 1));
     }
 }
 
@@ -355,7 +337,7 @@ fn late_shard_of_aborted_checkpoint_is_rejected() {
     fixture.begin_shard(0, 1, incremental(0), 5);
     fixture.close(SHARD[0], false);
     fixture.begin_shard(1, 1, incremental(0), 5);
-    assert_eq!(fixture.responses(SHARD[1]), aborted(1));
+    assert_eq!(fixture.inbox(1), aborted(1));
 }
 
 #[test]
@@ -364,17 +346,11 @@ fn later_checkpoint_supersedes_incomplete_one() {
     fixture.begin_shard(1, 1, incremental(0), 5);
     // Begin a second shard on the same connection before the first has ended. This happens when
     // rank 0's shard was lost and the team starts another checkpoint.
-    let cumulative = CheckpointBase::Cumulative(CommitNumber(0));
-    fixture.begin_shard(1, 2, cumulative, 6);
-    assert_eq!(
-        fixture.responses(SHARD[1]),
-        aborted(1),
-        "the earlier checkpoint is aborted"
-    );
-    fixture.begin_shard(0, 2, cumulative, 6);
-    fixture.end_shard(0);
+    fixture.begin_shard(1, 2, cumulative(0), 6);
+    assert_eq!(fixture.inbox(1), aborted(1));
+    fixture.upload_shard(0, 2, cumulative(0), 6);
     fixture.end_shard(1);
-    assert_eq!(fixture.responses(SHARD[1]), committed(2, 1));
+    assert_eq!(fixture.inbox(1), committed(2, 1));
     fixture.begin_shard(0, 1, incremental(1), 7);
     assert_eq!(fixture.first_byte(0), 6);
 }
@@ -384,30 +360,13 @@ fn incremental_checkpoint_requires_matching_base() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.checkpoint(1, incremental(0), 5), committed(1, 1));
     let mismatch = TeamCheckpointError::BaseMismatch(CommitNumber(1));
-    for (ordinal, base) in [
-        (2, incremental(0)),
-        (3, incremental(2)),
-        (4, CheckpointBase::Cumulative(CommitNumber(2))),
-    ] {
+    for (ordinal, base) in [(2, incremental(0)), (3, incremental(2)), (4, cumulative(2))] {
         fixture.begin_shard(0, ordinal, base, 6);
-        assert_eq!(
-            fixture.responses(SHARD[0]),
-            rejected(ordinal, mismatch),
-            "{base:?}"
-        );
+        assert_eq!(fixture.inbox(0), rejected(ordinal, mismatch), "{base:?}");
     }
-    for (ordinal, base) in [
-        (5, incremental(1)),
-        (6, CheckpointBase::Cumulative(CommitNumber(1))),
-    ] {
-        let number = u64::from(ordinal) - 3;
-        assert_eq!(
-            fixture.checkpoint(ordinal, base, 7),
-            committed(ordinal, number)
-        );
-    }
-    let cumulative = CheckpointBase::Cumulative(CommitNumber(1));
-    assert_eq!(fixture.checkpoint(7, cumulative, 8), committed(7, 4));
+    assert_eq!(fixture.checkpoint(5, incremental(1), 7), committed(5, 2));
+    assert_eq!(fixture.checkpoint(6, cumulative(1), 7), committed(6, 3));
+    assert_eq!(fixture.checkpoint(7, cumulative(1), 8), committed(7, 4));
 }
 
 #[test]
@@ -415,43 +374,36 @@ fn base_is_validated_for_each_shard() {
     let mut fixture = Fixture::new();
     fixture.checkpoint(1, incremental(0), 5);
     // The checkpoint from which the team resumed no longer exists.
-    let (none, lost) = (
-        CheckpointBase::Cumulative(CommitNumber(0)),
-        CheckpointBase::Cumulative(CommitNumber(2)),
-    );
-    fixture.begin_shard(1, 2, none, 6);
-    fixture.end_shard(1);
+    let (none, lost) = (cumulative(0), cumulative(2));
+    fixture.upload_shard(1, 2, none, 6);
     fixture.begin_shard(0, 2, lost, 6);
     let mismatch = TeamCheckpointError::BaseMismatch(CommitNumber(1));
-    assert_eq!(fixture.responses(SHARD[0]), rejected(2, mismatch));
-    assert_eq!(fixture.responses(SHARD[1]), aborted(2));
+    assert_eq!(fixture.inbox(0), rejected(2, mismatch));
+    assert_eq!(fixture.inbox(1), aborted(2));
     assert_eq!(fixture.checkpoint(3, none, 7), committed(3, 2));
     // A checkpoint of the team exists again, so a shard that needs a base checkpoint is now
     // accepted.
-    fixture.begin_shard(1, 4, none, 8);
-    fixture.end_shard(1);
-    fixture.begin_shard(0, 4, lost, 8);
-    fixture.end_shard(0);
-    assert_eq!(fixture.responses(SHARD[0]), committed(4, 3));
-    assert_eq!(fixture.responses(SHARD[1]), committed(4, 3));
+    fixture.upload_shard(1, 4, none, 8);
+    fixture.upload_shard(0, 4, lost, 8);
+    assert_eq!(fixture.inbox(0), committed(4, 3));
+    assert_eq!(fixture.inbox(1), committed(4, 3));
 }
 
 #[test]
 fn shards_from_an_old_epoch_are_rejected() {
     let mut fixture = Fixture::new();
     let old = [0, 1].map(|rank| begin_request(fixture.shard_header(rank, 1, incremental(0)), ""));
-    fixture.begin_shard(0, 1, incremental(0), 5);
-    fixture.end_shard(0);
+    fixture.upload_shard(0, 1, incremental(0), 5);
     fixture.begin_shard(1, 1, incremental(0), 5);
     // The same incarnations start a new epoch, and messages of the old epoch arrive afterward.
     assert_eq!(fixture.latest(), None);
     fixture.end_shard(1);
-    assert_eq!(fixture.responses(SHARD[0]), aborted(1));
-    fixture.responses(SHARD[1]);
+    assert_eq!(fixture.inbox(0), aborted(1));
+    fixture.inbox(1);
     for (rank, old) in old.into_iter().enumerate() {
-        fixture.send(rank, ConnectionId(20 + rank as u64), old);
-        let response = fixture.responses(ConnectionId(20 + rank as u64));
-        assert_eq!(response, aborted(1));
+        let connection = ConnectionId(20 + rank as u64);
+        fixture.send(rank, connection, old);
+        assert_eq!(fixture.take_sent_on(connection), aborted(1));
     }
     assert_eq!(fixture.first_byte(0), 0);
     let next = fixture.checkpoint(1, incremental(0), 6);
@@ -464,7 +416,7 @@ fn non_member_gets_a_fatal_error() {
     fixture.server.sessions[1].tag.incarnation = Incarnation(77);
     fixture.begin_shard(1, 1, incremental(0), 5);
     let fatal = TeamCheckpointResponse::Fatal(TeamCheckpointError::NotAMember);
-    assert_eq!(fixture.responses(SHARD[1]), vec![fatal.clone(), fatal]);
+    assert_eq!(fixture.inbox(1), vec![fatal.clone(), fatal]);
 }
 
 #[test]
@@ -478,29 +430,14 @@ fn malformed_shard_is_rejected() {
             ..fixture.shard_header(0, 1, incremental(0))
         };
         fixture.send(0, SHARD[0], begin_request(header, ""));
-        assert_eq!(
-            fixture.responses(SHARD[0]),
-            malformed(1),
-            "{rank} of {size}"
-        );
+        assert_eq!(fixture.inbox(0), malformed(1), "{rank} of {size}");
     }
     fixture.begin_shard(0, 2, incremental(0), 5);
-    fixture.send(
-        0,
-        SHARD[0],
-        TeamCheckpointRequest::Pages(page(PAGES as u32, 1)),
-    );
-    assert_eq!(
-        fixture.responses(SHARD[0]),
-        malformed(2),
-        "the page is outside the heap"
-    );
+    let beyond_heap = TeamCheckpointRequest::Pages(page(PAGES as u32, 1));
+    fixture.send(0, SHARD[0], beyond_heap);
+    assert_eq!(fixture.inbox(0), malformed(2));
     fixture.begin_shard(1, 2, incremental(0), 5);
-    assert_eq!(
-        fixture.responses(SHARD[1]),
-        aborted(2),
-        "the checkpoint is aborted"
-    );
+    assert_eq!(fixture.inbox(1), aborted(2));
     let range = |first, count| PageRange::new(PageNumber(first), count);
     for (ordinal, ranges) in (3..).zip([
         vec![range(4, 2), range(5, 1)],
@@ -509,15 +446,14 @@ fn malformed_shard_is_rejected() {
     ]) {
         fixture.begin_shard(0, ordinal, incremental(0), 5);
         fixture.end_shard_with(0, ranges);
-        assert_eq!(fixture.responses(SHARD[0]), malformed(ordinal));
+        assert_eq!(fixture.inbox(0), malformed(ordinal));
     }
 }
 
 #[test]
 fn full_log_rejects_the_checkpoint() {
     let mut fixture = Fixture::new();
-    fixture.begin_shard(0, 1, incremental(0), 5);
-    fixture.end_shard(0);
+    fixture.upload_shard(0, 1, incremental(0), 5);
     fixture.begin_shard(1, 1, incremental(0), 5);
     let before = fixture.server.log.len();
     fixture.handle(Event::LogSpace(3 * PAGE_BYTES as u64));
@@ -526,31 +462,19 @@ fn full_log_rejects_the_checkpoint() {
     assert_eq!(fixture.server.log.len(), before + 1);
     assert!(fixture.server.leader.next_timeout() <= after(1));
     fixture.tick(after(2_000));
-    assert_eq!(fixture.responses(SHARD[0]), vec![]);
+    assert_eq!(fixture.inbox(0), vec![]);
     fixture.tick(after(4_000));
     let full = rejected(1, TeamCheckpointError::LogFull);
-    assert_eq!(
-        (fixture.responses(SHARD[0]), fixture.responses(SHARD[1])),
-        (full.clone(), full)
-    );
-    assert_eq!(
-        (fixture.server.leader.last_commit(), fixture.first_byte(0)),
-        (CommitNumber(0), 0)
-    );
+    assert_eq!(fixture.inbox(0), full);
+    assert_eq!(fixture.inbox(1), full);
+    assert_eq!((fixture.last_commit(), fixture.first_byte(0)), (0, 0));
     // With log space available again, the next checkpoint commits, and all of its pages survive a
     // restart.
     fixture.handle(Event::LogSpace(1 << 20));
     assert_eq!(fixture.checkpoint(2, incremental(0), 6), committed(2, 1));
     let page = fixture.server.page(1);
-    let (log, term) = (
-        fixture.server.log.clone(),
-        fixture.server.leader.term().next(),
-    );
-    fixture.server.restart_from_log(&log, term, None);
-    assert!(
-        fixture.server.page(1) == page,
-        "replaying the log restores the page"
-    );
+    fixture.server.restart_from_log();
+    assert!(fixture.server.page(1) == page, "the replayed page differs");
 }
 
 #[test]
@@ -565,11 +489,10 @@ fn commit_is_acknowledged_only_when_it_is_on_disk_and_on_a_quorum() {
         assert_eq!(fixture.checkpoint(1, incremental(0), 5), vec![]);
         assert_eq!(fixture.server.syncs.1, CommitNumber(1), "a sync is running");
         fixture.handle(first(CommitNumber(1)));
-        assert_eq!(fixture.responses(SHARD[0]), vec![]);
+        assert_eq!(fixture.inbox(0), vec![]);
         fixture.handle(second(CommitNumber(1)));
-        for connection in SHARD {
-            assert_eq!(fixture.responses(connection), committed(1, 1));
-        }
+        assert_eq!(fixture.inbox(0), committed(1, 1));
+        assert_eq!(fixture.inbox(1), committed(1, 1));
     }
 }
 
@@ -593,14 +516,13 @@ fn checkpoint_waits_until_a_quorum_has_the_previous_one() {
     fixture.tick(after(5_300));
     fixture.handle(Event::Logged(CommitNumber(2)));
     let both = [committed(1, 1), committed(2, 2)].concat();
-    for connection in SHARD {
-        assert_eq!(fixture.responses(connection), both);
-    }
+    assert_eq!(fixture.inbox(0), both);
+    assert_eq!(fixture.inbox(1), both);
 
     // If the previous checkpoint is already replicated, the next one commits without pausing for a
     // lease renewal.
     fixture.checkpoint(3, incremental(2), 7);
-    assert_eq!(fixture.server.leader.last_commit(), CommitNumber(3));
+    assert_eq!(fixture.last_commit(), 3);
 }
 
 #[test]
@@ -615,29 +537,19 @@ fn heap_checkpoint_waits_for_partly_logged_team_checkpoint() {
     assert!(fixture.server.running.is_none());
     fixture.handle(Event::LogSpace(1 << 20));
     fixture.tick(after(1));
-    let running = fixture
-        .server
-        .running
-        .expect("the team checkpoint is complete");
+    let running = fixture.server.running.expect("a heap checkpoint started");
     assert_eq!(running.position.number, CommitNumber(1));
 }
 
 #[test]
 fn overdue_heap_checkpoint_does_not_spin_while_log_is_full() {
     let mut fixture = Fixture::with(Settings {
-        checkpoint: Some(CheckpointSettings {
-            strategy: CheckpointStrategy::NonBlocking,
-            interval: Span(1),
-            changed_bytes: u64::MAX,
-        }),
+        checkpoint: periodic(Span(1), u64::MAX),
         ..settings()
     });
     fixture.checkpoint(1, incremental(0), 5);
     fixture.handle(checkpoint_request());
-    assert!(
-        fixture.server.finish_checkpoint(false),
-        "a heap checkpoint was running"
-    );
+    assert!(fixture.server.finish_checkpoint(false));
     for rank in [0, 1] {
         fixture.begin_shard(rank, 2, incremental(1), 6);
         fixture.handle(Event::LogSpace(3 * PAGE_BYTES as u64));
@@ -655,17 +567,10 @@ fn restarted_leader_recovers_team_checkpoints() {
     fixture.checkpoint(1, incremental(0), 5);
     fixture.handle(checkpoint_request());
     fixture.server.collect(64);
-    assert!(
-        fixture.server.finish_checkpoint(true),
-        "a heap checkpoint was requested"
-    );
+    assert!(fixture.server.finish_checkpoint(true));
     assert_eq!(fixture.checkpoint(2, incremental(1), 6), committed(2, 2));
     fixture.server.restart(false);
-    assert_eq!(
-        fixture.server.leader.last_commit(),
-        CommitNumber(2),
-        "commit numbers are not reused"
-    );
+    assert_eq!(fixture.last_commit(), 2, "commit numbers are not reused");
     fixture.report(0);
     let latest = fixture.latest().expect("a checkpoint exists");
     assert_eq!((latest.number, latest.state), (CommitNumber(2), vec![7]));

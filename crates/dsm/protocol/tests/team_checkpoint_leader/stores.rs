@@ -3,7 +3,7 @@
 
 use plurix_protocol::leader::{Event, Settings};
 use plurix_protocol::{ConnectionId, Span};
-use plurix_wire::message::shards::{ShardId, ShardRef};
+use plurix_wire::message::shards::{CopyOrder, ShardId, ShardRef};
 use plurix_wire::message::team_checkpoint::{
     CheckpointBase, Discard, TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse,
 };
@@ -54,7 +54,7 @@ impl Fixture {
         }
         self.end_shard_with(0, vec![PageRange::new(PageNumber(first), end - first)]);
         self.end_shard_with(1, Vec::new());
-        self.responses(SHARD[0])
+        self.inbox(0)
     }
 
     /// Removes the shards of a checkpoint from all stores, and returns the id of one.
@@ -102,10 +102,8 @@ fn first_copy_is_on_the_own_host_and_the_others_are_on_distinct_hosts() {
 fn avoided_full_and_draining_stores_are_a_last_resort() {
     let place = |hosts: &[u64], avoid, is_unwritable, is_draining| {
         let mut fixture = Fixture::on_hosts(hosts);
-        (
-            fixture.stores[0].is_unwritable,
-            fixture.stores[0].is_draining,
-        ) = (is_unwritable, is_draining);
+        fixture.stores[0].is_unwritable = is_unwritable;
+        fixture.stores[0].is_draining = is_draining;
         fixture.report(0);
         fixture.announce(fixture.shard_header(0, 1, CUMULATIVE), avoid);
         fixture.placed(0)
@@ -127,11 +125,11 @@ fn new_leader_waits_for_enough_stores_before_it_places_a_shard() {
         fixture.begin_shard(0, 2, CUMULATIVE, 6);
         fixture.pass(1, running);
         assert_eq!(fixture.placed(0).is_empty(), running.len() < 2);
-        assert_eq!(fixture.responses(SHARD[0]), []);
+        assert_eq!(fixture.inbox(0), []);
         fixture.pass(2, running);
         assert_eq!(fixture.placed(0), expected);
         let no_store = rejected(2, TeamCheckpointError::NoStore);
-        assert_eq!(fixture.responses(SHARD[0]) == no_store, running.is_empty());
+        assert_eq!(fixture.inbox(0) == no_store, running.is_empty());
     }
 }
 
@@ -144,7 +142,7 @@ fn checkpoint_is_rejected_if_one_of_its_stores_has_failed() {
     fixture.end_shard(1);
     fixture.pass(2, &[0]);
     let lost = TeamCheckpointError::ShardLost(fixture.shard_header(0, 1, CUMULATIVE).id());
-    assert_eq!(fixture.responses(SHARD[0]), rejected(1, lost));
+    assert_eq!(fixture.inbox(0), rejected(1, lost));
     assert_eq!(fixture.retained(), []);
 }
 
@@ -228,12 +226,11 @@ fn shards_of_a_failed_draining_or_corrupt_store_are_copied() {
         let shard = fixture.stores[0].shards[0];
         fault(&mut fixture);
         fixture.pass(3, running);
-        let orders = fixture.report(2).copy;
-        let orders: Vec<_> = orders
-            .iter()
-            .map(|it| (it.shard, it.sources.concat()))
-            .collect();
-        assert_eq!(orders, [(shard, sources.to_owned())]);
+        let (sources, orders) = (
+            sources.chars().map(String::from).collect(),
+            fixture.report(2).copy,
+        );
+        assert_eq!(orders, [CopyOrder { shard, sources }]);
         assert_eq!(fixture.server.status().shards.copying, 1);
         // A copy with other contents does not count.
         fixture.stores[2].shards = vec![ShardRef {
@@ -254,7 +251,7 @@ fn team_falls_back_to_the_previous_checkpoint_if_a_shard_is_lost() {
     fixture.commit_pages(2, 0, 4);
     fixture.lose(2);
     assert_eq!(fixture.get_latest(), TeamCheckpointResponse::Retry);
-    assert_eq!(fixture.server.leader.last_commit(), CommitNumber(2));
+    assert_eq!(fixture.last_commit(), 2);
     fixture.pass(6, &[0]);
     assert_eq!(fixture.get_latest(), TeamCheckpointResponse::Retry);
     assert!(fixture.server.leader.take_shard_warning().is_some());
@@ -266,10 +263,11 @@ fn team_falls_back_to_the_previous_checkpoint_if_a_shard_is_lost() {
         let TeamCheckpointResponse::Located { shards, .. } = located else {
             panic!("{located:?}");
         };
-        let found = shards
-            .iter()
-            .map(|it| (it.shard.id.ordinal, it.holders.len()));
-        assert_eq!(found.collect::<Vec<_>>(), [(1, 1)]);
+        assert_eq!(shards.len(), 1);
+        assert_eq!(
+            (shards[0].shard.id.ordinal, shards[0].holders.len()),
+            (1, 1)
+        );
         fixture.server.restart(false);
     }
 }

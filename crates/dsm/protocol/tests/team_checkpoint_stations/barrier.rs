@@ -32,6 +32,18 @@ fn arrive_at_checkpoint(peer: &mut Peer<MockView>) {
     peer.arrive(None, kind).expect("no team error");
 }
 
+/// Takes the only station of a team through a checkpoint barrier. Returns the barrier and the
+/// number of pages in the shard.
+fn pass_checkpoint(solo: &mut Peer<MockView>) -> (CheckpointBarrier, u64) {
+    arrive_at_checkpoint(solo);
+    assert_eq!(solo.poll(), Some(Command::OpenBarrier));
+    solo.open_barrier().expect("no team error");
+    let Some(Command::Checkpoint { barrier, pages, .. }) = solo.poll() else {
+        panic!("expected a checkpoint command");
+    };
+    (barrier, pages)
+}
+
 /// Returns a station whose buffer of four pages is full, and its checkpoint of all pages.
 fn with_full_buffer() -> (Peer<MockView>, CheckpointBarrier) {
     let mut solo = coordinator(1);
@@ -41,12 +53,7 @@ fn with_full_buffer() -> (Peer<MockView>, CheckpointBarrier) {
         stall_timeout,
     });
     (0..PAGES).for_each(|page| store(&mut solo, page));
-    arrive_at_checkpoint(&mut solo);
-    assert_eq!(solo.poll(), Some(Command::OpenBarrier));
-    solo.open_barrier().expect("no team error");
-    let Some(Command::Checkpoint { barrier, .. }) = solo.poll() else {
-        panic!("expected a checkpoint command");
-    };
+    let (barrier, _) = pass_checkpoint(&mut solo);
     // These pages do not form a sequential stream, so each fault saves one page.
     [6, 4, 2, 0]
         .into_iter()
@@ -80,10 +87,8 @@ fn stalled_upload_is_abandoned_and_never_completes() {
     // Collecting a page counts as upload progress and restarts the stall timeout.
     solo.collect(barrier, 1).expect("the checkpoint is current");
     assert_eq!(tick(&mut solo, 1100), None);
-    assert_eq!(
-        tick(&mut solo, 1200),
-        Some(Command::AbandonCheckpoint(barrier))
-    );
+    let abandon = Command::AbandonCheckpoint(barrier);
+    assert_eq!(tick(&mut solo, 1200), Some(abandon));
     (0..PAGES).for_each(|page| store(&mut solo, page));
     assert_eq!(solo.checkpoint_buffer_pages(), 0);
     assert_eq!(solo.collect(barrier, 100), Some((Vec::new(), false)));
@@ -95,25 +100,14 @@ fn write_protection_is_coalesced_across_protected_pages() {
     let mut protection_calls = |pages: &[u32]| {
         pages.iter().for_each(|page| store(&mut solo, *page));
         let calls = solo.view().set_access_calls;
-        arrive_at_checkpoint(&mut solo);
-        assert_eq!(solo.poll(), Some(Command::OpenBarrier));
-        solo.open_barrier().expect("no team error");
-        let Some(Command::Checkpoint {
-            pages: shard_pages, ..
-        }) = solo.poll()
-        else {
-            panic!("expected a checkpoint command");
-        };
+        let (_, shard_pages) = pass_checkpoint(&mut solo);
         assert_eq!(shard_pages, pages.len() as u64);
         let is_protected = |page| solo.view().access(PageNumber(page)) < Access::Write;
         assert!((0..PAGES).all(is_protected));
         solo.view().set_access_calls - calls
     };
-    assert_eq!(
-        protection_calls(&[0, 1, 2, 3, 4, 6]),
-        2,
-        "page 5 was never accessed"
-    );
+    // Page 5 was never accessed.
+    assert_eq!(protection_calls(&[0, 1, 2, 3, 4, 6]), 2);
     assert_eq!(protection_calls(&[0, 2, 4]), 1);
     assert_eq!(protection_calls(&[0, 6]), 2);
 }
@@ -127,8 +121,7 @@ fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
     peer.restore(SyncState::default());
     let cumulative = |number| CheckpointBase::Cumulative(CommitNumber(number));
     let mut checkpoint_with = |incoming: Option<ToPeer>, interval: u32| {
-        let arrived = peer.arrive(None, BarrierKind::PhaseEnd);
-        arrived.expect("no team error");
+        peer.arrive(None, BarrierKind::PhaseEnd).unwrap();
         let release = FromCoordinator::Release(Release {
             interval: Interval(u64::from(interval)),
             checkpoint: Some(CheckpointBarrier {
@@ -138,33 +131,22 @@ fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
             ..Release::default()
         });
         for message in incoming.into_iter().chain([release.into()]) {
-            let result = peer.handle(Rank(0), message);
-            result.expect("no team error");
+            peer.handle(Rank(0), message).unwrap();
         }
-        let mut bases = std::iter::from_fn(|| peer.poll()).filter_map(|command| match command {
-            Command::Checkpoint {
-                barrier: checkpoint,
-                ..
-            } => Some(checkpoint.base),
+        std::iter::from_fn(|| peer.poll()).find_map(|command| match command {
+            Command::Checkpoint { barrier, .. } => Some(barrier.base),
             _ => None,
-        });
-        bases.next()
+        })
     };
-    assert_eq!(
-        checkpoint_with(None, 0),
-        Some(cumulative(5)),
-        "the page has no home yet"
-    );
+    // The page has no home yet.
+    assert_eq!(checkpoint_with(None, 0), Some(cumulative(5)));
     let claim = WeakMessage::Claim {
         interval: Interval(2),
         range: PageRange::new(PageNumber(256), 1),
     };
     assert_eq!(checkpoint_with(Some(claim.into()), 1), Some(cumulative(5)));
-    assert_eq!(
-        checkpoint_with(None, 2),
-        Some(cumulative(0)),
-        "the new home is responsible for the page"
-    );
+    // The new home is responsible for the page.
+    assert_eq!(checkpoint_with(None, 2), Some(cumulative(0)));
 }
 
 #[test]
@@ -172,21 +154,17 @@ fn coordinator_releases_peers_before_write_protecting() {
     let mut peer = coordinator(2);
     store(&mut peer, 0);
     let mut other = Peer::new(Rank(1), 2, Settings::default(), MockView::default());
-    let arrived = other.arrive(None, BarrierKind::PhaseEnd);
-    arrived.expect("no team error");
+    other.arrive(None, BarrierKind::PhaseEnd).unwrap();
     let Some(Command::Send(Rank(0), arrival)) = other.poll() else {
         panic!("expected an arrival message to the coordinator");
     };
-    let result = peer.handle(Rank(1), arrival);
-    result.expect("no team error");
+    peer.handle(Rank(1), arrival).unwrap();
     arrive_at_checkpoint(&mut peer);
     let Some(Command::Send(Rank(1), ToPeer::FromCoordinator(message))) = peer.poll() else {
         panic!("expected the release message first");
     };
-    assert!(
-        matches!(message, FromCoordinator::Release(_)),
-        "{message:?}"
-    );
+    let is_release = matches!(message, FromCoordinator::Release(_));
+    assert!(is_release, "{message:?}");
     assert_eq!(peer.poll(), Some(Command::OpenBarrier));
     let state = |peer: &Peer<MockView>| (peer.interval(), peer.view().access(PageNumber(0)));
     assert_eq!(state(&peer), (Interval(0), Access::Write));

@@ -10,7 +10,7 @@ use plurix_wire::message::team_checkpoint::{CheckpointBase, SyncState};
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Rank, SyncId};
 use proptest::prelude::*;
 
-use crate::harness::team::{Memory, Team};
+use crate::harness::team::{Memory, Team, any_placement};
 
 const PAGES: u32 = 8;
 const SIZE: usize = 3;
@@ -24,12 +24,8 @@ fn team_of(placement: Placement, block_pages: u32, start: Option<(Memory, SyncSt
         diff_batch_bytes: 100,
         ..Settings::default()
     };
-    Team::new(
-        SIZE as u16,
-        &settings,
-        (PAGES, block_pages, placement),
-        start,
-    )
+    let region = (PAGES, block_pages, placement);
+    Team::new(SIZE as u16, &settings, region, start)
 }
 
 /// Stores to the byte of `page` that belongs to `station`, unless that station is waiting at the
@@ -70,27 +66,19 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-fn placement() -> impl Strategy<Value = Placement> {
-    prop_oneof![
-        Just(Placement::FirstTouch),
-        Just(Placement::Block),
-        Just(Placement::Cyclic(2)),
-    ]
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn checkpoint_equals_memory_at_the_barrier(
-        placement in placement(),
+        placement in any_placement(),
         block_pages in prop_oneof![Just(1_u32), Just(2), Just(4)],
         ops in proptest::collection::vec(op(), 1..200),
     ) {
         let mut team = team_of(placement, block_pages, None);
         run_ops(&mut team, ops);
         // Take one more checkpoint and collect it completely.
-        (0..SIZE).for_each(|station| team.collect(station, 100));
+        team.collect_all();
         team.checkpoint_all();
         prop_assert!(team.committed > 0);
 
@@ -112,7 +100,7 @@ proptest! {
 
     #[test]
     fn checkpoint_needs_no_base_once_all_pages_are_loaded(
-        placement in placement(),
+        placement in any_placement(),
         block_pages in prop_oneof![Just(1_u32), Just(2), Just(4)],
         filled in 0..PAGES,
         ops in proptest::collection::vec(op(), 1..200),
@@ -121,7 +109,7 @@ proptest! {
         let checkpoint_memory: Memory = (filled..PAGES).map(page).collect();
         let mut team = team_of(placement, block_pages, Some((checkpoint_memory, SyncState::default())));
         run_ops(&mut team, ops);
-        (0..SIZE).for_each(|station| team.collect(station, 100));
+        team.collect_all();
         // Access every page, so that all remaining pages are loaded.
         for page in (0..PAGES).map(PageNumber) {
             team.wait_for_access(2, page, Access::Read);
@@ -186,20 +174,11 @@ fn superseded_checkpoint_cannot_be_collected() {
     let second = team.checkpoints[0].expect("a second checkpoint was started");
     let peer = &mut team.stations[0];
     assert!(peer.collect(first, 9).is_none());
-    assert_eq!(
-        second.base,
-        CheckpointBase::Cumulative(CommitNumber(0)),
-        "the pages of the first checkpoint were lost"
-    );
-    let (pages, is_last) = peer
-        .collect(second, 9)
-        .expect("the checkpoint is the latest");
+    // The pages of the first checkpoint were lost.
+    assert_eq!(second.base, CheckpointBase::Cumulative(CommitNumber(0)));
+    let (pages, is_last) = peer.collect(second, 9).expect("the latest checkpoint");
     assert!(is_last);
-    assert_eq!(
-        pages.len(),
-        1,
-        "the only nonzero page is included although it is unmodified"
-    );
+    assert_eq!(pages.len(), 1, "the unmodified nonzero page is included");
 }
 
 #[test]
@@ -211,9 +190,7 @@ fn unmodified_pages_are_not_uploaded_again() {
     store(&mut team, 0, PageNumber(1), 2);
     team.finish_phase();
     let checkpoint = team.checkpoints[0].expect("a checkpoint was started");
-    let (pages, _) = team.stations[0]
-        .collect(checkpoint, 9)
-        .expect("the checkpoint is the latest");
+    let (pages, _) = team.stations[0].collect(checkpoint, 9).unwrap();
     let ranges: Vec<PageRange> = pages.iter().map(|pages| pages.range).collect();
     assert_eq!(ranges, [PageRange::from(PageNumber(1))]);
 }
@@ -227,11 +204,8 @@ fn flag_set_before_barrier_is_in_the_checkpoint() {
     let page = PageNumber(PAGES / 2);
     store(&mut team, 2, page, 9);
     while team.deliver(0) {}
-    let peer = &mut team.stations[2];
-    let result = peer.set_flag(FLAG, 4);
-    result.expect("no team error");
-    let ticket = peer.add(COUNTER, 5);
-    let ticket = ticket.expect("no team error");
+    team.stations[2].set_flag(FLAG, 4).unwrap();
+    let ticket = team.stations[2].add(COUNTER, 5).unwrap();
     team.run_commands();
     (0..SIZE).for_each(|station| team.end_phase(station));
     // Deliver the coordinator's messages first, and the diffs for station 1 last.
@@ -247,12 +221,9 @@ fn flag_set_before_barrier_is_in_the_checkpoint() {
 
     // A team that resumes from this checkpoint finds the flag set.
     let mut next = team_of(Placement::Block, 1, Some((Memory::new(), sync_state)));
-    let peer = &mut next.stations[1];
-    let first = peer.poll_flag(FLAG, 4);
-    assert_eq!(first, Ok(false), "the coordinator must be queried first");
+    assert!(!next.poll_flag(1, FLAG, 4), "the coordinator was not asked");
     while next.deliver(0) {}
-    let peer = &mut next.stations[1];
-    assert_eq!(peer.poll_flag(FLAG, 4), Ok(true));
+    assert!(next.poll_flag(1, FLAG, 4));
 }
 
 #[test]
@@ -264,15 +235,14 @@ fn checkpoint_waits_for_a_deferred_write_and_contains_its_result() {
     team.wait_for_access(1, range.first, Access::Read);
     assert!(
         !team.stations[1].begin_deferred_write(range),
-        "not the home"
+        "not its home"
     );
     assert!(team.stations[0].begin_deferred_write(range));
     assert!(!team.stations[0].begin_deferred_write(range), "in progress");
     team.finish_phase();
     // This is what a write fault on a neighboring page may do.
     team.wait_for_access(0, PageNumber(1), Access::Write);
-    let collect = |team: &mut Team| (0..SIZE).for_each(|station| team.collect(station, 100));
-    collect(&mut team);
+    team.collect_all();
     assert_eq!(team.committed, 1);
 
     team.stations[0].store_deferred(0, &[2; PAGE_BYTES + 1]);
@@ -281,7 +251,7 @@ fn checkpoint_waits_for_a_deferred_write_and_contains_its_result() {
     (team.barrier_memory.get_mut(&PageNumber(0)).unwrap()).fill(2);
     team.barrier_memory.get_mut(&PageNumber(1)).unwrap()[0] = 2;
     range.pages().for_each(|page| store(&mut team, 0, page, 3));
-    collect(&mut team);
+    team.collect_all();
     assert_eq!(team.committed, 2);
     assert!(range.pages().all(|it| team.checkpoint_memory[&it][0] == 2));
 }
