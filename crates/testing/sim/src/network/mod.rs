@@ -161,6 +161,8 @@ pub(crate) struct Network {
     random: Random,
     randoms: BTreeMap<usize, Random>,
     frames: u64,
+    /// Number of frames in flight on team links. A large team has too many links to scan.
+    team_frames: usize,
     /// Numbers of the frames that were in flight when their connection broke. The event loop takes
     /// them for the trace.
     pub(crate) dropped: Vec<u64>,
@@ -181,6 +183,7 @@ impl Network {
             random: Random::new(seed, RandomStream::Network),
             randoms: BTreeMap::new(),
             frames: 0,
+            team_frames: 0,
             dropped: Vec::new(),
             woken: Vec::new(),
         }
@@ -287,6 +290,7 @@ impl Network {
         if link.severed || !link.open[to as usize] {
             return None;
         }
+        self.team_frames += usize::from(link.is_team_link());
         let pipe = &mut link.pipes[to as usize];
         pipe.departed = now.max(pipe.departed) + Span(link.byte_ns * bytes.len() as u64);
         pipe.arrived = pipe.arrived.max(pipe.departed + delay);
@@ -320,6 +324,7 @@ impl Network {
             None => pipe.frames.pop_front()?,
         };
         pipe.bytes -= bytes.len();
+        self.team_frames -= usize::from(link.is_team_link());
         if !link.open[at as usize] {
             self.dropped.push(frame);
             return None;
@@ -359,6 +364,7 @@ impl Network {
         let link = self.links.get_mut(&id)?;
         link.open[side as usize] = false;
         if lossy {
+            self.team_frames -= link.team_frames();
             self.dropped.extend(sever(link));
         }
         let other = side.other() as usize;
@@ -382,6 +388,7 @@ impl Network {
         let random = self.random(endpoints);
         let spans = [random.micros(detection.clone()), random.micros(detection)];
         let link = self.links.get_mut(&id)?;
+        self.team_frames -= link.team_frames();
         self.dropped.extend(sever(link));
         Some(spans.map(|span| now + span))
     }
@@ -456,12 +463,12 @@ impl Network {
 
     /// Returns whether any frame is in flight between the stations of a team.
     pub(crate) fn has_team_traffic(&self) -> bool {
-        let mut links = self.links.values().filter(|link| link.is_team_link());
-        links.any(|link| link.pipes.iter().any(|pipe| !pipe.frames.is_empty()))
+        self.team_frames > 0
     }
 
     /// Removes all links of a team that has ended, and drops their frames in flight.
     pub(crate) fn remove_team_links(&mut self) {
+        self.team_frames = 0;
         let removed = self.links.extract_if(.., |_, link| link.is_team_link());
         for (_, mut link) in removed {
             self.dropped.extend(sever(&mut link));
@@ -469,7 +476,8 @@ impl Network {
     }
 
     fn remove_if_closed(&mut self, id: ConnectionId) {
-        if self.links.get(&id).map(|link| link.open) == Some([false; 2]) {
+        if let Some(link) = self.links.get(&id).filter(|it| it.open == [false; 2]) {
+            self.team_frames -= link.team_frames();
             self.links.remove(&id);
         }
     }
@@ -478,6 +486,12 @@ impl Network {
 impl Link {
     fn is_team_link(&self) -> bool {
         matches!(self.endpoints, Endpoints::Team(_))
+    }
+
+    /// Returns this link's share of [`Network::team_frames`].
+    fn team_frames(&self) -> usize {
+        let pipes = self.pipes.iter().filter(|_| self.is_team_link());
+        pipes.map(|pipe| pipe.frames.len()).sum()
     }
 }
 
