@@ -6,9 +6,9 @@
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
-use crate::AccessError;
+use crate::{AccessError, lock};
 
 /// A byte range and the way in which it is borrowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -85,7 +85,7 @@ impl BorrowTable {
         requested: BorrowedRange,
     ) -> Result<BorrowGuard<'_>, AccessError> {
         if requested.length > 0 {
-            let mut ranges = self.lock();
+            let mut ranges = lock(&self.0);
             if let Some(existing) = requested.first_conflict(&ranges) {
                 return Err(AccessError::AlreadyBorrowed {
                     requested,
@@ -105,7 +105,7 @@ impl BorrowTable {
         if borrowed.length == 0 {
             return;
         }
-        let mut ranges = self.lock();
+        let mut ranges = lock(&self.0);
         // Equal entries are interchangeable, so any of them may be removed.
         let index = ranges.iter().rposition(|&range| range == borrowed);
         ranges.swap_remove(index.expect("a released range is in the borrow table"));
@@ -113,11 +113,7 @@ impl BorrowTable {
 
     /// Returns a live borrow that conflicts with `requested`, if there is one.
     pub(super) fn find_conflict(&self, requested: BorrowedRange) -> Option<BorrowedRange> {
-        requested.first_conflict(&self.lock())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<BorrowedRange>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        requested.first_conflict(&lock(&self.0))
     }
 }
 

@@ -94,6 +94,10 @@ mod sys;
 mod testing;
 mod view;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, PageNumber};
+
 pub use borrows::{BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 pub use error::{AccessError, Error};
 pub use heap::{HeapMemory, HeapSlices};
@@ -103,9 +107,24 @@ pub use view::{
     with_fault_stack,
 };
 
+/// Returns the byte offset of `page` in a heap or view.
+fn page_offset(page: PageNumber) -> usize {
+    page.0 as usize * PAGE_BYTES
+}
+
+fn round_to_pages(bytes: u64) -> u64 {
+    let bytes = bytes.clamp(1, HEAP_BYTES_MAX);
+    bytes.next_multiple_of(PAGE_BYTES as u64)
+}
+
+/// Locks `mutex`, even if a thread has panicked while holding it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Panics if a `T` cannot be stored in a heap or view. Callers evaluate this at compile time.
 const fn assert_storable<T>() {
     assert!(size_of::<T>() > 0, "zero-sized types are not supported");
-    let fits_page = align_of::<T>() <= plurix_wire::PAGE_BYTES;
+    let fits_page = align_of::<T>() <= PAGE_BYTES;
     assert!(fits_page, "alignment must not exceed the page size");
 }

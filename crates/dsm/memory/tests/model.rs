@@ -23,7 +23,7 @@ enum Step {
     EvictAll,
     Write {
         page: u32,
-        offset: usize,
+        at: usize,
         bytes: Vec<u8>,
     },
     Read {
@@ -85,7 +85,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => page().prop_map(|page| Step::Evict { page }),
         1 => Just(Step::EvictAll),
         2 => (page(), 0..PAGE_BYTES, bytes())
-            .prop_map(|(page, offset, bytes)| Step::Write { page, offset, bytes }),
+            .prop_map(|(page, at, bytes)| Step::Write { page, at, bytes }),
         4 => (offset(), count()).prop_map(|(offset, count)| Step::Read { offset, count }),
         4 => offset().prop_map(|offset| Step::ReadWord { offset }),
         6 => (offset(), count(), changes)
@@ -183,11 +183,7 @@ impl Harness {
                 self.heap.evict_range(PageRange::new(PageNumber(0), PAGES));
                 self.model = Model::default();
             }
-            Step::Write {
-                page,
-                offset,
-                bytes,
-            } if idle => self.write(*page, *offset, bytes),
+            Step::Write { page, at, bytes } if idle => self.write(*page, *at, bytes),
             Step::Evict { .. } | Step::EvictAll | Step::Write { .. } => {}
             Step::Read { offset, count } => self.read(*offset, *count),
             Step::ReadWord { offset } => self.read_word(*offset),

@@ -29,13 +29,12 @@ use std::io;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::{
-    ByteRanges, CacheLineMask, HEAP_BYTES_MAX, PAGE_BYTES, PageBytes, PageNumber, Section,
-    WriteSetBuilder,
+    ByteRanges, CacheLineMask, PAGE_BYTES, PageBytes, PageNumber, Section, WriteSetBuilder,
 };
 
-use crate::Error;
 use crate::simd_compare::Comparer;
 use crate::sys::{self, Backend, Mapping};
+use crate::{Error, page_offset, round_to_pages};
 use page_table::PageTable;
 use pending::PendingWrites;
 pub use slices::HeapSlices;
@@ -67,8 +66,8 @@ pub struct HeapMemory {
 
 impl HeapMemory {
     /// Reserves address space for a heap of `bytes`, rounded up to whole pages and capped at
-    /// [`HEAP_BYTES_MAX`]. Only installed pages use memory. If the reservation fails, the size is
-    /// halved until it succeeds, so check [`len`](Self::len) for the actual size.
+    /// [`plurix_wire::HEAP_BYTES_MAX`]. Only installed pages use memory. If the reservation fails,
+    /// the size is halved until it succeeds, so check [`len`](Self::len) for the actual size.
     ///
     /// # Errors
     /// [`Error::Reserve`] if even 64 MiB, or the requested size if that is smaller, is unavailable.
@@ -305,17 +304,6 @@ impl fmt::Debug for HeapMemory {
             .field("idle", &self.is_idle())
             .finish_non_exhaustive()
     }
-}
-
-/// Returns the byte offset of `page` in the mapping.
-fn page_offset(page: PageNumber) -> usize {
-    page.0 as usize * PAGE_BYTES
-}
-
-fn round_to_pages(bytes: u64) -> u64 {
-    bytes
-        .clamp(1, HEAP_BYTES_MAX)
-        .next_multiple_of(PAGE_BYTES as u64)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 
-use plurix_wire::PageNumber;
+use plurix_wire::{PageNumber, set_bits};
 use zerocopy::FromZeros;
 
 use crate::AccessError;
@@ -127,9 +127,7 @@ impl PageTable {
 
     pub(super) fn present_pages(&self) -> impl Iterator<Item = PageNumber> {
         self.present.iter().enumerate().flat_map(|(word, bits)| {
-            let bits = bits.get();
-            let set = (0..WORD_BITS).filter(move |bit| bits >> bit & 1 != 0);
-            set.map(move |bit| PageNumber((word * WORD_BITS + bit) as u32))
+            set_bits(bits.get()).map(move |bit| PageNumber((word * WORD_BITS + bit) as u32))
         })
     }
 

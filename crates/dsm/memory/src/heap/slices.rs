@@ -8,7 +8,7 @@
 
 use std::fmt;
 use std::slice;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use plurix_protocol::station::InstallPages;
 use plurix_wire::message::PageRange;
@@ -16,10 +16,10 @@ use plurix_wire::{PageBytes, PageNumber};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::HeapMemory;
-use crate::AccessError;
 use crate::borrows::{
     BorrowGuard, BorrowKind, BorrowTable, Borrowed, BorrowedRange, Exclusive, Shared,
 };
+use crate::{AccessError, lock};
 
 /// Exclusively borrows a heap and provides slices of it that are checked for conflicts at run time.
 /// It may be shared between threads.
@@ -44,7 +44,7 @@ impl<'h> HeapSlices<'h> {
         count: usize,
     ) -> Result<Shared<'_, T>, AccessError> {
         let guard = self.try_borrow::<T>(offset, count, BorrowKind::Read)?;
-        let heap = self.lock();
+        let heap = lock(&self.heap);
         let first = heap.read_slice::<T>(offset, count)?.as_ptr();
         // SAFETY: the values are in present pages, and `self` borrows the heap exclusively for
         // longer than any slice lives, so the pages stay present. Nothing writes to a range that is
@@ -62,7 +62,7 @@ impl<'h> HeapSlices<'h> {
         count: usize,
     ) -> Result<Exclusive<'_, T>, AccessError> {
         let guard = self.try_borrow::<T>(offset, count, BorrowKind::Write)?;
-        let mut heap = self.lock();
+        let mut heap = lock(&self.heap);
         let first = heap.open_slice::<T>(offset, count)?.as_mut_ptr();
         // SAFETY: as in `slice`. In addition, no other slice covers these bytes until the guard is
         // dropped. The heap does not read them either: their cache lines are already in the undo
@@ -74,19 +74,19 @@ impl<'h> HeapSlices<'h> {
     /// Performs a blind write of `bytes` at `offset`. See [`HeapMemory::overwrite`].
     pub fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<(), AccessError> {
         let _guard = self.try_borrow::<u8>(offset, bytes.len(), BorrowKind::Write)?;
-        self.lock().overwrite(offset, bytes)
+        lock(&self.heap).overwrite(offset, bytes)
     }
 
     /// Returns whether `page` is cached locally.
     #[must_use]
     pub fn is_present(&self, page: PageNumber) -> bool {
-        self.lock().is_present(page)
+        lock(&self.heap).is_present(page)
     }
 
     /// Returns whether the current transaction has mutably borrowed or overwritten anything.
     #[must_use]
     pub fn has_writes(&self) -> bool {
-        self.lock().has_writes()
+        lock(&self.heap).has_writes()
     }
 
     fn try_borrow<T>(
@@ -103,23 +103,19 @@ impl<'h> HeapSlices<'h> {
         let range = BorrowedRange::new(offset, length, kind);
         self.borrows.try_borrow(range)
     }
-
-    fn lock(&self) -> MutexGuard<'_, &'h mut HeapMemory> {
-        self.heap.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl InstallPages for HeapSlices<'_> {
     fn install(&self, page: PageNumber, bytes: &PageBytes) {
-        self.lock().install(page, bytes);
+        lock(&self.heap).install(page, bytes);
     }
 
     fn install_zero(&self, page: PageNumber) {
-        self.lock().install_zero(page);
+        lock(&self.heap).install_zero(page);
     }
 
     fn prepare(&self, range: PageRange) {
-        self.lock().prefault(range);
+        lock(&self.heap).prefault(range);
     }
 }
 

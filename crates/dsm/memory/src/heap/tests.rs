@@ -1,7 +1,7 @@
 //! Unit tests for the heap. `tests/model.rs` checks random histories against a reference model.
 
 use plurix_wire::message::PageCacheLines;
-use plurix_wire::{PAGE_BYTES, WriteSet};
+use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, WriteSet};
 
 use plurix_protocol::station::InstallPages as _;
 
@@ -101,8 +101,7 @@ fn clock_eviction_skips_referenced_pages() {
     assert_eq!(first, installed[..10]);
     let used = [PageNumber(0), PageNumber(99), PageNumber(198)];
     for page in used {
-        heap.read::<u8>(u64::from(page.0) * PAGE_BYTES as u64)
-            .unwrap();
+        heap.read::<u8>(page.offset()).unwrap();
     }
     heap.finish();
     let mut unused = heap.eviction_candidates(installed.len() - used.len());
@@ -174,10 +173,7 @@ fn read_set_is_sorted_and_excludes_blind_writes() {
     heap.open::<u64>(128).unwrap();
     heap.overwrite(256, &[1]).unwrap();
     heap.read_slice::<u8>(4095, 2).unwrap();
-    let lines = |page, mask| PageCacheLines {
-        page: PageNumber(page),
-        cache_lines: CacheLineMask(mask),
-    };
+    let lines = |page, mask| PageCacheLines::new(PageNumber(page), CacheLineMask(mask));
     let expected = [lines(0, 1 << 2 | 1 << 63), lines(1, 1), lines(2, 2)];
     assert_eq!(heap.read_set(), expected);
     assert_eq!(heap.saved_lines(PageNumber(0)).0, 1 << 2 | 1 << 4);
@@ -302,9 +298,8 @@ fn slices_coexist_unless_they_conflict() {
     let changed = |extents: &[(u32, u16, Vec<u8>)]| {
         let bytes = extents.iter().flat_map(|(page, offset, bytes)| {
             let offsets = (*offset..).zip(bytes);
-            offsets
-                .filter(|(_, byte)| **byte != 0)
-                .map(|it| (*page, it.0, *it.1))
+            let nonzero = offsets.filter(|(_, byte)| **byte != 0);
+            nonzero.map(|it| (*page, it.0, *it.1))
         });
         bytes.collect::<Vec<_>>()
     };

@@ -99,24 +99,19 @@ impl UndoLog {
 
     /// Iterates over all extents in unspecified order.
     pub(super) fn extents(&self) -> impl Iterator<Item = SavedExtent<'_>> {
-        self.extents.iter().map(
-            |&Extent {
-                 first,
-                 lines,
-                 start_index,
-             }| {
-                let saved = match start_index {
-                    Some(index) => &self.bytes[index as usize..],
-                    None => {
-                        let image = first.page().and_then(|page| self.images.get(page));
-                        let image = image.unwrap_or(&ZEROS);
-                        &image.as_chunks().0[first.0 as usize % CACHE_LINES_PER_PAGE..]
-                    }
-                };
-                let lines = &saved[..lines as usize];
-                SavedExtent { first, lines }
-            },
-        )
+        self.extents.iter().map(|extent| {
+            let first = extent.first;
+            let saved = match extent.start_index {
+                Some(index) => &self.bytes[index as usize..],
+                None => {
+                    let image = first.page().and_then(|page| self.images.get(page));
+                    let image = image.unwrap_or(&ZEROS);
+                    &image.as_chunks().0[first.0 as usize % CACHE_LINES_PER_PAGE..]
+                }
+            };
+            let lines = &saved[..extent.lines as usize];
+            SavedExtent { first, lines }
+        })
     }
 
     /// Iterates over all extents in ascending address order.

@@ -48,10 +48,7 @@ impl HeapMemory {
         let mut reads = Vec::new();
         self.table.for_each_touched(|page, read| {
             if read != 0 {
-                reads.push(PageCacheLines {
-                    page,
-                    cache_lines: CacheLineMask(read),
-                });
+                reads.push(PageCacheLines::new(page, CacheLineMask(read)));
             }
         });
         reads
@@ -71,11 +68,8 @@ impl HeapMemory {
             return self.build_write_set(true);
         }
         let unused = self.spare.iter().position(Bytes::is_unique);
-        let mut buffer = Vec::from(
-            unused
-                .and_then(|it| self.spare.remove(it))
-                .unwrap_or_default(),
-        );
+        let unused = unused.and_then(|it| self.spare.remove(it));
+        let mut buffer = Vec::from(unused.unwrap_or_default());
         // The headers take less than 1/256 of a write set of whole pages.
         if buffer.capacity() < bytes + bytes / 256 {
             buffer = plurix_sys::mapping::large_buffer(bytes + bytes / 256);
@@ -88,15 +82,7 @@ impl HeapMemory {
     }
 
     fn build_write_set(&mut self, is_coarse: bool) -> WriteSet {
-        let Self {
-            memory,
-            table,
-            undo,
-            blind_writes,
-            comparer,
-            builder,
-            ..
-        } = self;
+        let (memory, table, builder) = (&self.memory, &self.table, &mut self.builder);
         let mut push = |extent: Range<usize>| {
             let page = PageNumber::containing(extent.start as u64);
             let offset = extent.start % PAGE_BYTES;
@@ -107,10 +93,10 @@ impl HeapMemory {
                 length => builder.push(page, offset, &bytes[offset..offset + length]),
             }
         };
-        let mut overwritten = super::blind_writes::Cursor::new(blind_writes);
+        let mut overwritten = super::blind_writes::Cursor::new(&mut self.blind_writes);
         let mut pending: Option<Range<usize>> = None;
         let drops_silent_stores = mutant::triggers(Mutant::DropSilentStores);
-        for extent in undo.sorted().flat_map(|extent| extent.split_by_page()) {
+        for extent in self.undo.sorted().flat_map(|extent| extent.split_by_page()) {
             let range = extent.range();
             if pending.as_ref().is_some_and(|it| it.end >= range.end) {
                 continue;
@@ -134,7 +120,7 @@ impl HeapMemory {
             }
             for ((line, before), current) in extent.iter_lines().zip(current) {
                 let start = line.0 as usize * CACHE_LINE_BYTES;
-                let changed = comparer.changed(before, current);
+                let changed = self.comparer.changed(before, current);
                 if changed == 0 && drops_silent_stores {
                     let entry = table.touch(start / PAGE_BYTES);
                     let line = CacheLineMask::covering(start % PAGE_BYTES, CACHE_LINE_BYTES);

@@ -27,9 +27,8 @@ impl<T: FromZeros> ZeroedSlice<T> {
     /// A slice of `length` zeroed elements.
     pub(crate) fn new(backend: Backend, length: usize) -> io::Result<Self> {
         const { assert!(align_of::<T>() <= PAGE_BYTES && !std::mem::needs_drop::<T>()) };
-        let bytes = length
-            .checked_mul(size_of::<T>())
-            .ok_or(io::ErrorKind::OutOfMemory)?;
+        let bytes = length.checked_mul(size_of::<T>());
+        let bytes = bytes.ok_or(io::ErrorKind::OutOfMemory)?;
         let mapping = Mapping::table(backend, bytes.max(1))?;
         Ok(Self {
             mapping,

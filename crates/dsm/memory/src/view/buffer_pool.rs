@@ -1,12 +1,13 @@
 //! Pool of buffers for multi-page copies. Fresh memory costs a page fault and zeroing per page,
 //! which takes longer than the copy itself.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::{Bytes, BytesMut};
 use plurix_wire::PAGE_BYTES;
 
 use super::{PageRange, View};
+use crate::lock;
 
 /// Pages per pooled buffer. It equals the number of pages that are copied for a checkpoint and then
 /// made writable in one batch.
@@ -27,11 +28,7 @@ type Pool = Mutex<Vec<Vec<u8>>>;
 impl BufferPool {
     /// Returns a buffer that exposes `length` bytes. A reused buffer keeps its old contents.
     fn take(&self, length: usize) -> Buffer {
-        let reused = self
-            .idle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop();
+        let reused = lock(&self.idle).pop();
         Buffer {
             bytes: reused.unwrap_or_else(|| vec![0; BUFFER_PAGES * PAGE_BYTES]),
             length,
@@ -58,7 +55,7 @@ impl Drop for Buffer {
         let Some(pool) = self.pool.upgrade() else {
             return;
         };
-        let mut pool = pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = lock(&pool);
         if pool.len() < IDLE_BUFFERS_MAX {
             pool.push(std::mem::take(&mut self.bytes));
         }

@@ -24,14 +24,14 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use super::{Access, Inner, Mechanism};
-use crate::Error;
 use crate::sys::{self, Trap};
+use crate::{Error, lock};
 
 /// Maximum number of views that one process can register for fault handling.
 const VIEWS_MAX: usize = 64;
@@ -87,9 +87,7 @@ pub(super) struct Registration {
 
 impl Registration {
     pub(super) fn new(inner: &Arc<Inner>) -> Result<Self, Error> {
-        let mut is_installed = HANDLER_INSTALLED
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut is_installed = lock(&HANDLER_INSTALLED);
         if !*is_installed {
             sys::install_fault_handler(dispatch_fault)
                 .map_err(|source| Error::FaultSetup { source })?;
@@ -113,7 +111,7 @@ impl Registration {
 
     /// Sets or clears the view's fault handler.
     pub(super) fn set_handler(&self, handler: Option<Arc<dyn FaultHandler>>) {
-        let mut current = self.entry.lock();
+        let mut current = lock(&self.entry.handler);
         let previous = std::mem::replace(&mut *current, handler);
         // Unlock first, because the old handler's destructor may run arbitrary code.
         drop(current);
@@ -123,9 +121,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let slots = HANDLER_INSTALLED
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let slots = lock(&HANDLER_INSTALLED);
         self.slot.end.store(0, Ordering::SeqCst);
         // Wait for readers that may have seen the old `end`. Later readers see an empty slot.
         while self.slot.readers.load(Ordering::SeqCst) != 0 {
@@ -136,12 +132,6 @@ impl Drop for Registration {
         // SAFETY: the pointer came from `Arc::into_raw`, is reclaimed only once, and has no
         // readers.
         drop(unsafe { Arc::from_raw(entry) });
-    }
-}
-
-impl RegisteredView {
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<dyn FaultHandler>>> {
-        self.handler.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -202,7 +192,7 @@ fn dispatch_fault(trap: Trap, address: usize, is_store: Option<bool>) -> bool {
     if inner.try_remap(page, required) {
         return true;
     }
-    let handler = entry.lock().clone();
+    let handler = lock(&entry.handler).clone();
     let Some(handler) = handler else {
         // The `View` was dropped concurrently. It unprotected all pages before removing its
         // handler, so the access can be retried.

@@ -117,16 +117,12 @@ impl View {
         let inner = &*self.inner;
         self.filled.insert(page);
         let target = inner.memory.page(page_offset(page)).as_ptr();
+        let target = target.cast_mut().cast::<PageBytes>();
         let bytes = bytes.unwrap_or(&[0; PAGE_BYTES]);
         // SAFETY: the application cannot access the page, and the protocol only accesses it through
         // this `View`, which is borrowed exclusively. `bytes` cannot overlap the page, because all
         // references into the alias are to atomic words.
-        unsafe {
-            target
-                .cast_mut()
-                .cast::<PageBytes>()
-                .copy_from_nonoverlapping(bytes, 1);
-        }
+        unsafe { target.copy_from_nonoverlapping(bytes, 1) };
     }
 
     /// Releases the memory of inaccessible pages, which zeroes them.

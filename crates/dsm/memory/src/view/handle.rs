@@ -145,10 +145,8 @@ impl ViewHandle {
         };
         let end = range.offset + range.length;
         let pages = range.offset / PAGE_BYTES as u64..end.div_ceil(PAGE_BYTES as u64);
-        let protected = pages
-            .map(|page| PageNumber(page as u32))
-            .find(|&page| self.inner.access(page) < needed);
-        match protected {
+        let mut pages = pages.map(|page| PageNumber(page as u32));
+        match pages.find(|&page| self.inner.access(page) < needed) {
             Some(page) if range.length > 0 => Err(AccessError::Protected { page }),
             _ => Ok(()),
         }

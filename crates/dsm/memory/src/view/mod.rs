@@ -42,14 +42,14 @@ use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, PageBytes, PageNumber};
+use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
-use crate::Error;
 use crate::borrows::{BorrowKind, BorrowTable, BorrowedRange};
 use crate::simd_compare::Comparer;
 use crate::sys::{Backend, ViewMemory, ZeroedSlice};
+use crate::{Error, page_offset, round_to_pages};
 use buffer_pool::BufferPool;
 use fault_dispatch::Registration;
 use fill::FilledPages;
@@ -127,12 +127,11 @@ struct Inner {
 }
 
 impl View {
-    /// Reserves a view of `bytes`, rounded up to whole pages and capped at [`HEAP_BYTES_MAX`]. All
-    /// pages start inaccessible, and only filled pages use memory. If `mechanism` is `None`, the
-    /// best available one is selected.
+    /// Reserves a view of `bytes`, rounded up to whole pages and capped at
+    /// [`plurix_wire::HEAP_BYTES_MAX`]. All pages start inaccessible, and only filled pages use
+    /// memory. If `mechanism` is `None`, the best available one is selected.
     pub fn reserve(bytes: u64, mechanism: Option<Mechanism>) -> Result<Self, Error> {
-        let bytes = bytes.clamp(1, HEAP_BYTES_MAX);
-        let bytes = bytes.next_multiple_of(PAGE_BYTES as u64);
+        let bytes = round_to_pages(bytes);
         let reserve_with = |mechanism| {
             Self::with_mechanism(bytes as usize, mechanism).map_err(|source| Error::View {
                 bytes,
@@ -289,15 +288,12 @@ impl View {
         self.inner.assert_not_borrowed(page, false);
         let words = self.inner.memory.page(page_offset(page));
         if self.inner.access(page) < Access::Write {
+            let source = words.as_ptr().cast::<PageBytes>();
+
             // SAFETY: the page cannot change, because the application needs `Access::Write` and the
             // protocol needs `&mut View` to write it. `into` is borrowed exclusively, so it cannot
             // overlap the page.
-            unsafe {
-                words
-                    .as_ptr()
-                    .cast::<PageBytes>()
-                    .copy_to_nonoverlapping(into, 1);
-            }
+            unsafe { source.copy_to_nonoverlapping(into, 1) };
             return;
         }
         for (word, bytes) in words.iter().zip(into.as_chunks_mut().0) {
@@ -404,9 +400,7 @@ impl Inner {
     }
 
     fn lock(&self) -> MutexGuard<'_, ()> {
-        self.protection_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.protection_lock)
     }
 
     /// Changes the access level of `pages` and returns the number of system calls. A failed call
@@ -472,11 +466,6 @@ impl Inner {
             assert!(conflict.is_none(), "emulated page {page} is borrowed");
         }
     }
-}
-
-/// Returns the byte offset of `page` in the view.
-fn page_offset(page: PageNumber) -> usize {
-    page.0 as usize * PAGE_BYTES
 }
 
 fn byte_range(pages: Range<usize>) -> Range<usize> {

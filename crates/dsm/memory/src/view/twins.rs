@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 
-use plurix_wire::PageNumber;
 use plurix_wire::{
     CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, DiffsBuilder, PAGE_BYTES, PageBytes, PageDiff,
+    PageNumber,
 };
 
 use super::{Access, View, page_offset};
@@ -33,12 +33,6 @@ impl Twins {
     pub(super) fn len(&self) -> usize {
         self.by_page.len()
     }
-
-    fn recycle(&mut self, twin: Box<PageBytes>) {
-        if self.spare.len() < SPARE_MAX {
-            self.spare.push(twin);
-        }
-    }
 }
 
 impl View {
@@ -57,8 +51,9 @@ impl View {
 
     /// Discards the twin of `page`, if it has one.
     pub fn drop_twin(&mut self, page: PageNumber) {
-        if let Some(twin) = self.twins.by_page.remove(&page) {
-            self.twins.recycle(twin);
+        let twin = self.twins.by_page.remove(&page);
+        if self.twins.spare.len() < SPARE_MAX {
+            self.twins.spare.extend(twin);
         }
     }
 

@@ -12,7 +12,7 @@
 use std::io;
 use std::ops::Range;
 use std::ptr::NonNull;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use rustix::io::Errno;
 use rustix::mm::{MprotectFlags, ProtFlags, mprotect};
@@ -93,7 +93,7 @@ impl Mprotect {
     /// Changes the protection of `range`. If that would exceed the VMA budget, first makes
     /// fragmented chunks inaccessible to merge their VMAs. Returns the number of system calls.
     fn set(&self, range: Range<usize>, access: Access) -> Result<u64, Errno> {
-        let mut vmas = self.vmas.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut vmas = crate::lock(&self.vmas);
         let mut calls = 1;
         while vmas.total + 2 > vmas.max_total && vmas.total > 0 {
             let Range { start, end } = vmas.most_fragmented();

@@ -79,10 +79,9 @@ impl Userfault {
             alias,
             bytes,
         };
-        backend
-            .descriptor
-            .register(&backend.addresses(0..bytes), MODES)
-            .map_err(with_call_name("UFFDIO_REGISTER"))?;
+        let all = backend.addresses(0..bytes);
+        let result = backend.descriptor.register(&all, MODES);
+        result.map_err(with_call_name("UFFDIO_REGISTER"))?;
         Ok(backend)
     }
 
@@ -210,9 +209,8 @@ impl AccessControl for Userfault {
     }
 
     fn unprotect_all(&self) -> io::Result<()> {
-        self.descriptor
-            .unregister(&self.addresses(0..self.bytes))
-            .map_err(with_call_name("UFFDIO_UNREGISTER"))
+        let result = self.descriptor.unregister(&self.addresses(0..self.bytes));
+        result.map_err(with_call_name("UFFDIO_UNREGISTER"))
     }
 
     fn discard(&self, range: Range<usize>) -> bool {

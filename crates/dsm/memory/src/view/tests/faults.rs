@@ -131,9 +131,9 @@ fn multi_page_block_faults_once() {
     for_each_mechanism(16, |station, handle| {
         assert!((16..32).all(|page| is_full_of(handle, page, page as u8)));
         assert_eq!(station.take_faults(), [(16, Access::Read)]);
-        (16..32)
-            .rev()
-            .for_each(|page| write(handle, page * 4096, 1));
+        for page in (16..32).rev() {
+            write(handle, page * 4096, 1);
+        }
         assert_eq!(station.take_faults(), [(31, Access::Write)]);
     });
 }

@@ -5,7 +5,6 @@ mod borrows;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod faults;
 #[cfg(all(target_os = "linux", not(miri)))]
-#[cfg(all(target_os = "linux", not(miri)))]
 mod races;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod subprocess;

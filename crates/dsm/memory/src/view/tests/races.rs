@@ -88,9 +88,7 @@ fn applying_diff_preserves_concurrent_adjacent_stores() {
                 let program = scope.spawn(|| {
                     let mut passes = 0_usize;
                     while !stop.load(Ordering::Relaxed) {
-                        [1, 3, 5, 7]
-                            .into_iter()
-                            .for_each(|at| increment(&handle, at));
+                        (1..8).step_by(2).for_each(|at| increment(&handle, at));
                         passes += 1;
                     }
                     passes

@@ -82,8 +82,8 @@ fn recurse(depth: u64) -> u64 {
 struct PanickingHandler;
 
 impl FaultHandler for PanickingHandler {
-    fn fault(&self, _page: PageNumber, _required: Access) {
-        panic!("deliberate panic");
+    fn fault(&self, page: PageNumber, _required: Access) {
+        panic!("fault on page {page}");
     }
 }
 
@@ -103,21 +103,12 @@ fn many_views() {
     assert!(new().set_fault_handler(Arc::new(PanickingHandler)).is_ok());
 }
 
-/// Panics on any fault, because spurious faults must be resolved without the protocol.
-struct UnreachableHandler;
-
-impl FaultHandler for UnreachableHandler {
-    fn fault(&self, page: PageNumber, _required: Access) {
-        panic!("unexpected fault on accessible page {page}");
-    }
-}
-
 /// Makes every other page of 600 MiB accessible, which would exceed `vm.max_map_count`.
 fn many_mappings() {
     const PAGES: u32 = 150 << 10;
     let mut view = View::reserve(u64::from(PAGES) * 4096, Some(Mechanism::Mprotect)).unwrap();
-    view.set_fault_handler(Arc::new(UnreachableHandler))
-        .unwrap();
+    // Spurious faults must be resolved without the protocol.
+    view.set_fault_handler(Arc::new(PanickingHandler)).unwrap();
     for page in (0..PAGES).step_by(2).map(PageNumber) {
         let access = [Access::Read, Access::Write][page.0 as usize / 2 % 2];
         view.set_access(page.into(), access).unwrap();
