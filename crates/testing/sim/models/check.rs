@@ -65,10 +65,8 @@ pub(crate) fn check<P: Program>(name: &str, setup: Setup<P>, expected: &[Scenari
     verify(name, &setup);
     let reached = setup.coverage.0.lock().expect("lock poisoned");
     for scenario in expected {
-        assert!(
-            reached.contains(scenario),
-            "{name}: {scenario:?} was never reached"
-        );
+        let is_reached = reached.contains(scenario);
+        assert!(is_reached, "{name}: {scenario:?} was never reached");
     }
 }
 

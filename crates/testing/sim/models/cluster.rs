@@ -210,9 +210,8 @@ impl<P: Program> Cluster<P> {
         let conn = self.connection(id)?;
         let to_leader = !conn.to_leader.is_empty();
         let to_station = !conn.to_station.is_empty();
-        to_leader
-            .then_some(Step::LeaderReceives(id))
-            .or(to_station.then_some(Step::StationReceives(id)))
+        let step = to_leader.then_some(Step::LeaderReceives(id));
+        step.or(to_station.then_some(Step::StationReceives(id)))
     }
 
     fn seal(&mut self) {

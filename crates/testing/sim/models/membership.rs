@@ -8,7 +8,7 @@ use plurix_wire::Durability::{self, Durable, Memory};
 use crate::check::Scenario::{CommitRejected, OutcomeUnknown};
 use crate::check::{check, expect_violation};
 use crate::cluster::{Bug, FaultBudget, Setup};
-use crate::invariants;
+use crate::invariants::{LOGGED_BEFORE_VISIBLE, OUTCOME_MATCHES_WAL};
 use crate::memory::{Cell, PageMiss, Tx};
 use crate::station_process::{Action, AttemptOutcome, Program};
 use crate::wal::Wal;
@@ -121,7 +121,9 @@ fn slow_commits_apply_once_despite_any_single_fault() {
     let mut same_host = crash();
     (same_host.reuse_station_id, same_host.same_host) = (true, true);
     let timeout = faulty(FaultBudget::SESSION_TIMEOUT);
-    let leaving = [INCREMENT_THEN_LEAVE, READ];
+    let scripts = [INCREMENT_THEN_LEAVE, READ];
+    let leaving = setup(Memory, &scripts, FaultBudget::DISCONNECT);
+    let unknown = &[CommitRejected, OutcomeUnknown];
     let rejected = &[CommitRejected][..];
     for (name, setup, reached) in [
         ("join", joining, &[][..]),
@@ -130,16 +132,8 @@ fn slow_commits_apply_once_despite_any_single_fault() {
         ("station crash", crash(), rejected),
         ("station crash, same id", same_id, rejected),
         ("station crash, same id and host", same_host, rejected),
-        (
-            "session timeout",
-            timeout,
-            &[CommitRejected, OutcomeUnknown],
-        ),
-        (
-            "leave",
-            setup(Memory, &leaving, FaultBudget::DISCONNECT),
-            &[],
-        ),
+        ("session timeout", timeout, unknown),
+        ("leave", leaving, &[]),
     ] {
         check(&format!("membership, {name}"), setup, reached);
     }
@@ -166,11 +160,7 @@ fn commits_apply_once_with_interleaved_programs() {
 fn detects_ack_before_wal_sync() {
     let mut setup = setup(Durable, &[INCREMENT], FaultBudget::RESTART);
     setup.bug = Some(Bug::AckBeforeSync);
-    expect_violation(
-        "membership, early ack",
-        &setup,
-        invariants::LOGGED_BEFORE_VISIBLE,
-    );
+    expect_violation("membership, early ack", &setup, LOGGED_BEFORE_VISIBLE);
 }
 
 #[test]
@@ -180,6 +170,6 @@ fn detects_leader_that_forgets_outcomes() {
     expect_violation(
         "membership, forgotten outcomes",
         &setup,
-        invariants::OUTCOME_MATCHES_WAL,
+        OUTCOME_MATCHES_WAL,
     );
 }

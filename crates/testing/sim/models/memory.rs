@@ -157,9 +157,8 @@ impl<'a> Tx<'a> {
 
     /// Returns the incarnation of this station.
     pub(crate) fn incarnation(&self) -> Incarnation {
-        self.station
-            .incarnation()
-            .expect("a transaction runs in a session")
+        let incarnation = self.station.incarnation();
+        incarnation.expect("a transaction runs in a session")
     }
 
     /// Returns whether `incarnation` is a member as of the snapshot.

@@ -146,15 +146,11 @@ impl<P: Program> Cluster<P> {
 
     /// Returns whether any member has no connection.
     pub(crate) fn has_disconnected_member(&self) -> bool {
-        let open = self
-            .connections
-            .iter()
-            .filter(|conn| conn.leader_end == EndState::Open);
+        let connections = self.connections.iter();
+        let open = connections.filter(|conn| conn.leader_end == EndState::Open);
         let connected: Vec<_> = open.filter_map(|conn| Some(conn.member?.0)).collect();
-        let members = self.log.members();
-        members
-            .iter()
-            .any(|it| !connected.contains(&it.incarnation))
+        let mut members = self.log.members().into_iter();
+        members.any(|it| !connected.contains(&it.incarnation))
     }
 
     /// Runs one iteration of the driver's event loop.
@@ -224,9 +220,7 @@ impl<P: Program> Cluster<P> {
                 require!(self, !twice, AT_MOST_ONCE);
                 require!(self, !rejected, REJECTED_NOT_LOGGED);
             }
-            Body::Left(incarnation) => {
-                self.observed.get_mut().ended.insert(*incarnation);
-            }
+            Body::Left(incarnation) => _ = self.observed.get_mut().ended.insert(*incarnation),
             _ => require!(self, number == log.number(), DENSE_NUMBERS),
         }
         self.log.get_mut().records.push(record);

@@ -234,9 +234,8 @@ impl Team {
         let station = &self.stations[index];
         let next = setup.scripts[index].get(station.pc);
         let needs = next.into_iter().flat_map(|op| op.required_access());
-        needs
-            .filter(|(page, required)| station.access(*page) >= *required)
-            .count()
+        let met = needs.filter(|(page, required)| station.access(*page) >= *required);
+        met.count()
     }
 
     fn check_state(&mut self, setup: &Setup) {

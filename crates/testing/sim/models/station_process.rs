@@ -90,7 +90,9 @@ pub(crate) struct Process<P: Program> {
     pub(crate) memory: Memory,
     pub(crate) program: P,
     pub(crate) state: ProgramState,
-    attempt: Attempt<P::TxOutput>,
+    attempt: Attempt,
+    /// The result of the attempt's body, once it has run to its end.
+    output: Option<P::TxOutput>,
     /// The incarnation in which the last attempt ran.
     incarnation: Option<Incarnation>,
     pub(crate) connection: Option<ConnectionId>,
@@ -99,24 +101,12 @@ pub(crate) struct Process<P: Program> {
 }
 
 /// The transaction attempt in progress.
-#[derive(Debug, Clone, Hash)]
-struct Attempt<T> {
+#[derive(Debug, Clone, Hash, Default)]
+struct Attempt {
     /// The snapshot at the start of the attempt, even if a new incarnation has begun since.
     snapshot: CommitNumber,
     id: Option<CommitId>,
     reads: Vec<(Cell, u64)>,
-    output: Option<T>,
-}
-
-impl<T> Default for Attempt<T> {
-    fn default() -> Self {
-        Self {
-            snapshot: CommitNumber(0),
-            id: None,
-            reads: Vec::new(),
-            output: None,
-        }
-    }
 }
 
 impl<P: Program> Process<P> {
@@ -127,6 +117,7 @@ impl<P: Program> Process<P> {
             program,
             state: ProgramState::Idle,
             attempt: Attempt::default(),
+            output: None,
             incarnation: None,
             connection: None,
             connection_count: 0,
@@ -174,9 +165,9 @@ impl<P: Program> Process<P> {
     }
 
     fn end_attempt(&mut self, outcome: AttemptOutcome) {
-        let attempt = std::mem::take(&mut self.attempt);
+        self.attempt = Attempt::default();
         self.state = ProgramState::Idle;
-        self.program.on_attempt_end(outcome, attempt.output);
+        self.program.on_attempt_end(outcome, self.output.take());
     }
 
     fn abort(&mut self, outcome: AttemptOutcome) {
@@ -201,10 +192,7 @@ impl<P: Program> Cluster<P> {
     /// Sends the station's outgoing messages.
     fn flush_station(&mut self, index: usize) {
         let process = self.stations[index].get_mut();
-        let mut frames = Vec::new();
-        while let Some(message) = process.station.poll() {
-            frames.push(message.clone());
-        }
+        let frames = Vec::from_iter(std::iter::from_fn(|| process.station.poll().cloned()));
         for frame in &frames {
             if let Some((id, _)) = frame.commit() {
                 let before = process.attempt.id.replace(id);
@@ -231,15 +219,15 @@ impl<P: Program> Cluster<P> {
             let taken = matches!(rejection, SessionRejection::StationTaken(_));
             require!(self, taken, NO_PROTOCOL_ERROR);
         }
-        self.retry_miss(index);
+        self.request_missing_page(index);
         self.flush_station(index);
         if setup.backpressure {
             self.on_writable(setup, id);
         }
     }
 
-    /// Requests the missing page again, in case the request was lost with its connection.
-    fn retry_miss(&mut self, index: usize) {
+    /// Requests the missing page. A request is repeated in case it was lost with its connection.
+    fn request_missing_page(&mut self, index: usize) {
         let process = self.stations[index].get_mut();
         if let ProgramState::Missing(page) = process.state
             && !process.station.has_arrived(page)
@@ -343,14 +331,11 @@ impl<P: Program> Cluster<P> {
             Err(PageMiss(page)) => {
                 process.memory.rollback();
                 process.state = ProgramState::Missing(page);
-                if process.station.has_arrived(page) {
-                    // The reply is already here. The next step installs the page or aborts.
-                } else if process.station.miss(page, &process.memory.as_pages()) != Miss::Pending {
-                    unreachable!("the page has not arrived");
-                }
+                // If the reply is already here, the next step installs the page or aborts.
+                self.request_missing_page(index);
             }
             Ok(output) => {
-                process.attempt.output = Some(output);
+                process.output = Some(output);
                 process.attempt.reads.clone_from(&reads);
                 if write_set.is_empty() {
                     process.abort(AttemptOutcome::ReadOnly);
@@ -373,10 +358,8 @@ impl<P: Program> Cluster<P> {
     ) {
         let log = &self.log;
         let opaque = log.explains(reads, at);
-        let no_later_commit = seen_failed.into_iter().all(|incarnation| {
-            log.last_commit_of(incarnation)
-                .is_none_or(|last| last <= at)
-        });
+        let mut last_commits = seen_failed.into_iter().map(|it| log.last_commit_of(it));
+        let no_later_commit = last_commits.all(|last| last <= Some(at));
         require!(self, opaque, OPACITY);
         require!(self, no_later_commit, FENCING);
     }

@@ -44,9 +44,8 @@ impl Wal {
 
     /// Returns the number of the latest commit of `incarnation`.
     pub(crate) fn last_commit_of(&self, incarnation: Incarnation) -> Option<CommitNumber> {
-        let own = self
-            .commits()
-            .filter(|(_, id, _)| id.incarnation == incarnation);
+        let commits = self.commits();
+        let own = commits.filter(|(_, id, _)| id.incarnation == incarnation);
         own.map(|(number, ..)| number).last()
     }
 
@@ -71,9 +70,8 @@ impl Wal {
 
     /// Returns whether every cell in `reads` had the given value at commit `at`.
     pub(crate) fn explains(&self, reads: &[(Cell, u64)], at: CommitNumber) -> bool {
-        reads
-            .iter()
-            .all(|&(cell, value)| self.value(cell, at) == value)
+        let mut reads = reads.iter();
+        reads.all(|&(cell, value)| self.value(cell, at) == value)
     }
 
     /// Returns the contents of `page` at commit `at`.
@@ -89,7 +87,5 @@ impl Wal {
 }
 
 fn number_of(records: &[Record]) -> CommitNumber {
-    records
-        .last()
-        .map_or(CommitNumber(0), |record| record.stamp.number)
+    records.last().map_or(CommitNumber(0), |it| it.stamp.number)
 }
