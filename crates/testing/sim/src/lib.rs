@@ -62,7 +62,7 @@ pub use oracle::Violation;
 pub use panics::install_quiet_panic_hook;
 pub use random::Random;
 pub use recorded_run::{RecordedRun, record, run_twice};
-pub use shrink::{Progress, shrink};
+pub use shrink::shrink;
 pub use stats::{CoveragePoint, RunStats};
 use trace::{Trace, TraceOptions};
 use world::World;
@@ -180,9 +180,7 @@ fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Repo
         "mutants require a build with debug assertions"
     );
     #[cfg(debug_assertions)]
-    let _enabled = options
-        .mutant
-        .map(|selected| mutant::enable(selected, seed));
+    let _enabled = options.mutant.map(|it| mutant::enable(it, seed));
     match options.target {
         Target::Servers => return replicated::run(seed, options, recording),
         Target::Threads => return threads::run(seed, options, recording),

@@ -135,15 +135,6 @@ struct MaskOptions {
     team_size: Option<u16>,
 }
 
-impl Arguments {
-    fn options(&self) -> Options {
-        Options {
-            commits: self.commits.unwrap_or(0),
-            ..self.runs.options(Target::Cluster)
-        }
-    }
-}
-
 impl RunArgs {
     fn options(&self, target: Target) -> Options {
         Options {
@@ -174,6 +165,10 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(Mode::Team(runs)) => Ok(run(runs, &runs.options(Target::Team))),
         Some(Mode::Servers(runs)) => Ok(run(runs, &runs.options(Target::Servers))),
         Some(Mode::Threads(runs)) => Ok(run(runs, &runs.options(Target::Threads))),
-        None => Ok(run(&arguments.runs, &arguments.options())),
+        None => {
+            let mut options = arguments.runs.options(Target::Cluster);
+            options.commits = arguments.commits.unwrap_or(0);
+            Ok(run(&arguments.runs, &options))
+        }
     }
 }

@@ -89,23 +89,19 @@ impl Detection {
         };
         // A few mutants need most of the seeds, so the seeds run in parallel, not the mutants.
         let simulate = |seed| (seed, run(seed, &options).failure.map(|it| it.oracle));
-        pool::run(
-            1..args.seeds + 1,
-            seeds::cores(),
-            simulate,
-            |(seed, oracle)| {
-                detection.seeds = seed;
-                if let Some(oracle) = oracle {
-                    *detection.oracles.entry(oracle).or_default() += 1;
-                    detection.found += 1;
-                    detection.first_seed.get_or_insert(seed);
-                }
-                match args.first && detection.found > 0 {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
-                }
-            },
-        );
+        let numbers = 1..args.seeds + 1;
+        pool::run(numbers, seeds::cores(), simulate, |(seed, oracle)| {
+            detection.seeds = seed;
+            if let Some(oracle) = oracle {
+                *detection.oracles.entry(oracle).or_default() += 1;
+                detection.found += 1;
+                detection.first_seed.get_or_insert(seed);
+            }
+            match args.first && detection.found > 0 {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        });
         detection
     }
 }

@@ -71,23 +71,17 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
         IncarnationTag::new(incarnation, Generation(generation.0.wrapping_add(1)));
     let leave = |sender| ToLeader::Request(sender, Request::Leave);
     let fetch = |first, count, snapshot| {
-        let request = Request::Fetch {
-            range: PageRange::new(first, count),
-            snapshot,
-        };
-        ToLeader::Request(tag, request)
+        let range = PageRange::new(first, count);
+        ToLeader::Request(tag, Request::Fetch { range, snapshot })
     };
     let commit = |sequence, snapshot, reads: &[u32], writes| {
         let read = |page: &u32| PageCacheLines::new(PageNumber(*page), CacheLineMask(1));
         let commit = Commit {
-            sent: None,
             sequence: CommitSequence(sequence),
-            acknowledged: CommitSequence(0),
             snapshot,
-            follows: None,
-            dirty: Vec::new(),
             reads: reads.iter().map(read).collect(),
             writes,
+            ..Commit::default()
         };
         ToLeader::Request(tag, Request::Commit(commit))
     };
@@ -175,9 +169,8 @@ impl World {
         };
         let probe = Probe::draw(&mut self.rogue_clients.random);
         let connection = self.network.connect(Endpoints::RogueClient);
-        self.note(format_args!(
-            "a rogue client connects on {connection:?}: {probe:?}"
-        ));
+        let text = format_args!("a rogue client connects on {connection:?}: {probe:?}");
+        self.note(text);
         let client = RogueClient {
             probe,
             id: None,
@@ -204,11 +197,9 @@ impl World {
                 ToLeader::Request(tag, Request::Leave)
             }
             Probe::UnknownIncarnation => ToLeader::Resume(Resume {
-                process: 0,
                 incarnation: Incarnation(u64::MAX),
                 generation,
-                through: CommitNumber(0),
-                pages: Vec::new(),
+                ..Resume::default()
             }),
             Probe::TakenStationId => ToLeader::Join(Join {
                 station: first.map(|it| StationId(it.station)),

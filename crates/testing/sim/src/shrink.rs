@@ -12,37 +12,27 @@
 use crate::mask::{Mask, NumberSet};
 use crate::{Options, Report, run};
 
-/// Progress of the search for a smaller run.
-#[derive(Debug, Clone, Copy)]
-pub struct Progress {
-    /// Number of runs so far.
-    pub runs: u64,
-}
-
 /// Searches for the smallest run that has the same seed and the same failure as `failed`.
-/// `should_continue` is called before each run, and stops the search by returning `false`.
+/// `should_continue` is called before each run with the number of runs so far, and stops the search
+/// by returning `false`.
 ///
 /// # Panics
 /// If `failed` has no failure.
 #[must_use]
-pub fn shrink(
-    failed: Report,
-    options: &Options,
-    should_continue: &mut dyn FnMut(&Progress) -> bool,
-) -> Report {
+pub fn shrink(failed: Report, options: &Options, should_continue: impl Fn(u64) -> bool) -> Report {
     let seed = failed.seed;
     let mut options = options.clone();
     let mut run_masked = |mask| {
         options.mask = mask;
         run(seed, &options)
     };
-    search(failed, &mut run_masked, should_continue)
+    search(failed, &mut run_masked, &should_continue)
 }
 
 fn search(
     failed: Report,
     run: &mut dyn FnMut(Mask) -> Report,
-    should_continue: &mut dyn FnMut(&Progress) -> bool,
+    should_continue: &dyn Fn(u64) -> bool,
 ) -> Report {
     assert!(failed.failure.is_some(), "cannot shrink a run that passed");
     let mut search = Search {
@@ -71,7 +61,7 @@ struct Search<'a> {
     events_max: u64,
     run: &'a mut dyn FnMut(Mask) -> Report,
     runs: u64,
-    should_continue: &'a mut dyn FnMut(&Progress) -> bool,
+    should_continue: &'a dyn Fn(u64) -> bool,
     is_stopped: bool,
 }
 
@@ -79,8 +69,7 @@ impl Search<'_> {
     /// Runs with `mask`. If the same failure occurs within `events_max` events, makes that run the
     /// best so far and returns `true`.
     fn fails(&mut self, mask: Mask) -> bool {
-        let progress = Progress { runs: self.runs };
-        self.is_stopped |= !(self.should_continue)(&progress);
+        self.is_stopped |= !(self.should_continue)(self.runs);
         if self.is_stopped {
             return false;
         }
@@ -130,7 +119,7 @@ impl Search<'_> {
 
     /// Runs `ddmin`: tries subsets of the faults, then their complements, then smaller subsets.
     fn minimize_faults(&mut self) {
-        if self.fails(self.with_faults(&[])) {
+        if self.fails_with_faults(&[]) {
             return;
         }
         let all = 0..self.best.fault_count;
@@ -146,13 +135,11 @@ impl Search<'_> {
             // With only two subsets, skip the complements, because they equal the subsets.
             let several = &subsets[..if subsets.len() > 2 { subsets.len() } else { 0 }];
             let complements: Vec<Vec<u64>> = several.iter().map(complement).collect();
-            if let Some(subset) = subsets.iter().find(|p| self.fails(self.with_faults(p))) {
+            if let Some(subset) = subsets.iter().find(|it| self.fails_with_faults(it)) {
                 fault_indices = subset.clone();
                 granularity = 2;
-            } else if let Some(complement) =
-                complements.iter().find(|r| self.fails(self.with_faults(r)))
-            {
-                fault_indices = complement.clone();
+            } else if let Some(rest) = complements.iter().find(|it| self.fails_with_faults(it)) {
+                fault_indices = rest.clone();
                 granularity = (granularity - 1).max(2);
             } else if size == 1 {
                 break;
@@ -162,11 +149,10 @@ impl Search<'_> {
         }
     }
 
-    fn with_faults(&self, fault_indices: &[u64]) -> Mask {
-        Mask {
-            faults: Some(fault_indices.iter().copied().collect()),
-            ..self.best.mask.clone()
-        }
+    fn fails_with_faults(&mut self, fault_indices: &[u64]) -> bool {
+        let mut mask = self.best.mask.clone();
+        mask.faults = Some(fault_indices.iter().copied().collect());
+        self.fails(mask)
     }
 }
 
@@ -206,7 +192,7 @@ mod tests {
     #[test]
     fn shrinks_to_the_minimal_mask() {
         let failed = fake_run(Mask::default());
-        let smallest = search(failed, &mut fake_run, &mut |_| true);
+        let smallest = search(failed, &mut fake_run, &|_| true);
         let options = " --stations-only 2 --faults-only 3,17,88 --until-event 1234";
         assert_eq!(smallest.mask.to_string(), options);
     }
@@ -215,8 +201,7 @@ mod tests {
     fn interrupted_search_returns_a_failing_run() {
         for runs_max in 0..60 {
             let failed = fake_run(Mask::default());
-            let mut should_continue = |progress: &Progress| progress.runs < runs_max;
-            let smallest = search(failed, &mut fake_run, &mut should_continue);
+            let smallest = search(failed, &mut fake_run, &|runs| runs < runs_max);
             assert!(fake_run(smallest.mask).failure.is_some());
         }
     }
@@ -231,7 +216,7 @@ mod tests {
             }
             report
         };
-        let smallest = search(failed, &mut another, &mut |_| true);
+        let smallest = search(failed, &mut another, &|_| true);
         assert_eq!(smallest.mask, Mask::default());
     }
 }

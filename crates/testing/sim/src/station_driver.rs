@@ -20,7 +20,7 @@ use crate::nemesis::Slowdown;
 use crate::network::{Endpoints, Side};
 use crate::oracle::memory_bounds::{self, CacheUsage};
 use crate::oracle::session::SessionTracker;
-use crate::oracle::{Result, Violation, require};
+use crate::oracle::{Result, Violation, fail, require};
 use crate::plan::Plan;
 use crate::program::Program;
 use crate::random::{Random, RandomStream};
@@ -170,8 +170,7 @@ impl World {
             }
             self.close(connection, Side::Client, lossy);
         }
-        let ended = EntryKind::Ended(Lane::Station(index));
-        self.record(ended, ": crash");
+        self.record(EntryKind::Ended(Lane::Station(index)), ": crash");
         self.schedule_restart(index);
         self.on_station_crashed(index);
     }
@@ -187,8 +186,7 @@ impl World {
             if let Some(connection) = process.connection {
                 self.close(connection, Side::Client, false);
             }
-            let ended = EntryKind::Ended(Lane::Station(index));
-            self.record(ended, " gracefully");
+            self.record(EntryKind::Ended(Lane::Station(index)), " gracefully");
             self.schedule_restart(index);
         }
         Ok(())
@@ -204,7 +202,7 @@ impl World {
             member.station_id = None;
         }
         let span = self.rng.around(self.plan.restart_delay);
-        self.queue.push(self.now + span, Event::StartMember(index));
+        self.schedule_after(span, Event::StartMember(index));
     }
 
     /// Attempts to connect a station to the leader.
@@ -310,17 +308,13 @@ impl World {
     fn on_session_rejected(&mut self, index: usize, rejection: SessionRejection) -> Result<()> {
         match rejection {
             SessionRejection::ShuttingDown => {}
-            SessionRejection::Full(limit) => {
-                require!(
-                    limit == self.plan.leader.stations_max,
-                    "the leader reports an incorrect limit of {limit} stations"
-                );
-            }
+            SessionRejection::Full(limit) => require!(
+                limit == self.plan.leader.stations_max,
+                "the leader reports an incorrect limit of {limit} stations"
+            ),
             SessionRejection::StationTaken(_) => {
                 let member = &mut self.members[index];
-                let Some(process) = &mut member.process else {
-                    return Ok(());
-                };
+                let process = member.process.as_mut().expect("running");
                 require!(
                     process.requested_id,
                     "station {index} was denied a station ID that it never requested"
@@ -336,11 +330,7 @@ impl World {
                     return Ok(());
                 }
             }
-            other => {
-                let description =
-                    format!("station {index} follows the protocol but was rejected: {other}");
-                return Err(Violation::new(ORACLE, description));
-            }
+            other => fail!("station {index} follows the protocol but was rejected: {other}"),
         }
         self.reconnect(index);
         Ok(())
@@ -349,9 +339,7 @@ impl World {
     /// Closes a station's connection and schedules a new connection attempt.
     fn reconnect(&mut self, index: usize) {
         let member = &mut self.members[index];
-        let Some(process) = &mut member.process else {
-            return;
-        };
+        let process = member.process.as_mut().expect("running");
         if let Some(connection) = process.connection.take() {
             process.station.disconnected();
             let lossy = member.machine_rng.chance(50);
@@ -377,8 +365,7 @@ impl World {
     /// Ticks a station immediately, because a change to its clock may have moved a deadline
     /// forward.
     pub(crate) fn reschedule_station_tick(&mut self, index: usize) {
-        let member = &mut self.members[index];
-        if let Some(process) = &mut member.process {
+        if let Some(process) = &mut self.members[index].process {
             process.tick_at = None;
             self.schedule_timer(self.now, Lane::Station(index), Timer::Tick);
         }

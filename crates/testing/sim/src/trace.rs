@@ -130,12 +130,10 @@ impl fmt::Display for Entry {
         match self.kind {
             EntryKind::Note => f.write_str(text),
             EntryKind::Remark(lane) => write!(f, "{lane} {text}"),
-            EntryKind::Sent {
-                frame: Some(frame),
-                from,
-                to,
-            } => write!(f, "{from} -> {to} [{frame}]: {text}"),
-            EntryKind::Sent { from, to, .. } => write!(f, "{from} -> {to} [not sent]: {text}"),
+            EntryKind::Sent { frame, from, to } => match frame {
+                Some(frame) => write!(f, "{from} -> {to} [{frame}]: {text}"),
+                None => write!(f, "{from} -> {to} [not sent]: {text}"),
+            },
             EntryKind::Delivered { frame, to } => write!(f, "{to} <- [{frame}]"),
             EntryKind::Dropped { frame } => write!(f, "[{frame}] is lost"),
             EntryKind::Fault { index } => write!(f, "FAULT {index}: {text}"),

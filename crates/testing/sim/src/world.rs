@@ -9,10 +9,10 @@
 //!
 //! If the stations form a [team](crate::team), the run ends when the team has finished its work.
 
-use std::fmt;
+use std::fmt::{self, Debug};
 
 use plurix_protocol::{ConnectionId, Span, Time, leader};
-use plurix_wire::frame;
+use plurix_wire::frame::{self, Message};
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use crate::Options;
@@ -52,13 +52,6 @@ pub(crate) enum Phase {
     Chaos,
     Liveness,
     Quiesce,
-}
-
-/// Encodes a message as a frame.
-pub(crate) fn encode(message: &impl frame::Message) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    frame::encode(message, &mut bytes).expect("the protocol bounds its messages");
-    bytes
 }
 
 /// Creates a clock with a random offset and a rate from the plan's range.
@@ -124,13 +117,12 @@ impl World {
         let member = |index| Member::new(seed, index, &plan, random_clock(&plan, &mut clock_rng));
         let members = (0..plan.stations).map(member).collect();
         let clock = random_clock(&plan, &mut clock_rng);
-        let conditions = plan.network.clone();
         Self {
             seed,
             mask: options.mask.clone(),
             now: Time(0),
             queue: EventQueue::new(),
-            network: Network::new(conditions, seed),
+            network: Network::new(plan.network.clone(), seed),
             server: Server::new(&plan, clock),
             members,
             team: Team::new(seed, &plan, &options.mask),
@@ -176,7 +168,7 @@ impl World {
     }
 
     /// Schedules the start of all processes and the first faults.
-    pub(crate) fn start_cluster(&mut self) {
+    fn start_cluster(&mut self) {
         self.queue.push(self.now, Event::StartLeader);
         for member in 0..self.members.len() {
             let span = self.rng.around(Span::from_millis(5));
@@ -196,7 +188,7 @@ impl World {
     }
 
     /// Processes the next event. Returns `false` if the queue is empty.
-    pub(crate) fn advance_time(&mut self) -> Result<bool> {
+    fn advance_time(&mut self) -> Result<bool> {
         while let Some((time, event)) = self.queue.pop() {
             if let Some(later) = self.deferred_until(time, &event) {
                 self.queue.push(later, event);
@@ -267,14 +259,10 @@ impl World {
         }
     }
 
-    pub(crate) fn send<M: frame::Message + fmt::Debug>(
-        &mut self,
-        connection: ConnectionId,
-        to: Side,
-        message: &M,
-    ) {
-        let text = format_args!("{message:?}");
-        self.send_frame(connection, to, encode(message), text);
+    pub(crate) fn send(&mut self, id: ConnectionId, to: Side, message: &(impl Message + Debug)) {
+        let mut bytes = Vec::new();
+        frame::encode(message, &mut bytes).expect("the protocol bounds its messages");
+        self.send_frame(id, to, bytes, format_args!("{message:?}"));
     }
 
     pub(crate) fn send_frame(
@@ -435,11 +423,13 @@ impl World {
                 return self.on_store_request(connection, store, &bytes);
             }
             (Side::Client, Endpoints::Shards(client, _)) => {
-                return self.on_shard_response(connection, client, &bytes);
+                return match client {
+                    Lane::Station(station) => self.on_store_response(connection, station, &bytes),
+                    Lane::Store(store) => self.on_copy_response(store, &bytes),
+                    _ => unreachable!("{client} sends no requests to stores"),
+                };
             }
-            (Side::Client, Endpoints::StoreReports(store)) => {
-                self.on_store_orders(store, &bytes)?
-            }
+            (Side::Client, Endpoints::StoreReports(at)) => self.on_store_orders(at, &bytes)?,
             (Side::Server, Endpoints::RogueClient) => {
                 return self.on_rogue_frame(connection, &bytes);
             }
@@ -511,9 +501,7 @@ impl World {
             Phase::Chaos => {}
             Phase::Liveness => {
                 let participants = (0..self.members.len()).filter(|it| self.mask.has_station(*it));
-                let done: Vec<_> = participants
-                    .map(|it| self.members[it].liveness_commits)
-                    .collect();
+                let done = Vec::from_iter(participants.map(|it| self.members[it].liveness_commits));
                 if done.iter().all(|done| *done >= LIVENESS_COMMITS) {
                     self.note("all stations have made progress");
                     self.phase = Phase::Quiesce;

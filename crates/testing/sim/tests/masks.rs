@@ -44,10 +44,8 @@ fn full_mask_does_not_change_the_run() {
 #[test]
 fn masking_faults_does_not_affect_the_remaining_faults() {
     let full_runs = (1..30).map(|seed| run(seed, &Options::default()));
-    let faulty: Vec<Report> = full_runs
-        .filter(|full| full.fault_count > 30)
-        .take(3)
-        .collect();
+    let faulty = full_runs.filter(|full| full.fault_count > 30);
+    let faulty: Vec<Report> = faulty.take(3).collect();
     assert_eq!(faulty.len(), 3, "too few seeds have enough faults");
     for full in faulty {
         let (even, odd): (Vec<u64>, Vec<u64>) = (0..full.fault_count).partition(|s| s % 2 == 0);
@@ -80,7 +78,7 @@ fn shrunk_run_is_smaller_and_fails_the_same_way() {
         .find(|report| report.failure.is_some() && report.stats.events > 300)
         .expect("the seed range is unbounded");
     let (seed, before) = (failed.seed, failed.clone());
-    let shrunk = shrink(failed, &options, &mut |progress| progress.runs < 60);
+    let shrunk = shrink(failed, &options, |runs| runs < 60);
     let again = Options {
         mask: shrunk.mask.clone(),
         ..options

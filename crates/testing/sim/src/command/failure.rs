@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use plurix_sim::{Options, Progress, Report, Target, record, shrink};
+use plurix_sim::{Mutant, Options, Report, Target, record, shrink};
 
 use super::now;
 use crate::RunArgs;
@@ -64,11 +64,8 @@ fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
     };
     let (seed, mask) = (report.seed, &report.mask);
     let mut command = format!("cargo xtask sim{target} --seed {seed}{mask}");
-    command.extend(
-        arguments
-            .mutant
-            .map(|it| format!(" --mutant {}", it.name())),
-    );
+    let mutant = arguments.mutant.map(Mutant::name);
+    command.extend(mutant.map(|name| format!(" --mutant {name}")));
     command.extend((options.commits > 0).then(|| format!(" --commits {}", options.commits)));
     command.extend(arguments.twice.then_some(" --twice"));
     command
@@ -89,6 +86,6 @@ fn size(report: &Report) -> String {
 fn shrink_within_limits(failed: Report, options: &Options) -> Report {
     eprintln!("Shrinking (at most {SHRINK_RUNS_MAX} runs and {SHRINK_TIME_MAX:?}).");
     let deadline = now() + SHRINK_TIME_MAX;
-    let mut should_continue = |it: &Progress| it.runs < SHRINK_RUNS_MAX && now() < deadline;
-    shrink(failed, options, &mut should_continue)
+    let should_continue = |runs| runs < SHRINK_RUNS_MAX && now() < deadline;
+    shrink(failed, options, should_continue)
 }

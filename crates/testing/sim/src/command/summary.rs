@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use plurix_sim::CoveragePoint::{CheckpointTaken, GenerationRaised};
 use plurix_sim::{CoveragePoint, RunStats, Target};
 
 pub(super) fn print(target: Target, stats: &RunStats) {
@@ -20,15 +21,9 @@ pub(super) fn print(target: Target, stats: &RunStats) {
     println!("  coverage (total hits):");
     let points = match target {
         Target::Cluster => CoveragePoint::CLUSTER.to_vec(),
-        Target::Team => [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat(),
-        Target::Threads => [CoveragePoint::THREADS, &[CoveragePoint::CheckpointTaken]].concat(),
-        Target::Servers => {
-            let others = [
-                CoveragePoint::CheckpointTaken,
-                CoveragePoint::GenerationRaised,
-            ];
-            [CoveragePoint::SERVERS, &others].concat()
-        }
+        Target::Team => [CoveragePoint::TEAM, &[CheckpointTaken]].concat(),
+        Target::Threads => [CoveragePoint::THREADS, &[CheckpointTaken]].concat(),
+        Target::Servers => [CoveragePoint::SERVERS, &[CheckpointTaken, GenerationRaised]].concat(),
     };
     for pair in points.chunks(2) {
         let cells = pair.iter().map(|point| {

@@ -53,7 +53,7 @@ impl Program for Bank {
             env.maybe_think(think);
             recorded.add(account(to), amount)?;
             if aborts {
-                return Err(recorded.abort("deliberate abort"));
+                return Err(recorded.tx.abort("deliberate abort"));
             }
             Ok(())
         })

@@ -34,9 +34,8 @@ fn words(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<[u64]>> {
 }
 
 fn word(words: Ptr<[u64]>, at: usize) -> Ptr<u64> {
-    words
-        .get(at * WORDS_PER_CACHE_LINE)
-        .expect("an index below COUNT")
+    let word = words.get(at * WORDS_PER_CACHE_LINE);
+    word.expect("an index below COUNT")
 }
 
 fn rounds(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<u64>> {

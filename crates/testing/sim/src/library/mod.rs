@@ -22,6 +22,8 @@ mod program;
 mod report;
 mod tasks;
 
+use std::time::Duration;
+
 use generator::{Generator, Gn};
 use plurix::platform::{SERVICE_PERIOD, Service};
 use plurix_protocol::{ConnectionId, Span};
@@ -99,8 +101,8 @@ impl Library {
         let is_same = at.number == self.attempt.at.number || self.attempt.reads.is_empty();
         require!(is_same, "the snapshot advanced to {at} after a read");
         self.session_oracle.on_begin(Incarnation(0), at)?;
-        self.session_oracle
-            .check_latest(at, self.latest_requested_at.unwrap_or(at))?;
+        let required = self.latest_requested_at.unwrap_or(at);
+        self.session_oracle.check_latest(at, required)?;
         (self.attempt.at, self.attempt.id) = (at, Some(id));
         Ok(())
     }
@@ -146,10 +148,10 @@ impl World {
         let chance = &mut self.rng;
         let mut options = plurix::Options::default();
         options.station = self.members[index].station_id.map(|number| number.0);
-        options.spin = std::time::Duration::ZERO;
-        options.freshness = std::time::Duration::from_micros(chance.pick(&[0, 100, 20_000]));
-        options.connect_timeout = std::time::Duration::from_millis(chance.pick(&[500, 60_000]));
-        options.log_full_timeout = std::time::Duration::from_millis(chance.pick(&[50, 30_000]));
+        options.spin = Duration::ZERO;
+        options.freshness = Duration::from_micros(chance.pick(&[0, 100, 20_000]));
+        options.connect_timeout = Duration::from_millis(chance.pick(&[500, 60_000]));
+        options.log_full_timeout = Duration::from_millis(chance.pick(&[50, 30_000]));
         options.token_after_conflicts = chance.pick(&[0, 1, 3, 8]);
         options.read_ahead = self.plan.station.read_ahead;
         let pages = self.plan.station.cache_pages_max as u64;
@@ -168,9 +170,7 @@ impl World {
     /// Runs the process until its next pause, and then applies its effects.
     pub(crate) fn resume_library(&mut self, index: usize) -> Result<()> {
         self.update_library_machine(index);
-        let Some(library) = &mut self.members[index].library else {
-            return Ok(());
-        };
+        let library = self.members[index].library.as_mut().expect("running");
         let pause = library.coroutine.resume();
         let ended = library.coroutine.is_done();
         self.apply_library_effects(index)?;
@@ -181,9 +181,7 @@ impl World {
             None => return Ok(()),
         };
         let due = self.now + Span(span.0.max(1));
-        let Some(library) = &mut self.members[index].library else {
-            return Ok(());
-        };
+        let library = self.members[index].library.as_mut().expect("running");
         library.wakes_on_input = wakes_on_input;
         library.token += 1;
         let wake = Timer::Wake(library.token);
@@ -292,13 +290,11 @@ impl World {
     /// Checks a transaction that finished successfully. If it wrote anything, `at` is its commit.
     fn on_transaction_done(&mut self, index: usize, at: CommitPoint) -> Result<()> {
         let member = &mut self.members[index];
-        let Some(library) = &mut member.library else {
-            return Ok(());
-        };
+        let library = member.library.as_mut().expect("running");
         if library.commit_requested {
             let attempt = std::mem::take(&mut library.attempt);
             library.session_oracle.on_commit(at);
-            self.oracles.on_library_commit_acknowledged(&attempt, at)?;
+            self.oracles.on_library_commit(&attempt, at)?;
             self.stats.acknowledged += 1;
             member.liveness_commits += u32::from(self.phase == Phase::Liveness);
             self.trace_finished(index, AttemptResult::Committed(at.number));
@@ -316,9 +312,7 @@ impl World {
     /// Checks a program's report against the oracles.
     fn check_report(&mut self, index: usize, report: Report) -> Result<()> {
         let answered_before = self.oracles.last_acknowledged;
-        let Some(library) = &mut self.members[index].library else {
-            return Ok(());
-        };
+        let library = self.members[index].library.as_mut().expect("running");
         if matches!(report, Report::Done(_) | Report::Aborted | Report::Unknown) {
             library.latest_requested_at = None;
         }

@@ -57,7 +57,7 @@ fn push(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<
         }
         env.maybe_think(think);
         if aborts {
-            return Err(recorded.abort("deliberate abort"));
+            return Err(recorded.tx.abort("deliberate abort"));
         }
         Ok(())
     })
@@ -65,10 +65,9 @@ fn push(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<
 
 /// Delivers the pending entries to a sink that is sometimes slow and sometimes fails.
 fn deliver(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<Delivery> {
-    let mut until_failure = if random.chance(10) {
-        random.below(4)
-    } else {
-        u64::MAX
+    let mut until_failure = match random.chance(10) {
+        true => random.below(4),
+        false => u64::MAX,
     };
     station.deliver(NAME, |entry| {
         if until_failure == 0 {
@@ -84,13 +83,10 @@ fn deliver(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Resu
 }
 
 fn report_delivery(env: &Env, entry: &Entry) {
-    let number = entry.number;
-    match value(&entry.content) {
+    let (number, content) = (entry.number, &entry.content);
+    match value(content) {
         Some(value) => env.report(Report::Delivered(number, value)),
-        None => env.report_violation(
-            ORACLE,
-            format!("entry {number} is corrupt: {:x?}", entry.content),
-        ),
+        None => env.report_violation(ORACLE, format!("entry {number} is corrupt: {content:x?}")),
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use plurix::{Commit, ErrorKind, Ptr, Result, Station, Transaction};
 
-use super::program::{Program, ProgramConfig, ProgramRandom};
+use super::program::{Program, ProgramRandom};
 use super::report::Env;
 
 const ORACLE: &str = "pipeline";
@@ -21,7 +21,7 @@ const WORDS_PER_CACHE_LINE: usize = 8;
 const BURST_MAX: u64 = 12;
 
 /// A program that submits transactions without waiting for their outcomes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pipeline {
     index: usize,
     submissions: Option<Submissions>,
@@ -154,11 +154,9 @@ impl Submissions {
     fn check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let count = station.transaction(|tx| Ok(tx.get(self.counts)?[0]))?;
         let committed = self.committed.load(Ordering::Relaxed);
-        if count < committed
-            || count > self.submitted
-            || !self.has_unknown_outcomes && count != committed
-        {
-            let submitted = self.submitted;
+        let submitted = self.submitted;
+        let has_extra_commits = !self.has_unknown_outcomes && count > committed;
+        if !(committed..=submitted).contains(&count) || has_extra_commits {
             let message =
                 format!("{committed} of {submitted} committed, but the heap counts {count}");
             env.report_violation(ORACLE, message);
@@ -174,11 +172,10 @@ impl Submissions {
 }
 
 impl Pipeline {
-    pub(super) fn new(start: &ProgramConfig) -> Self {
+    pub(super) fn new(index: usize) -> Self {
         Self {
-            index: start.index,
-            submissions: None,
-            commits: Vec::new(),
+            index,
+            ..Self::default()
         }
     }
 

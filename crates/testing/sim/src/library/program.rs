@@ -157,7 +157,7 @@ pub(super) fn run(machine: Machine, config: ProgramConfig) {
             index: config.index,
             participants: config.participants.clone(),
         }),
-        Kind::Pipeline => Box::new(pipeline::Pipeline::new(&config)),
+        Kind::Pipeline => Box::new(pipeline::Pipeline::new(config.index)),
         Kind::Collections => Box::new(collections::Collections),
     };
     let mut runner = Runner {

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use plurix::zerocopy::IntoBytes as _;
-use plurix::{Error, ErrorKind, Ptr, Result, Station, Transaction};
+use plurix::{ErrorKind, Ptr, Result, Station, Transaction};
 use plurix_protocol::Span;
 use plurix_wire::CommitId;
 
@@ -181,13 +181,8 @@ impl RecordedTx<'_, '_> {
     }
 
     fn wrote(&self, offset: u64, values: &[u64]) {
-        let bytes = values.iter().flat_map(|value| value.to_le_bytes());
-        self.machine.report(Report::Wrote(offset, bytes.collect()));
-    }
-
-    /// Returns the error that aborts the transaction.
-    pub(super) fn abort(&self, reason: &'static str) -> Error {
-        self.tx.abort(reason)
+        let bytes = values.as_bytes().to_vec();
+        self.machine.report(Report::Wrote(offset, bytes));
     }
 }
 

@@ -17,13 +17,11 @@ impl World {
             }
             Fault::SyncError => {
                 self.server.machine.fail_syncs(true);
-                self.disk_fails = true;
-                self.schedule_disk_repair();
+                self.fail_until_repair();
             }
             Fault::WriteError => {
                 self.server.machine.fail_writes(true);
-                self.disk_fails = true;
-                self.schedule_disk_repair();
+                self.fail_until_repair();
             }
             Fault::SlowSync => {
                 let timeout = self.plan.leader.failure_timeout;
@@ -53,7 +51,8 @@ impl World {
         self.queue.push(self.now + span, Event::RepairDisk);
     }
 
-    fn schedule_disk_repair(&mut self) {
+    fn fail_until_repair(&mut self) {
+        self.disk_fails = true;
         let span = self.rng.around(Span::from_millis(100));
         self.queue.push(self.now + span, Event::RepairDisk);
     }

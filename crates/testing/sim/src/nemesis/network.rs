@@ -2,7 +2,8 @@
 //! and lost commit requests and replies.
 
 use plurix_protocol::{ConnectionId, Span};
-use plurix_wire::message::{Request, StreamItem, ToLeader, ToStation};
+use plurix_wire::message::StreamItem::{Committed, Rejected};
+use plurix_wire::message::{Request, ToLeader, ToStation};
 
 use super::Fault;
 use crate::event_queue::Event;
@@ -36,17 +37,21 @@ impl World {
                 let span = self.rng.around(Span::from_millis(50));
                 self.network.delay_spike(self.now + span);
             }
-            _ => {
-                if let Some(connection) = self.random_link() {
-                    self.break_connection(connection);
-                }
-            }
+            _ => self.break_one_of(self.network.open_connections(Side::Client)),
         }
     }
 
     fn random_link(&mut self) -> Option<ConnectionId> {
         let open = self.network.open_connections(Side::Client);
         (!open.is_empty()).then(|| self.rng.pick(&open))
+    }
+
+    /// Breaks a random one of `connections`, if there are any.
+    pub(crate) fn break_one_of(&mut self, connections: Vec<ConnectionId>) {
+        if !connections.is_empty() {
+            let connection = self.rng.pick(&connections);
+            self.break_connection(connection);
+        }
     }
 
     /// Breaks a connection and drops its frames in flight. Each end detects this after its own
@@ -75,9 +80,8 @@ impl World {
         let means = [Span(timeout.0 / 4), timeout, Span(timeout.0 * 2)];
         let mean = self.rng.pick(&means);
         let until = self.now + self.rng.around(mean);
-        self.note(format_args!(
-            "{members:?} partitioned, {sides:?} receives nothing"
-        ));
+        let text = format_args!("{members:?} partitioned, {sides:?} receives nothing");
+        self.note(text);
         self.network.partition(self.now, members, sides, until);
         self.team.liveness.failure(until);
     }
@@ -103,9 +107,7 @@ impl World {
     /// Breaks the connection if `message` contains a commit reply and such a fault is armed, which
     /// forces the station to resend the commit under the same ID. Returns whether it did.
     pub(crate) fn drop_commit_reply(&mut self, id: ConnectionId, message: &ToStation) -> bool {
-        let is_reply =
-            matches!(message, ToStation::Batch(it) if it.items.iter().any(is_commit_reply));
-        if self.armed_faults.replies == 0 || !is_reply {
+        if self.armed_faults.replies == 0 || !is_commit_reply(message) {
             return false;
         }
         self.armed_faults.replies -= 1;
@@ -128,10 +130,8 @@ impl World {
     }
 }
 
-/// Returns whether `item` reports the outcome of a commit request.
-fn is_commit_reply(item: &StreamItem) -> bool {
-    matches!(
-        item,
-        StreamItem::Committed { .. } | StreamItem::Rejected { .. }
-    )
+/// Returns whether `message` reports the outcome of a commit request.
+fn is_commit_reply(message: &ToStation) -> bool {
+    let is_outcome = |item: &_| matches!(item, Committed { .. } | Rejected { .. });
+    matches!(message, ToStation::Batch(batch) if batch.items.iter().any(is_outcome))
 }

@@ -203,19 +203,15 @@ impl Network {
     }
 
     fn random(&mut self, endpoints: Endpoints) -> &mut Random {
-        let seed = self.seed;
-        match endpoints {
-            Endpoints::Session(member)
-            | Endpoints::TeamCheckpoint(member)
-            | Endpoints::Shards(Lane::Station(member), _)
-            | Endpoints::Team([member, _]) => {
-                let fresh = || Random::new(seed, RandomStream::Links(member));
-                self.randoms.entry(member).or_insert_with(fresh)
-            }
-            Endpoints::StoreReports(_) | Endpoints::Shards(..) | Endpoints::RogueClient => {
-                &mut self.random
-            }
-        }
+        let member = match endpoints {
+            Endpoints::Team([member, _]) => Some(member),
+            _ => endpoints.member(),
+        };
+        let Some(member) = member else {
+            return &mut self.random;
+        };
+        let fresh = || Random::new(self.seed, RandomStream::Links(member));
+        self.randoms.entry(member).or_insert_with(fresh)
     }
 
     fn delay(&mut self, now: Time, id: ConnectionId) -> Option<Span> {
@@ -455,10 +451,8 @@ impl Network {
         let is_open = |link: &Link| {
             link.open[side as usize] && link.endpoints.at(Side::Server) == Lane::Leader
         };
-        let links = self.links.iter();
-        links
-            .filter_map(|(id, link)| is_open(link).then_some(*id))
-            .collect()
+        let open = self.links.iter().filter(|(_, link)| is_open(link));
+        open.map(|(id, _)| *id).collect()
     }
 
     /// Returns whether any frame is in flight between the stations of a team.

@@ -27,11 +27,10 @@ struct End {
 
 impl End {
     fn new(rings: Rings) -> Self {
-        let (output, input) = (Vec::new(), Vec::new());
         let end = Self {
             rings,
-            output,
-            input,
+            output: Vec::new(),
+            input: Vec::new(),
             buffer: vec![0; PULL_BYTES],
         };
         assert!(end.try_sleep(), "a new ring has no input");

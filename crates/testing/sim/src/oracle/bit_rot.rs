@@ -17,7 +17,7 @@ use plurix_store::{OpenError, Recovered, ReplayError, UnreadablePage};
 use plurix_wire::wal_record::Record;
 use plurix_wire::{CheckpointId, PageBytes, PageNumber};
 
-use super::{Result, Violation, require};
+use super::{Result, fail, require};
 
 const ORACLE: &str = "bit rot";
 
@@ -69,8 +69,7 @@ pub(crate) fn check(
     let corrupt = match corrupt {
         Ok(loaded) => loaded,
         Err(StartError::Replay(ReplayError::Apply { .. })) => {
-            let message = format!("a corrupt record of {file} was replayed");
-            return Err(Violation::new(ORACLE, message));
+            fail!("a corrupt record of {file} was replayed")
         }
         Err(error) => {
             require!(

@@ -9,7 +9,7 @@ use plurix_store::{CheckpointError, RecoveryBase, StoredPages};
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use super::{CommitPoint, Model, Result, Violation, require};
+use super::{CommitPoint, Model, Result, fail, require};
 
 const ORACLE: &str = "checkpoints";
 
@@ -17,8 +17,7 @@ const ORACLE: &str = "checkpoints";
 pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Result<()> {
     if !has_bit_rot && let Some(skipped) = base.skipped.first() {
         let (id, reason) = (skipped.checkpoint, &skipped.reason);
-        let message = format!("recovery skipped {id:?} on a healthy disk: {reason}");
-        return Err(Violation::new(ORACLE, message));
+        fail!("recovery skipped {id:?} on a healthy disk: {reason}");
     }
     Ok(())
 }
@@ -50,9 +49,9 @@ pub(crate) fn check_contents(
 /// Checks that a checkpoint failed only because the disk was full, or because a disk fault is
 /// active (`may_fail`).
 pub(crate) fn check_failure(error: &CheckpointError, may_fail: bool) -> Result<()> {
-    let is_full = matches!(error, CheckpointError::NoSpace { .. });
+    let is_expected = may_fail || matches!(error, CheckpointError::NoSpace { .. });
     require!(
-        is_full || may_fail,
+        is_expected,
         "a checkpoint failed on a healthy disk: {error}"
     );
     Ok(())

@@ -17,12 +17,7 @@ const ORACLE: &str = "convergence";
 type Heap<'a> = &'a dyn Fn(PageNumber) -> Option<Arc<PageBytes>>;
 
 /// Checks the leader's heap against the log.
-pub(crate) fn check_leader(
-    model: &Model,
-    leader: &Leader,
-    heap: Heap<'_>,
-    pages: u64,
-) -> Result<()> {
+pub(crate) fn check_leader(model: &Model, leader: &Leader, heap: Heap, pages: u64) -> Result<()> {
     let at = CommitPoint::new(leader.generation(), leader.last_commit());
     let logged = model.newest();
     require!(at == logged, "the leader is at {at}, the log at {logged}");
@@ -32,12 +27,9 @@ pub(crate) fn check_leader(
         "{owned:?} is still owned by a station long after the last checkpoint was due"
     );
     for page in (0..pages as u32).map(PageNumber) {
-        let expected = model.page(page, model.newest());
         let found = heap(page).unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
-        require!(
-            *found == *expected,
-            "the leader's page {page} differs from the log's"
-        );
+        let is_same = *found == *model.page(page, logged);
+        require!(is_same, "the leader's page {page} differs from the log's");
     }
     Ok(())
 }
@@ -45,7 +37,7 @@ pub(crate) fn check_leader(
 /// Checks the memory of a station, whose last transaction began at `snapshot`, against the leader.
 pub(crate) fn check_station(
     leader: &Leader,
-    heap: Heap<'_>,
+    heap: Heap,
     memory: &HeapMemory,
     held: usize,
     snapshot: CommitNumber,

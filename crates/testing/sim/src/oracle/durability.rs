@@ -31,6 +31,17 @@ pub(crate) enum Termination {
     PowerFailure,
 }
 
+impl Termination {
+    /// Returns how many of `written` records must survive, or `None` if only synced records must.
+    fn survivors(self, written: u64) -> Option<u64> {
+        match self {
+            Self::Graceful => Some(written),
+            Self::Killed { writing } => Some(written.saturating_sub(writing.into())),
+            Self::PowerFailure => None,
+        }
+    }
+}
+
 /// Tracks which log records must survive a failure.
 #[derive(Debug, Default)]
 pub(crate) struct Durability {
@@ -69,9 +80,8 @@ impl Durability {
 
     /// Records the log position at which a checkpoint begins.
     pub(crate) fn on_checkpoint_begin(&mut self, id: CheckpointId) {
-        let timeline = self.abandoned_timelines.len();
-        self.checkpoint_positions
-            .insert(id, (timeline, self.appended.len()));
+        let position = (self.abandoned_timelines.len(), self.appended.len());
+        self.checkpoint_positions.insert(id, position);
     }
 
     /// Returns the records that checkpoint `id` covers.
@@ -128,22 +138,15 @@ impl Durability {
     ) -> Result<CommitNumber> {
         let latest = model.newest();
         let number = records.last().map_or(CommitNumber(0), |r| r.stamp.number);
-        let min_required = match termination {
-            Termination::Graceful | Termination::Killed { writing: false } => latest.number,
-            Termination::Killed { writing: true } => {
-                CommitNumber(latest.number.0.saturating_sub(1))
-            }
-            Termination::PowerFailure => self.synced,
-        };
+        let survivors = termination.survivors(latest.number.0);
+        let min_required = survivors.map_or(self.synced, CommitNumber);
         require!(
             (min_required..=latest.number).contains(&number),
             "the log ends at {number} after {termination:?}; it must hold {min_required} \
              and was written up to {latest}"
         );
         // A clean-shutdown record at the end of the log proves that nothing is missing.
-        let is_clean = records
-            .last()
-            .is_some_and(|r| r.body == Body::CleanShutdown);
+        let is_clean = records.last().map(|it| &it.body) == Some(&Body::CleanShutdown);
         let complete = number == latest.number && is_clean;
         let needs_new_generation = termination == Termination::PowerFailure
             && mode == policy::Durability::Memory
@@ -168,13 +171,9 @@ impl Durability {
             );
             found += 1;
         }
-        let min_required = match termination {
-            Termination::Graceful | Termination::Killed { writing: false } => self.appended.len(),
-            Termination::Killed { writing: true } => self.appended.len().saturating_sub(1),
-            Termination::PowerFailure => 0,
-        };
+        let survivors = termination.survivors(self.appended.len() as u64);
         require!(
-            found >= min_required,
+            found as u64 >= survivors.unwrap_or(0),
             "the log has {found} records after {termination:?}, but {} were appended",
             self.appended.len()
         );
@@ -185,10 +184,8 @@ impl Durability {
 
 /// Returns whether the leader appends this kind of record. The store writes the others itself.
 fn is_leader_record(record: &Record) -> bool {
-    !matches!(
-        record.body,
-        Body::Term | Body::Generation | Body::CleanShutdown
-    )
+    let body = &record.body;
+    !matches!(body, Body::Term | Body::Generation | Body::CleanShutdown)
 }
 
 #[cfg(test)]

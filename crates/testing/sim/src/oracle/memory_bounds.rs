@@ -26,16 +26,15 @@ pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<()> {
     // bytes, and one version per page.
     let commit = 2 * plan.disk.commit_bytes_max + SLACK_BYTES;
     let limit = commit.max(settings.version_store_bytes_max as u64);
+    let bytes = leader.version_store_bytes() as u64;
     require!(
-        leader.version_store_bytes() as u64 <= limit,
-        "the version store holds {} bytes, but the limit is {limit}",
-        leader.version_store_bytes()
+        bytes <= limit,
+        "the version store holds {bytes} bytes, but the limit is {limit}"
     );
+    let (count, limit) = (leader.max_outcome_count(), settings.outcomes_max);
     require!(
-        leader.max_outcome_count() <= settings.outcomes_max,
-        "{} commit outcomes are retained for a station, but the limit is {}",
-        leader.max_outcome_count(),
-        settings.outcomes_max
+        count <= limit,
+        "{count} commit outcomes are retained for a station, but the limit is {limit}"
     );
     check_backlogs(&leader.status(Time(0)), settings)
 }
@@ -52,17 +51,14 @@ fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<()> {
         + pages * SLACK_BYTES
         + largest_item;
     for station in &status.stations {
+        let (id, bytes, held) = (station.station, station.backlog_bytes, station.pages);
         require!(
-            station.backlog_bytes <= limit,
-            "{} bytes are queued for station {}, but the limit is {limit}",
-            station.backlog_bytes,
-            station.station
+            bytes <= limit,
+            "{bytes} bytes are queued for station {id}, but the limit is {limit}"
         );
         require!(
-            station.pages <= pages,
-            "station {} holds {} pages, but the heap has only {pages}",
-            station.station,
-            station.pages
+            held <= pages,
+            "station {id} holds {held} pages, but the heap has only {pages}"
         );
     }
     Ok(())
@@ -103,10 +99,8 @@ pub(crate) fn check_cache(
 ) -> Result<()> {
     let pages = station.pages_held() + station.pages_queued();
     let fetched = present.saturating_sub(at_begin.present);
-    let limit = settings
-        .cache_pages_max
-        .max(at_begin.pages)
-        .saturating_add(fetched + 2 * settings.read_ahead as usize + 1);
+    let base = settings.cache_pages_max.max(at_begin.pages);
+    let limit = base.saturating_add(fetched + 2 * settings.read_ahead as usize + 1);
     require!(
         pages <= limit,
         "a station has {pages} pages ({fetched} fetched by its transaction), but the limit is \
@@ -132,21 +126,19 @@ pub(crate) fn check_station(
         pages <= 2 * heap,
         "a station has {pages} pages, but the heap has only {heap}"
     );
+    let (dirty, limit) = (station.dirty_pages(), station.dirty_pages_max());
     require!(
-        station.dirty_pages() <= station.dirty_pages_max(),
-        "a station retains {} dirty pages, but the limit is {}",
-        station.dirty_pages(),
-        station.dirty_pages_max()
+        dirty <= limit,
+        "a station retains {dirty} dirty pages, but the limit is {limit}"
     );
     let version_store = leader.version_store_bytes_max as u64;
     let whole = pages * MERGED_BYTES_MAX + version_store;
     let merged = (2 * whole).max(settings.queue_bytes_max as u64);
     let group = leader.backlog_bytes_max as u64 + whole;
+    let (bytes, limit) = (station.queued_bytes() as u64, merged + group);
     require!(
-        station.queued_bytes() as u64 <= merged + group,
-        "a station with {pages} pages queues {} bytes, but the limit is {}",
-        station.queued_bytes(),
-        merged + group
+        bytes <= limit,
+        "a station with {pages} pages queues {bytes} bytes, but the limit is {limit}"
     );
     Ok(())
 }

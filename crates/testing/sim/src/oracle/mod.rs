@@ -56,7 +56,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use plurix_wire::wal_record::Record;
-use plurix_wire::{CheckpointId, CommitId, CommitNumber, Durability, Generation, Incarnation};
+use plurix_wire::{CommitId, CommitNumber, Durability, Generation, Incarnation};
 
 use durability::Termination;
 
@@ -84,15 +84,22 @@ impl Violation {
     }
 }
 
+/// Returns a violation attributed to the module's `ORACLE`.
+macro_rules! fail {
+    ($($what:tt)+) => {
+        return Err($crate::oracle::Violation::new(ORACLE, format_args!($($what)+)))
+    };
+}
+
 /// Returns a violation attributed to the module's `ORACLE` unless the condition holds.
 macro_rules! require {
     ($condition:expr, $($what:tt)+) => {
         if !$condition {
-            return Err($crate::oracle::Violation::new(ORACLE, format_args!($($what)+)));
+            $crate::oracle::fail!($($what)+);
         }
     };
 }
-pub(crate) use require;
+pub(crate) use {fail, require};
 
 /// Returns the offset of the first byte in which two pages differ.
 pub(crate) fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
@@ -151,16 +158,12 @@ impl Oracles {
         self.rolled_back_incarnations.contains(&incarnation)
     }
 
-    /// Returns the record of an attempt that `incarnation` begins now, at snapshot `at`.
-    pub(crate) fn begin_attempt(
-        &self,
-        at: CommitPoint,
-        incarnation: Option<Incarnation>,
-    ) -> Attempt {
+    /// Returns the record of an attempt that the incarnation `by` begins now, at snapshot `at`.
+    pub(crate) fn begin_attempt(&self, at: CommitPoint, by: Option<Incarnation>) -> Attempt {
         Attempt {
             at,
             acknowledged_before: self.last_acknowledged,
-            is_rolled_back: incarnation.is_some_and(|it| self.is_rolled_back(it)),
+            is_rolled_back: by.is_some_and(|it| self.is_rolled_back(it)),
             ..Attempt::default()
         }
     }
@@ -195,18 +198,6 @@ impl Oracles {
         Ok(())
     }
 
-    /// Records that the heap was rolled back to checkpoint `id` at commit `to`, and continues in
-    /// `generation`.
-    pub(crate) fn on_rollback(
-        &mut self,
-        id: CheckpointId,
-        to: CommitPoint,
-        generation: Generation,
-    ) {
-        self.durability.on_rollback(id, to.number);
-        self.model.roll_back(generation, to);
-    }
-
     /// Discards the commits of a failed incarnation from `first` on.
     pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
         self.model.undo(incarnation, first);
@@ -215,30 +206,20 @@ impl Oracles {
     }
 
     /// Checks a commit that was acknowledged to a program.
-    pub(crate) fn on_commit_acknowledged(
-        &mut self,
-        attempt: &Attempt,
-        at: CommitPoint,
-    ) -> Result<()> {
-        if attempt.is_rolled_back {
-            return Ok(());
+    pub(crate) fn on_acknowledged(&mut self, attempt: &Attempt, at: CommitPoint) -> Result<()> {
+        if !attempt.is_rolled_back {
+            self.unless_black_box_only(serializability::check_commit(&self.model, attempt, at))?;
+            self.last_acknowledged = self.last_acknowledged.max(at);
         }
-        self.unless_black_box_only(serializability::check_commit(&self.model, attempt, at))?;
-        self.last_acknowledged = self.last_acknowledged.max(at);
         Ok(())
     }
 
     /// Checks an acknowledged commit that may also have changed the library's own data in the heap.
-    pub(crate) fn on_library_commit_acknowledged(
-        &mut self,
-        attempt: &Attempt,
-        at: CommitPoint,
-    ) -> Result<()> {
-        if attempt.is_rolled_back {
-            return Ok(());
+    pub(crate) fn on_library_commit(&mut self, attempt: &Attempt, at: CommitPoint) -> Result<()> {
+        if !attempt.is_rolled_back {
+            serializability::check_serial_position(&self.model, attempt, at)?;
+            self.last_acknowledged = self.last_acknowledged.max(at);
         }
-        serializability::check_serial_position(&self.model, attempt, at)?;
-        self.last_acknowledged = self.last_acknowledged.max(at);
         Ok(())
     }
 

@@ -31,6 +31,13 @@ impl CommitPoint {
     pub const fn new(generation: Generation, number: CommitNumber) -> Self {
         Self { generation, number }
     }
+
+    pub(super) fn previous(self) -> Self {
+        Self::new(
+            self.generation,
+            CommitNumber(self.number.0.saturating_sub(1)),
+        )
+    }
 }
 
 impl std::fmt::Display for CommitPoint {
@@ -43,6 +50,9 @@ type CacheLine = [u8; CACHE_LINE_BYTES];
 
 /// A version of a cache line: the commit that wrote it, and its contents.
 type Version = (CommitPoint, CacheLine);
+
+/// For each generation, its ancestors and the last commit of each that it sees.
+type Ancestry = BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>;
 
 /// A commit in the log.
 #[derive(Debug)]
@@ -61,8 +71,7 @@ pub struct Model {
     cache_lines: BTreeMap<CacheLineNumber, Vec<Version>>,
     /// The commit IDs on the current timeline.
     ids: BTreeMap<CommitId, CommitNumber>,
-    /// For each generation, its ancestors and the last commit of each that it sees.
-    ancestry: BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>,
+    ancestry: Ancestry,
     newest: CommitPoint,
     /// Pages of an incomplete team checkpoint.
     staged: StagedTeamCheckpoint,
@@ -89,11 +98,8 @@ impl Model {
     /// Returns the commit with the number `at.number` on the timeline of `at.generation`.
     #[must_use]
     pub fn commit(&self, at: CommitPoint) -> Option<&LoggedCommit> {
-        let ancestors = self
-            .ancestry
-            .get(&at.generation)
-            .into_iter()
-            .flat_map(BTreeMap::keys);
+        let ancestors = self.ancestry.get(&at.generation);
+        let ancestors = ancestors.into_iter().flat_map(BTreeMap::keys);
         let generations = ancestors.chain([&at.generation]).rev();
         generations
             .map(|generation| CommitPoint::new(*generation, at.number))
@@ -242,11 +248,7 @@ impl Model {
     /// Returns the last commit before `at` that wrote `line`, or zero if there is none.
     #[must_use]
     pub fn last_writer(&self, line: CacheLineNumber, at: CommitPoint) -> CommitNumber {
-        let before = CommitPoint {
-            number: CommitNumber(at.number.0.saturating_sub(1)),
-            ..at
-        };
-        let version = self.version(line, before);
+        let version = self.version(line, at.previous());
         version.map_or(CommitNumber(0), |(written, _)| written.number)
     }
 
@@ -286,11 +288,7 @@ impl Model {
     }
 }
 
-fn sees(
-    ancestry: &BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>,
-    generation: Generation,
-    written: CommitPoint,
-) -> bool {
+fn sees(ancestry: &Ancestry, generation: Generation, written: CommitPoint) -> bool {
     if written.generation == generation {
         return true;
     }
@@ -331,15 +329,8 @@ mod tests {
         assert_eq!(model.number_of(id(3)), None);
         model.roll_back(Generation(3), at(0, 3));
         model.append(at(3, 4), id(4), write(8));
-        for (point, value) in [
-            (at(0, 4), 4),
-            (at(1, 2), 2),
-            (at(1, 3), 9),
-            (at(3, 3), 3),
-            (at(3, 4), 8),
-        ] {
-            assert_eq!(model.byte(60, point), value, "{point}");
-        }
+        let points = [at(0, 4), at(1, 2), at(1, 3), at(3, 3), at(3, 4)];
+        assert_eq!(points.map(|point| model.byte(60, point)), [4, 2, 9, 3, 8]);
         let numbers = [3, 4, 9].map(|n| model.number_of(id(n)).map(|number| number.0));
         assert_eq!(numbers, [Some(3), Some(4), None]);
         model.truncate_after(CommitNumber(3));

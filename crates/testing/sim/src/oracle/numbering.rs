@@ -25,18 +25,13 @@ pub fn check_order(model: &Model, record: &Record) -> Result<()> {
         Body::Commit { id, .. } => {
             require!(is_next, "commit {at} follows {latest}");
             let earlier = model.number_of(*id);
-            require!(
-                earlier.is_none(),
-                "{id} commits twice, at {earlier:?} and {}",
-                at.number
-            );
+            let (is_new, number) = (earlier.is_none(), at.number);
+            require!(is_new, "{id} commits twice, at {earlier:?} and {number}");
         }
         Body::Generation => {
             let is_raised = at.generation > latest.generation && at.number <= latest.number;
-            require!(
-                at == latest || is_raised,
-                "a generation begins at {at} after {latest}"
-            );
+            let is_valid = at == latest || is_raised;
+            require!(is_valid, "a generation begins at {at} after {latest}");
         }
         Body::TeamCheckpoint { .. } => require!(is_next, "team checkpoint {at} follows {latest}"),
         // A retained commit keeps its data at the station, so its record has no write set and is
@@ -99,12 +94,8 @@ impl Numbering {
         self.live_members.clear();
         for record in records {
             match &record.body {
-                Body::Joined(member) => {
-                    self.live_members.insert(member.incarnation, member.station);
-                }
-                Body::Left(incarnation) => {
-                    self.live_members.remove(incarnation);
-                }
+                Body::Joined(it) => _ = self.live_members.insert(it.incarnation, it.station),
+                Body::Left(incarnation) => _ = self.live_members.remove(incarnation),
                 _ => {}
             }
         }
@@ -114,10 +105,8 @@ impl Numbering {
     pub fn on_append(&mut self, model: &Model, record: &Record) -> Result<()> {
         check_order(model, record)?;
         let (term, number, current) = (record.stamp.term, record.stamp.number, self.term);
-        require!(
-            term == current,
-            "a record of {term} was appended in {current}"
-        );
+        let is_current = term == current;
+        require!(is_current, "a record of {term} was appended in {current}");
         match &record.body {
             Body::Commit { id, writes, .. } => {
                 let is_rejected = self.rejected.contains(id);

@@ -8,7 +8,7 @@ use std::ops::Range;
 use plurix_memory::HeapMemory;
 use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, PageNumber};
 
-use super::{Attempt, CommitPoint, Model, Result, require};
+use super::{Attempt, CommitPoint, Model, Result, fail, require};
 
 const ORACLE: &str = "opacity";
 const LINE: u64 = CACHE_LINE_BYTES as u64;
@@ -20,11 +20,11 @@ pub fn check_read(model: &Model, attempt: &Attempt, range: Range<u64>, seen: &[u
     }
     let mut line = None;
     for (offset, byte) in range.zip(seen) {
+        if offset.is_multiple_of(LINE) {
+            line = None;
+        }
         let (number, within) = (CacheLineNumber(offset / LINE), (offset % LINE) as usize);
-        let (_, bytes) = *line
-            .filter(|(before, _)| *before == number)
-            .get_or_insert_with(|| (number, model.cache_line(number, attempt.at)));
-        line = Some((number, bytes));
+        let bytes = line.get_or_insert_with(|| model.cache_line(number, attempt.at));
         let own = attempt.writes.get(&offset).copied();
         let expected = own.unwrap_or(bytes[within]);
         require!(
@@ -43,12 +43,9 @@ pub(crate) fn check_memory(model: &Model, memory: &HeapMemory, at: CommitPoint) 
     for page in memory.present_pages() {
         let expected = model.page(page, at);
         let found = memory.page_bytes(page).expect("present");
-        let differs = super::first_difference(&found[..], &expected[..]);
-        require!(
-            differs.is_none(),
-            "page {page} differs from the log's at {at}, first at byte {}",
-            differs.unwrap_or_default()
-        );
+        if let Some(byte) = super::first_difference(&found[..], &expected[..]) {
+            fail!("page {page} differs from the log's at {at}, first at byte {byte}");
+        }
     }
     Ok(())
 }

@@ -7,7 +7,7 @@
 //!
 //! Source: the guarantees in the documentation of `plurix::outbox`.
 
-use super::{Result, require};
+use super::{Result, fail, require};
 
 const ORACLE: &str = "outbox";
 
@@ -38,12 +38,9 @@ impl Outbox {
     /// delivered.
     pub(crate) fn check_complete(&self, pushed: &[u64]) -> Result<()> {
         let (delivered, count) = (self.0.len(), pushed.len());
-        let differs = self.0.iter().zip(pushed).position(|(a, b)| a != b);
-        require!(
-            differs.is_none(),
-            "entry {} was delivered and then rolled back",
-            differs.unwrap_or(0) + 1
-        );
+        if let Some(index) = self.0.iter().zip(pushed).position(|(a, b)| a != b) {
+            fail!("entry {} was delivered and then rolled back", index + 1);
+        }
         require!(
             delivered == count,
             "{delivered} entries were delivered, but {count} were pushed"

@@ -11,7 +11,7 @@ use plurix_store::simulated::SimulatedDisk;
 use plurix_wire::wal_record::Record;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
-use super::{Result, Violation, require};
+use super::{Result, fail, require};
 
 const ORACLE: &str = "replica";
 
@@ -32,10 +32,8 @@ impl Replica {
         let base = store.base().clone();
         let stored = store.stored_pages();
         let pages = stored.pages().into_iter();
-        let checkpoint_pages: Option<BTreeMap<_, _>> = pages
-            .map(|page| Some((page, stored.read(page).ok()??)))
-            .collect();
-        let checkpoint_pages = checkpoint_pages?;
+        let pages = pages.map(|page| Some((page, stored.read(page).ok()??)));
+        let checkpoint_pages = pages.collect::<Option<BTreeMap<_, _>>>()?;
         let mut leader = Leader::new(settings);
         let started = base.checkpoint.as_ref();
         let numbers = checkpoint_pages.keys().copied();
@@ -63,8 +61,7 @@ impl Replica {
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> Result<()> {
         if let Some(error) = &self.replay_error {
-            let message = format!("a replica cannot replay the log: {error}");
-            return Err(Violation::new(ORACLE, message));
+            fail!("a replica cannot replay the log: {error}");
         }
         let (number, latest) = (self.leader.last_commit(), primary.leader().last_commit());
         require!(

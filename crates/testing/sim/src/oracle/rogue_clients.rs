@@ -63,11 +63,8 @@ pub(crate) fn expected_join_reply(
     }
     let others = before.stations.len() - usize::from(holder.is_some());
     let ended = holder.map(|holder| Incarnation(holder.incarnation));
-    if others >= stations_max as usize {
-        (Reply::Full, ended)
-    } else {
-        (Reply::Welcome, ended)
-    }
+    let is_full = others >= stations_max as usize;
+    (if is_full { Reply::Full } else { Reply::Welcome }, ended)
 }
 
 /// Checks the leader's reply.

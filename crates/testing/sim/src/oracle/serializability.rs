@@ -6,7 +6,7 @@
 //! and Wing, "Linearizability", TOPLAS 1990. The commit numbers fix the order, so one pass over the
 //! reads suffices.
 
-use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, CommitNumber};
+use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber};
 
 use super::{Attempt, CommitPoint, Model, Result, require};
 
@@ -57,10 +57,7 @@ pub fn check_serial_position(model: &Model, attempt: &Attempt, at: CommitPoint) 
 
 /// Checks that every logged byte that the program did not write has its previous value.
 fn check_no_extra_writes(model: &Model, attempt: &Attempt, at: CommitPoint) -> Result<()> {
-    let before = CommitPoint {
-        number: CommitNumber(at.number.0 - 1),
-        ..at
-    };
+    let before = at.previous();
     let logged = model.commit(at).into_iter();
     for section in logged.flat_map(|logged| logged.writes.sections()) {
         for extent in section.extents() {
@@ -110,10 +107,8 @@ mod tests {
     #[test]
     fn detects_real_time_order_violation() {
         let model = model(&[(0, 1), (64, 2), (128, 3)]);
-        let late = Attempt {
-            acknowledged_before: at(0, 3),
-            ..attempt()
-        };
+        let mut late = attempt();
+        late.acknowledged_before = at(0, 3);
         assert_violation(check_commit(&model, &late, at(0, 3)), "began after");
     }
 
@@ -130,10 +125,8 @@ mod tests {
         let wrong = model(&[(0, 1), (64, 2), (128, 4)]);
         assert_violation(check_commit(&wrong, &attempt(), at(0, 3)), "wrote 3");
         let right = model(&[(0, 1), (64, 2), (128, 3)]);
-        let less = Attempt {
-            writes: (128..132).map(|offset| (offset, 3)).collect(),
-            ..attempt()
-        };
+        let mut less = attempt();
+        less.writes.retain(|offset, _| *offset < 132);
         assert_violation(check_commit(&right, &less, at(0, 3)), "did not write");
     }
 }

@@ -15,9 +15,8 @@ use std::ops::Range;
 
 use plurix_protocol::leader::{self, CheckpointSettings};
 use plurix_protocol::{Span, station};
-use plurix_wire::{
-    CheckpointStrategy, Coherence, Compression, Durability, PAGE_BYTES, StationCheckpoints,
-};
+use plurix_wire::CheckpointStrategy::{Blocking, Log, NonBlocking};
+use plurix_wire::{Coherence, Compression, Durability, PAGE_BYTES, StationCheckpoints};
 
 use crate::Target;
 use crate::library;
@@ -113,13 +112,6 @@ pub(crate) struct DiskPlan {
     pub(crate) preloads: bool,
 }
 
-impl DiskPlan {
-    /// Returns the smallest segment size that fits the largest commit.
-    fn segment_bytes_min(&self) -> u64 {
-        segment_bytes(self.commit_bytes_max, 1)
-    }
-}
-
 /// Returns a segment size that fits `commits` commits of the maximum size.
 fn segment_bytes(commit_bytes_max: u64, commits: u64) -> u64 {
     let min_bytes = (commit_bytes_max + 1024) * 16 / 15;
@@ -196,7 +188,6 @@ impl Plan {
     /// Enables invalidate mode in some seeds. Committed data then stays at the stations, and a
     /// station failure can roll the heap back to a checkpoint.
     fn draw_coherence(&mut self, random: &mut Random) {
-        use CheckpointStrategy::{Blocking, NonBlocking};
         let strategy = random.pick(&[Blocking, NonBlocking]);
         let interval = Span::from_micros(random.log_uniform(1_000..200_000));
         // Avoid invalidate mode with many scripted stations. A station that keeps losing conflicts
@@ -363,14 +354,8 @@ impl Plan {
 
     /// Draws the checkpoint settings, from their own random stream.
     fn draw_checkpoints(&mut self, random: &mut Random) {
-        use plurix_wire::CheckpointStrategy::{Blocking, Log, NonBlocking};
-        let strategy = random.pick(&[
-            None,
-            Some(Blocking),
-            Some(NonBlocking),
-            Some(NonBlocking),
-            Some(Log),
-        ]);
+        let non_blocking = Some(NonBlocking);
+        let strategy = random.pick(&[None, Some(Blocking), non_blocking, non_blocking, Some(Log)]);
         self.leader.checkpoint = strategy.map(|strategy| CheckpointSettings {
             strategy,
             interval: Span::from_micros(random.log_uniform(1_000..200_000)),
@@ -382,12 +367,8 @@ impl Plan {
         self.disk.job_us = range_around(random.pick(&[10, 100, 2000]));
         self.disk.pages_per_iteration = random.pick(&[1, 3, 100]);
         self.disk.checkpoints_kept = random.pick(&[2, 3, 4]);
-        self.disk.compression = random.pick(&[
-            Compression::None,
-            Compression::None,
-            Compression::Lz4,
-            Compression::Zstd,
-        ]);
+        let none = Compression::None;
+        self.disk.compression = random.pick(&[none, none, Compression::Lz4, Compression::Zstd]);
         self.leader.redo_bytes_max = random.pick(&[0, 500, 5_000, usize::MAX, usize::MAX]);
         self.disk.preloads = random.chance(20);
     }

@@ -110,12 +110,9 @@ fn false_suspicion(plan: &mut Plan, random: &mut Random) {
     if random.chance(50) {
         plan.faults.clear();
     }
-    let unresponsive = [
-        Fault::FreezeStation,
-        Fault::PartitionLeader,
-        Fault::BlackHole,
-    ];
-    for fault in [Fault::FreezeStation, random.pick(&unresponsive)] {
+    use Fault::{BlackHole, FreezeStation, PartitionLeader};
+    let unresponsive = [FreezeStation, PartitionLeader, BlackHole];
+    for fault in [FreezeStation, random.pick(&unresponsive)] {
         plan.set_fault(fault, Span(timeout.0 * random.within(1..4) / 2));
     }
 }
@@ -141,8 +138,7 @@ fn resent_commit(plan: &mut Plan, random: &mut Random) {
 /// Makes process kills and power failures frequent enough to interrupt checkpoints. The unsynced
 /// writes of a killed process survive, unless power fails before the next process starts.
 fn torn_checkpoint(plan: &mut Plan, random: &mut Random) {
-    let checkpoint = checkpoints(plan);
-    checkpoint.interval = Span::from_micros(random.log_uniform(500..8_000));
+    checkpoints(plan).interval = Span::from_micros(random.log_uniform(500..8_000));
     plan.disk.job_us = random.pick(&[5..20, 50..200]);
     plan.faults.clear();
     let mean = Span::from_millis(random.within(10..40));
@@ -158,7 +154,7 @@ fn checkpoint_fallback(plan: &mut Plan, random: &mut Random) {
     checkpoint.interval = Span::from_millis(random.within(20..60));
     checkpoint.changed_bytes = u64::MAX;
     plan.leader.resident_pages_max = usize::MAX;
-    plan.disk.segment_bytes = plan.disk.segment_bytes_min();
+    plan.disk.segment_bytes = super::segment_bytes(plan.disk.commit_bytes_max, 1);
     plan.disk.checkpoints_kept = 2;
     plan.disk.job_us = random.pick(&[5..20, 50..200]);
     plan.network.delay_us = 10..50;

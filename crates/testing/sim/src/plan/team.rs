@@ -207,24 +207,14 @@ impl SnoopPlan {
 }
 
 fn draw_region(index: u64, random: &mut Random) -> Region {
+    use Consistency::{Sequential, Weak};
+    use Placement::{Block, Cyclic, FirstTouch};
+    let first = PageNumber((index * REGION_STRIDE + random.below(4)) as u32);
     Region {
-        range: PageRange::new(
-            PageNumber((index * REGION_STRIDE + random.below(4)) as u32),
-            random.within(1..13) as u32,
-        ),
-        consistency: random.pick(&[
-            Consistency::Weak,
-            Consistency::Sequential,
-            Consistency::Sequential,
-        ]),
+        range: PageRange::new(first, random.within(1..13) as u32),
+        consistency: random.pick(&[Weak, Sequential, Sequential]),
         block_pages: random.pick(&[1, 1, 2, 4]),
-        placement: random.pick(&[
-            Placement::FirstTouch,
-            Placement::FirstTouch,
-            Placement::Block,
-            Placement::Cyclic(1),
-            Placement::Cyclic(3),
-        ]),
+        placement: random.pick(&[FirstTouch, FirstTouch, Block, Cyclic(1), Cyclic(3)]),
     }
 }
 

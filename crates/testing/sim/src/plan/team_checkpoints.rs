@@ -6,7 +6,7 @@ use std::ops::Range;
 use plurix_protocol::Span;
 use plurix_protocol::leader::CheckpointSettings;
 use plurix_protocol::team::BufferLimits;
-use plurix_wire::CheckpointStrategy;
+use plurix_wire::CheckpointStrategy::{Log, NonBlocking};
 use plurix_wire::message::PageRange;
 
 use super::Plan;
@@ -73,11 +73,7 @@ impl Plan {
         // resumes from a checkpoint after that interval.
         let barriers = self.team.intervals + random.pick(&[0, 2, 6]);
         self.leader.checkpoint = random.chance(75).then(|| CheckpointSettings {
-            strategy: random.pick(&[
-                CheckpointStrategy::NonBlocking,
-                CheckpointStrategy::NonBlocking,
-                CheckpointStrategy::Log,
-            ]),
+            strategy: random.pick(&[NonBlocking, NonBlocking, Log]),
             interval: Span::from_micros(random.log_uniform(50..50_000)),
             changed_bytes: random.pick(&[4096, 1 << 20]),
         });
@@ -86,14 +82,10 @@ impl Plan {
         self.disk.pages_per_iteration = random.pick(&[1, 4, 100]);
         self.disk.segment_bytes = random.pick(&[64 << 10, 1 << 20]);
         self.network.delay_us = random.pick(&[1..5, 5..100, 50..2_000]);
-        let trigger = |random: &mut Random| {
-            (
-                random.log_uniform(1..150),
-                random.pick(scenario.fault_kinds()),
-            )
-        };
         let count = random.pick(scenario.trigger_counts());
-        let mut triggers: Vec<_> = (0..count).map(|_| trigger(random)).collect();
+        let kinds = scenario.fault_kinds();
+        let trigger = |_| (random.log_uniform(1..150), random.pick(kinds));
+        let mut triggers: Vec<_> = (0..count).map(trigger).collect();
         triggers.sort_by_key(|(messages, _)| *messages);
         self.team.checkpoints = TeamCheckpointPlan {
             phase_ends: (0..barriers).map(|_| random.chance(ends_percent)).collect(),
@@ -101,10 +93,8 @@ impl Plan {
             pages_per_batch: random.pick(&[1, 2, 64]),
             collect_us: random.pick(&[1..5, 10..200, 100..3_000]),
             is_blocking: random.chance(25),
-            buffer: None,
-            published: Vec::new(),
-            late_shards: 0,
             triggers,
+            ..TeamCheckpointPlan::default()
         };
         let count = random.pick(&[0, 1, 2, 4]);
         let timed_fault = |_| {
@@ -169,9 +159,7 @@ impl CheckpointScenario {
             Self::PowerFailure => {
                 (plan.disk.job_us, plan.disk.pages_per_iteration) = (2_000..20_000, 4);
                 checkpoints.is_blocking = false;
-                checkpoints
-                    .phase_ends
-                    .resize(4 + checkpoints.phase_ends.len(), true);
+                checkpoints.phase_ends.extend([true; 4]);
             }
         }
         (checkpoints.request_percent, checkpoints.pages_per_batch) = (100, 64);

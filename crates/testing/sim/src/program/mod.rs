@@ -24,7 +24,7 @@ use plurix_wire::{CommitId, PageNumber};
 use crate::event_queue::Timer;
 use crate::oracle::blackbox::Outcome as Seen;
 use crate::oracle::{
-    Attempt, CommitPoint, Result, Violation, bank, memory_bounds, opacity, require,
+    Attempt, CommitPoint, Result, Violation, bank, fail, memory_bounds, opacity, require,
 };
 use crate::station_driver::Role;
 use crate::stats::CoveragePoint;
@@ -132,11 +132,10 @@ impl World {
     /// restarted.
     fn abandon_commit(&mut self, index: usize) -> Result<()> {
         self.abandon_transaction(index);
-        if let Some(process) = &mut self.members[index].process {
-            process.station.abandon_transaction(&mut process.memory);
-            process.program.run_state = ProgramState::Idle;
-            self.note_at(Lane::Station(index), "abandons its commit");
-        }
+        let process = self.members[index].process.as_mut().expect("running");
+        process.station.abandon_transaction(&mut process.memory);
+        process.program.run_state = ProgramState::Idle;
+        self.note_at(Lane::Station(index), "abandons its commit");
         self.stop_member(index)
     }
 
@@ -149,9 +148,7 @@ impl World {
             return self.stop_member(index);
         }
         let percent = self.plan.workload.latest_percent;
-        let Some(process) = &mut member.process else {
-            return Ok(());
-        };
+        let process = member.process.as_mut().expect("running");
         // In invalidate mode, the version store lacks the data that stations retain, so a retry
         // must begin at the latest snapshot to see recent changes.
         let is_retry = process.program.tries > 0 && self.plan.is_invalidate_mode();
@@ -172,9 +169,7 @@ impl World {
     /// Returns `true` if it has arrived.
     fn poll_latest(&mut self, index: usize) -> Result<bool> {
         let member = &mut self.members[index];
-        let Some(process) = &mut member.process else {
-            return Ok(false);
-        };
+        let process = member.process.as_mut().expect("running");
         if process.station.state() != State::Active {
             process.program.run_state = ProgramState::Idle;
             process.program.min_snapshot = None;
@@ -202,9 +197,7 @@ impl World {
         self.evict_and_prefetch(index);
         let audit = self.audit_rng.chance(self.plan.audit_percent);
         let member = &mut self.members[index];
-        let Some(process) = &mut member.process else {
-            return Ok(());
-        };
+        let process = member.process.as_mut().expect("running");
         let held_before = process.station.pages_held() + process.station.pages_queued();
         let Some(number) = process.station.begin(&mut process.memory) else {
             self.wake_after(index, Span::from_millis(1));
@@ -219,16 +212,16 @@ impl World {
         let at = CommitPoint::new(process.generation, number);
         let incarnation = process.station.incarnation();
         if let Some(incarnation) = incarnation {
-            self.oracles
-                .unless_black_box_only(process.session_tracker.on_begin(incarnation, at))?;
+            let verdict = process.session_tracker.on_begin(incarnation, at);
+            self.oracles.unless_black_box_only(verdict)?;
         }
         let min_snapshot = process.program.min_snapshot.take();
         if let (Some(history), Some(incarnation)) = (&mut self.history, incarnation) {
             history.on_begin(index, incarnation.0, self.now, at, min_snapshot.is_some());
         }
         if let Some(required) = min_snapshot {
-            self.oracles
-                .unless_black_box_only(process.session_tracker.check_latest(at, required))?;
+            let verdict = process.session_tracker.check_latest(at, required);
+            self.oracles.unless_black_box_only(verdict)?;
         }
         let attempt = self.oracles.begin_attempt(at, incarnation);
         if audit && !attempt.is_rolled_back {
@@ -267,9 +260,8 @@ impl World {
     /// Randomly evicts and prefetches pages between transactions.
     fn evict_and_prefetch(&mut self, index: usize) {
         let member = &mut self.members[index];
-        let (Some(process), workload) = (&mut member.process, &self.plan.workload) else {
-            return;
-        };
+        let process = member.process.as_mut().expect("running");
+        let workload = &self.plan.workload;
         if member.random.chance(workload.evict_percent) {
             let random = &mut member.random;
             let present: Vec<PageNumber> = process.memory.present_pages().collect();
@@ -317,9 +309,7 @@ impl World {
 
     fn run_step(&mut self, index: usize) -> Result<()> {
         let oracles = &self.oracles;
-        let Some(process) = &mut self.members[index].process else {
-            return Ok(());
-        };
+        let process = self.members[index].process.as_mut().expect("running");
         let program = &process.program;
         let Some(step) = program.script.steps.get(program.next).cloned() else {
             self.finish_script(index);
@@ -360,9 +350,7 @@ impl World {
 
     /// Ends the script, and requests a commit if it wrote anything.
     fn finish_script(&mut self, index: usize) {
-        let Some(process) = &mut self.members[index].process else {
-            return;
-        };
+        let process = self.members[index].process.as_mut().expect("running");
         if process.program.script.abort {
             self.stats.aborts += 1;
             return self.abort_attempt(index, AttemptResult::Aborted);
@@ -390,10 +378,9 @@ impl World {
 
     fn abort_attempt(&mut self, index: usize, result: AttemptResult) {
         self.record_outcome(index, Seen::Aborted);
-        if let Some(process) = &mut self.members[index].process {
-            process.station.abort(&mut process.memory);
-            self.end_attempt(index, result, MIN_TRANSACTION_TIME);
-        }
+        let process = self.members[index].process.as_mut().expect("running");
+        process.station.abort(&mut process.memory);
+        self.end_attempt(index, result, MIN_TRANSACTION_TIME);
     }
 
     /// Records the outcome of the running transaction in the history, unless it is already
@@ -407,29 +394,26 @@ impl World {
     /// Ends the current attempt and schedules the next one after at least `min_pause`.
     fn end_attempt(&mut self, index: usize, result: AttemptResult, min_pause: Span) {
         let member = &mut self.members[index];
-        if let Some(process) = &mut member.process {
-            process.program.run_state = ProgramState::Idle;
-            let idle = member.random.micros(self.plan.workload.idle_us.clone());
-            let pause = member.random.micros(self.plan.workload.backoff_us.clone());
-            let backoff = Span(pause.0 * u64::from(process.program.tries));
-            self.trace_finished(index, result);
-            self.wake_after(index, backoff.max(min_pause).max(idle));
-        }
+        let process = member.process.as_mut().expect("running");
+        process.program.run_state = ProgramState::Idle;
+        let idle = member.random.micros(self.plan.workload.idle_us.clone());
+        let pause = member.random.micros(self.plan.workload.backoff_us.clone());
+        let backoff = Span(pause.0 * u64::from(process.program.tries));
+        self.trace_finished(index, result);
+        self.wake_after(index, backoff.max(min_pause).max(idle));
     }
 
     /// Handles the acknowledgment of a commit.
     fn on_committed(&mut self, index: usize, attempt: &Attempt, at: CommitPoint) -> Result<()> {
         let member = &mut self.members[index];
         member.liveness_commits += u32::from(self.phase == Phase::Liveness);
-        let Some(process) = &mut member.process else {
-            return Ok(());
-        };
+        let process = member.process.as_mut().expect("running");
         process.program.tries = 0;
         if process.program.resent_after_logging {
             self.stats.cover(CoveragePoint::RetryAnsweredFromOutcomes);
         }
         process.session_tracker.on_commit(at);
-        self.oracles.on_commit_acknowledged(attempt, at)?;
+        self.oracles.on_acknowledged(attempt, at)?;
         self.stats.acknowledged += 1;
         if member.random.chance(self.plan.durable_percent) {
             let (number, known) = (at.number, process.station.request_durable(at.number));
@@ -443,9 +427,7 @@ impl World {
 
     fn handle_commit_result(&mut self, index: usize) -> Result<()> {
         let audit = self.audit_rng.chance(self.plan.audit_percent);
-        let Some(process) = &mut self.members[index].process else {
-            return Ok(());
-        };
+        let process = self.members[index].process.as_mut().expect("running");
         let outcome = process.station.finish_commit(&mut process.memory);
         let seen = match outcome {
             Outcome::Committed(_) => Seen::Committed,
@@ -453,9 +435,7 @@ impl World {
             Outcome::Unknown => Seen::Unknown,
         };
         self.record_outcome(index, seen);
-        let Some(process) = &mut self.members[index].process else {
-            return Ok(());
-        };
+        let process = self.members[index].process.as_mut().expect("running");
         let attempt = std::mem::take(&mut process.program.attempt);
         let generation = process.generation;
         let result = match outcome {
@@ -475,8 +455,7 @@ impl World {
                         AttemptResult::LogFull
                     }
                     CommitRejection::PredecessorRejected => {
-                        let message = "a commit without a predecessor got PredecessorRejected";
-                        return Err(Violation::new(ORACLE, message));
+                        fail!("a commit without a predecessor got PredecessorRejected")
                     }
                 }
             }

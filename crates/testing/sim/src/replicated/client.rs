@@ -97,18 +97,15 @@ impl Client {
     fn hello(&self) -> ToLeader {
         match self.incarnation {
             Some(tag) => ToLeader::Resume(Resume {
-                process: 0,
                 incarnation: tag.incarnation,
                 generation: tag.generation,
                 through: self.through,
-                pages: Vec::new(),
+                ..Resume::default()
             }),
             None => ToLeader::Join(Join {
-                process: 0,
-                station: None,
-                observer: false,
                 generation: self.generation,
                 last_seen: self.through,
+                ..Join::default()
             }),
         }
     }
@@ -120,14 +117,11 @@ impl Client {
             Pending::Write(value) => {
                 let (page, offset) = slot_of(index);
                 Request::Commit(Commit {
-                    sent: None,
                     sequence: CommitSequence(self.sequence),
                     acknowledged: CommitSequence(self.sequence - 1),
                     snapshot: self.through,
-                    follows: None,
-                    dirty: Vec::new(),
-                    reads: Vec::new(),
                     writes: WriteSet::single(page, offset, &value.to_le_bytes()),
+                    ..Commit::default()
                 })
             }
             Pending::Latest(..) => Request::Latest,
@@ -188,9 +182,8 @@ impl World {
         });
         (client.has_session, client.since) = (false, self.now);
         let hello = client.hello();
-        let is_partitioned = client
-            .unreachable_server
-            .is_some_and(|(it, until)| it == server && self.now < until);
+        let partition = client.unreachable_server;
+        let is_partitioned = partition.is_some_and(|(it, until)| it == server && self.now < until);
         if self.hosts[server].core.is_none() || is_partitioned {
             self.clients[index].connection = None;
             return;
@@ -290,7 +283,7 @@ impl World {
                 (StreamItem::Page(page), Pending::Page(writer, min_value))
                     if page.page == slot_of(writer).0 =>
                 {
-                    self.check_read(index, page, writer, min_value)?;
+                    self.check_read(index, writer, value(page, writer), min_value)?;
                 }
                 _ => {}
             }
@@ -299,27 +292,19 @@ impl World {
     }
 
     /// Completes a read, and checks that it observes every write acknowledged before it began.
-    fn check_read(
-        &mut self,
-        index: usize,
-        page: &FetchedPage,
-        writer: usize,
-        min: u64,
-    ) -> Result<()> {
+    fn check_read(&mut self, index: usize, writer: usize, found: u64, min: u64) -> Result<()> {
         let client = &mut self.clients[index];
         client.pending = Pending::Nothing;
         client.completed_operations += 1;
         let tag = client.incarnation;
         self.stats.read_only += 1;
-        let found = value(page, writer);
-        self.note(format_args!(
-            "client {index} reads {found} from client {writer}"
-        ));
+        let text = format_args!("client {index} reads {found} from client {writer}");
+        self.note(text);
         require!(
             found >= min,
             "stale read: client {index} reads {found} after client {writer} wrote {min}"
         );
-        let pages = vec![page.page.into()];
+        let pages = vec![slot_of(writer).0.into()];
         if let Some(tag) = tag {
             self.send(index, ToLeader::Request(tag, Request::Evict { pages }));
         }

@@ -127,9 +127,8 @@ impl World {
             }
             return;
         };
-        self.note(format_args!(
-            "membership change for server {server}, joins: {joins}"
-        ));
+        let text = format_args!("membership change for server {server}, joins: {joins}");
+        self.note(text);
         self.hosts[server].is_removed = !joins;
         if let Some(core) = &mut self.hosts[leader].core {
             core.change_servers(super::address(server), joins);
@@ -140,19 +139,17 @@ impl World {
     fn partition(&mut self, victim: usize) {
         // In runs with only network faults, a partition lasts long enough that some clients use a
         // new leader while others still use the old one.
-        let mean_ms = if self.network_faults_only {
-            3_000
-        } else {
-            1_200
+        let mean_ms = match self.network_faults_only {
+            true => 3_000,
+            false => 1_200,
         };
         let span = self.rng.around(Span::from_millis(mean_ms));
         let until = self.now + span;
         let choices = [[true, true], [true, true], [true, false], [false, true]];
         let directions = self.rng.pick(&choices);
         let percent = self.rng.pick(&[100, 100, 60]);
-        self.note(format_args!(
-            "server {victim} is partitioned for {span:?}, {directions:?}"
-        ));
+        let text = format_args!("server {victim} is partitioned for {span:?}, {directions:?}");
+        self.note(text);
         for client in 0..self.clients.len() {
             // Also partition some clients, so that they move to another server instead of waiting.
             if self.rng.chance(50) {

@@ -3,20 +3,23 @@
 use std::hash::BuildHasher as _;
 
 use plurix_protocol::leader::{self, CheckpointSettings};
-use plurix_protocol::replication::{self, Settings as ReplicaSettings};
+use plurix_protocol::replication::{self, Event as ReplicaEvent, Settings as ReplicaSettings};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_server::core::{CheckpointProgress, Core, Output, ReplicaConfig};
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
 use plurix_store::{BootId, Options, Store};
+use plurix_wire::CheckpointStrategy::{Log, NonBlocking};
 use plurix_wire::message::ToLeader;
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::server_membership::HardState;
 use plurix_wire::wal_record::{Body, Record};
-use plurix_wire::{CheckpointStrategy, Durability, PAGE_BYTES, ServerId};
+use plurix_wire::{Durability, PAGE_BYTES, ServerId};
 use rustc_hash::FxBuildHasher;
 
-use super::{ClientEvent, Event, ORACLE, PAGES, ServerEvent, World, address, violation};
-use crate::oracle::{Result, require};
+use super::{
+    ClientEvent, Connection, Event, ORACLE, PAGES, ServerEvent, World, address, violation,
+};
+use crate::oracle::{Result, fail, require};
 use crate::random::Random;
 use crate::server::CLUSTER;
 use crate::stats::CoveragePoint;
@@ -83,12 +86,7 @@ impl Host {
 pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
     let durability = random.pick(&[Durability::Memory, Durability::Memory, Durability::Durable]);
     let heap_bytes = u64::from(PAGES + 13) * PAGE_BYTES as u64;
-    let strategy = random.pick(&[
-        None,
-        Some(CheckpointStrategy::NonBlocking),
-        Some(CheckpointStrategy::Log),
-        Some(CheckpointStrategy::Log),
-    ]);
+    let strategy = random.pick(&[None, Some(NonBlocking), Some(Log), Some(Log)]);
     let interval = Span::from_millis(random.within(5..400));
     let mut settings = leader::Settings::new(heap_bytes, durability);
     settings.checkpoint = strategy.map(|strategy| CheckpointSettings {
@@ -180,9 +178,8 @@ impl World {
 
     /// Kills a server's process and schedules a restart. A power failure also loses unsynced data.
     pub(super) fn stop_server(&mut self, index: usize, loses_power: bool) {
-        self.note(format_args!(
-            "server {index} ends, loses power: {loses_power}"
-        ));
+        let text = format_args!("server {index} ends, loses power: {loses_power}");
+        self.note(text);
         self.stats.leader_exits += 1;
         let host = &mut self.hosts[index];
         let was_alive = host.core.take().is_some();
@@ -234,11 +231,7 @@ impl World {
     }
 
     /// Delivers a replication event to a server.
-    pub(super) fn on_replication_event(
-        &mut self,
-        index: usize,
-        event: replication::Event,
-    ) -> Result<()> {
+    pub(super) fn on_replica_event(&mut self, index: usize, event: ReplicaEvent) -> Result<()> {
         let host = &mut self.hosts[index];
         let now = host.local_time(self.now);
         if let Some(core) = &mut host.core {
@@ -249,12 +242,8 @@ impl World {
 
     /// Delivers a client's message to a server, which closes the connection unless it is the
     /// leader.
-    pub(super) fn on_request(
-        &mut self,
-        index: usize,
-        id: ConnectionId,
-        message: ToLeader,
-    ) -> Result<()> {
+    pub(super) fn on_request(&mut self, from: Connection, message: ToLeader) -> Result<()> {
+        let (index, id) = (from.server, from.id);
         let host = &mut self.hosts[index];
         let now = host.local_time(self.now);
         match &mut host.core {
@@ -377,11 +366,11 @@ impl World {
                     self.note(format_args!("server {index} restarts its core"));
                     let records = self.hosts[index].log.len();
                     self.restart(index)?;
-                    self.stats
-                        .cover(match self.hosts[index].log.len() < records {
-                            true => CoveragePoint::LogTruncated,
-                            false => CoveragePoint::Deposed,
-                        });
+                    let is_truncated = self.hosts[index].log.len() < records;
+                    self.stats.cover(match is_truncated {
+                        true => CoveragePoint::LogTruncated,
+                        false => CoveragePoint::Deposed,
+                    });
                     return Ok(false);
                 }
                 Output::FetchSnapshot(from) => {
@@ -389,9 +378,7 @@ impl World {
                     return Ok(false);
                 }
                 Output::RollBack | Output::CommitsDiscarded { .. } => {
-                    return Err(violation(
-                        "replicated servers never roll back or lose retained commits",
-                    ));
+                    fail!("replicated servers never roll back or lose retained commits");
                 }
                 Output::CheckpointStarted { .. }
                 | Output::SendStatus { .. }
@@ -412,7 +399,7 @@ impl World {
         for other in 0..self.hosts.len() {
             if other != index && self.open_link(index, other).is_some() {
                 let event = self.connected_event(other);
-                self.on_replication_event(index, event)?;
+                self.on_replica_event(index, event)?;
             }
         }
         Ok(())
@@ -431,9 +418,8 @@ impl World {
 
     /// Transfers a snapshot from the server `from` to a server that is too far behind.
     fn install_snapshot(&mut self, index: usize, from: ServerId) -> Result<()> {
-        self.note(format_args!(
-            "server {index} installs a snapshot from {from}"
-        ));
+        let text = format_args!("server {index} installs a snapshot from {from}");
+        self.note(text);
         self.stats.cover(CoveragePoint::SnapshotTransferred);
         let from = self.hosts.iter().position(|host| host.id() == from);
         let from =
@@ -464,11 +450,8 @@ impl World {
         let is_leader = self.hosts[index].is_leader();
         if is_leader {
             let writer = *self.term_writers.entry(record.stamp.term).or_insert(index);
-            require!(
-                writer == index,
-                "servers {writer} and {index} both write in {}",
-                record.stamp.term
-            );
+            let (is_sole, term) = (writer == index, record.stamp.term);
+            require!(is_sole, "servers {writer} and {index} both write in {term}");
             self.stats.commits += u64::from(matches!(record.body, Body::Commit { .. }));
         }
         self.hosts[index].log.push(FxBuildHasher.hash_one(record));

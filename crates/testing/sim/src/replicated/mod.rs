@@ -270,17 +270,17 @@ impl World {
                     server,
                     process_exited,
                 };
-                self.on_replication_event(host, event)
+                self.on_replica_event(host, event)
             }
             ServerEvent::Message(from, link, message)
                 if self.open_link(from, host) == Some(link) =>
             {
                 self.note(format_args!("{from} -> {host}: {}", summarize(&message)));
                 let server = self.hosts[from].id();
-                self.on_replication_event(host, replication::Event::Message(server, *message))
+                self.on_replica_event(host, replication::Event::Message(server, *message))
             }
             ServerEvent::Request(connection, message) if connection.process_id == current => {
-                self.on_request(host, connection.id, *message)
+                self.on_request(connection, *message)
             }
             _ => Ok(()),
         }
@@ -310,7 +310,7 @@ impl World {
         link.is_open = true;
         for (at, other) in [(one, other), (other, one)] {
             let event = self.connected_event(other);
-            self.on_replication_event(at, event)?;
+            self.on_replica_event(at, event)?;
         }
         Ok(())
     }

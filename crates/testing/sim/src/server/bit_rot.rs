@@ -215,9 +215,8 @@ fn redundant_files(machine: &Machine, store: &Store<SimulatedDisk>) -> BTreeSet<
     let latest = store.checkpoints().last();
     let needed = latest.into_iter().flat_map(|latest| &latest.files);
     let exclusive = needed.filter(|file| users.get(&file.0) == Some(&1));
-    let mut redundant: BTreeSet<String> = exclusive
-        .map(|file| format!("images/{:010}.image", file.0))
-        .collect();
+    let names = exclusive.map(|file| format!("images/{:010}.image", file.0));
+    let mut redundant: BTreeSet<String> = names.collect();
     let has_first_segment = machine.bytes("log/0000000000000001.log").is_some();
     let has_no_fallback = store.checkpoints().len() < 2 && !has_first_segment;
     // A checkpoint that a rollback created has no fallback, because the older checkpoints are on a

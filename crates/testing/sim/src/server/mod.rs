@@ -32,7 +32,7 @@ use crate::nemesis::Slowdown;
 use crate::network::Side;
 use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
-use crate::oracle::{Result, Violation, memory_bounds, require};
+use crate::oracle::{Result, Violation, fail, memory_bounds, require};
 use crate::plan::Plan;
 use crate::stats::CoveragePoint;
 use crate::trace::{EntryKind, Lane};
@@ -116,10 +116,8 @@ impl Process {
 
     /// Checks that replaying the log reproduces `pages` of the heap.
     pub(crate) fn compare_replica(&self, pages: impl Iterator<Item = PageNumber>) -> Result<()> {
-        match &self.replica {
-            Some(replica) => replica.check(&self.core, pages),
-            None => Ok(()),
-        }
+        let replica = self.replica.as_ref();
+        replica.map_or(Ok(()), |replica| replica.check(&self.core, pages))
     }
 }
 
@@ -173,15 +171,13 @@ impl Server {
     }
 
     fn reboot(&mut self) {
-        let count = u64::from_le_bytes(self.options.boot.0[..8].try_into().expect("eight bytes"));
+        let count = u128::from_le_bytes(self.options.boot.0);
         self.options.boot = boot_id(count + 1);
     }
 }
 
-fn boot_id(count: u64) -> BootId {
-    let mut id = [0; 16];
-    id[..8].copy_from_slice(&count.to_le_bytes());
-    BootId(id)
+fn boot_id(count: u128) -> BootId {
+    BootId(count.to_le_bytes())
 }
 
 fn violation(message: impl std::fmt::Display) -> Violation {
@@ -284,9 +280,8 @@ impl World {
 
     /// Requests a graceful shutdown of the leader.
     pub(crate) fn stop_leader(&mut self) -> Result<()> {
-        let connection = ConnectionId(u64::MAX);
-        let message = ToLeader::Shutdown;
-        self.dispatch_to_leader(leader::Event::Message(connection, message))
+        let shutdown = leader::Event::Message(ConnectionId(u64::MAX), ToLeader::Shutdown);
+        self.dispatch_to_leader(shutdown)
     }
 
     /// Passes an event to the leader and executes the resulting commands.
@@ -372,7 +367,7 @@ impl World {
             return Ok(None);
         };
         let done = action(&mut process.core, now);
-        let synced = last_durable_commit(&process.core, self.plan.is_invalidate_mode());
+        let synced = last_durable_commit(&process.core, &self.plan);
         self.oracles.durability.on_sync(synced);
         match done {
             Ok(done) => Ok(Some(done)),
@@ -543,8 +538,6 @@ impl World {
                 self.send(connection, Side::Client, &message);
             }
         }
-        Err(violation(
-            "livelock: the leader keeps sending batches without time advancing",
-        ))
+        fail!("livelock: the leader keeps sending batches without time advancing")
     }
 }

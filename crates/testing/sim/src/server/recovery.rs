@@ -12,6 +12,7 @@ use super::violation;
 use crate::oracle::Result;
 use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
+use crate::plan::Plan;
 use crate::stats::CoveragePoint;
 use crate::trace::{EntryKind, Lane};
 use crate::world::World;
@@ -67,7 +68,7 @@ impl World {
         };
         self.server.last_termination = Termination::Killed { writing: false };
         self.oracles.numbering.on_term_begin(term)?;
-        let synced = last_durable_commit(&core, is_invalidate_mode);
+        let synced = last_durable_commit(&core, &self.plan);
         self.oracles.durability.on_sync(synced);
         if self.plan.disk.preloads {
             core.start_preloading();
@@ -77,30 +78,23 @@ impl World {
                 replica.on_append(record);
             }
         }
-        if recovered.torn.is_some() {
-            self.stats.cover(CoveragePoint::TornLog);
-        }
-        if generation.is_some() {
-            self.stats.cover(CoveragePoint::GenerationRaised);
-        }
+        let stats = &mut self.stats;
+        stats.cover_if(recovered.torn.is_some(), CoveragePoint::TornLog);
+        stats.cover_if(generation.is_some(), CoveragePoint::GenerationRaised);
         let (number, count) = (core.leader().last_commit(), recovered.records);
         let torn = recovered.torn.map(|torn| torn.offset);
-        self.record(
-            EntryKind::Started(Lane::Leader),
-            format_args!(": {term} at {number} of {generation:?}, {count} records, torn {torn:?}"),
-        );
+        let text =
+            format_args!(": {term} at {number} of {generation:?}, {count} records, torn {torn:?}");
+        self.record(EntryKind::Started(Lane::Leader), text);
         Ok(Some((core, replica)))
     }
 }
 
 /// Returns the last commit that cannot be lost. In invalidate mode the log contains no data, so
 /// only checkpoints count.
-pub(super) fn last_durable_commit(
-    core: &Core<SimulatedDisk>,
-    is_invalidate_mode: bool,
-) -> CommitNumber {
+pub(super) fn last_durable_commit(core: &Core<SimulatedDisk>, plan: &Plan) -> CommitNumber {
     let latest = core.store().checkpoints().last();
-    match is_invalidate_mode {
+    match plan.is_invalidate_mode() {
         true => latest.map_or(CommitNumber(0), |latest| latest.stamp.number),
         false => core.store().synced(),
     }

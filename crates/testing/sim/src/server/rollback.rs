@@ -38,10 +38,8 @@ impl World {
     /// running, and depends on those commits until it is notified.
     pub(super) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
         self.stats.cover(CoveragePoint::UnobservedCommitsLost);
-        self.note_at(
-            Lane::Leader,
-            format_args!("{incarnation} failed and its commits from {first} on are lost"),
-        );
+        let text = format_args!("{incarnation} failed and its commits from {first} on are lost");
+        self.note_at(Lane::Leader, text);
         self.oracles.on_commits_lost(incarnation, first);
         for member in &mut self.members {
             if let Some(process) = &mut member.process
@@ -126,7 +124,9 @@ impl World {
         let generation =
             generation.ok_or_else(|| violation("no new generation after a rollback"))?;
         let position = CommitPoint::new(base.stamp.generation, base.stamp.number);
-        self.oracles.on_rollback(base.id, position, generation);
+        let oracles = &mut self.oracles;
+        oracles.durability.on_rollback(base.id, position.number);
+        oracles.model.roll_back(generation, position);
         self.server.restored = base.id;
         self.stats.cover(CoveragePoint::HeapRolledBack);
         Ok(())

@@ -39,12 +39,10 @@ impl World {
             }
             other => self.note_at(Lane::Leader, format_args!("logs {other:?}")),
         }
-        match &record.body {
-            Body::TeamCheckpoint { state, .. } => {
-                self.on_manifest_logged(record.stamp.number, state)
-            }
-            _ => Ok(()),
+        if let Body::TeamCheckpoint { state, .. } = &record.body {
+            self.on_manifest_logged(record.stamp.number, state)?;
         }
+        Ok(())
     }
 
     /// Starts a log sync if commits are waiting for one, or at random in memory mode.
@@ -137,10 +135,8 @@ impl World {
     fn check_sync_failure_is_permanent(&mut self) -> Result<()> {
         self.server.machine.fail_syncs(false);
         if let Some(process) = &mut self.server.process {
-            require!(
-                process.core.sync().is_err(),
-                "a sync succeeds after one has failed"
-            );
+            let fails = process.core.sync().is_err();
+            require!(fails, "a sync succeeds after one has failed");
         }
         self.server.machine.fail_syncs(self.disk_fails);
         Ok(())

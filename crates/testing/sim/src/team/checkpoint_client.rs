@@ -3,6 +3,7 @@
 //! time spent in socket calls is not modeled.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 
 use plurix_protocol::team::{
     BarrierKind, CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
@@ -18,7 +19,6 @@ use plurix_wire::message::team_checkpoint::{
 use plurix_wire::message::{PageRange, ToStation};
 use plurix_wire::{CommitNumber, HostId, Rank, frame};
 
-use super::Station;
 use super::checkpoints::TEAM;
 use super::message_logging::phase_of;
 use super::oracle::checkpoints::{ORACLE, RestorePoint};
@@ -27,7 +27,7 @@ use super::snoop::digest;
 use crate::event_queue::{Event, Timer};
 use crate::nemesis::Fault;
 use crate::network::{Endpoints, Side};
-use crate::oracle::Violation;
+use crate::oracle::{Result, fail};
 use crate::plan::TeamPlan;
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
@@ -108,11 +108,8 @@ impl World {
         if plan.phase_ends.get(interval) != Some(&true) {
             return BarrierKind::WithinPhase;
         }
-        let is_requested = self
-            .team
-            .checkpoints
-            .request_random
-            .chance(plan.request_percent);
+        let random = &mut self.team.checkpoints.request_random;
+        let is_requested = random.chance(plan.request_percent);
         let chain = &mut self.checkpointing(station).chain;
         chain.barrier_kind(interval as u64 + 1, is_requested)
     }
@@ -133,9 +130,8 @@ impl World {
     ) {
         let local = &mut self.team.epoch.stations[station].checkpointing;
         local.started = self.now;
-        local
-            .requests
-            .push_back(local.chain.begin(barrier, sync_state));
+        let request = local.chain.begin(barrier, sync_state);
+        local.requests.push_back(request);
         let phase = local.chain.phase() as usize;
         local.last_barrier = Some((barrier, phase));
         let id = (self.team.epoch.start.epoch, barrier.ordinal);
@@ -171,11 +167,7 @@ impl World {
 
     /// Polls a station's checkpoint client: submits requests, connects if necessary, and collects
     /// pages.
-    pub(crate) fn poll_checkpoint_client(
-        &mut self,
-        epoch: u64,
-        station: usize,
-    ) -> Result<(), Violation> {
+    pub(crate) fn poll_checkpoint_client(&mut self, epoch: u64, station: usize) -> Result<()> {
         if epoch != self.team.epoch.number || self.has_left_team(station) {
             return Ok(());
         }
@@ -190,10 +182,8 @@ impl World {
         if self.checkpointing(station).connection.is_none() {
             let partition = self.network.leader_unreachable_until(self.now, station);
             if self.server.process.is_none() || partition.is_some() {
-                self.schedule_client_poll_after(
-                    station,
-                    partition.map_or(RECONNECT_DELAY, |it| it.since(self.now)),
-                );
+                let delay = partition.map_or(RECONNECT_DELAY, |it| it.since(self.now));
+                self.schedule_client_poll_after(station, delay);
                 return Ok(());
             }
             let connection = self.network.connect(Endpoints::TeamCheckpoint(station));
@@ -212,7 +202,7 @@ impl World {
     }
 
     /// Executes the pending commands of a station's checkpoint client.
-    pub(super) fn run_client_commands(&mut self, station: usize) -> Result<(), Violation> {
+    pub(super) fn run_client_commands(&mut self, station: usize) -> Result<()> {
         while let Some(command) = self.checkpointing(station).client.poll() {
             match command {
                 CheckpointCommand::Send(request) => {
@@ -238,23 +228,17 @@ impl World {
                 }
                 CheckpointCommand::StoreFailed { address, reason } => {
                     self.stats.cover(CoveragePoint::StoreFailed);
-                    self.note_at(
-                        Lane::Station(station),
-                        format_args!("{address} failed: {reason}"),
-                    );
+                    let text = format_args!("{address} failed: {reason}");
+                    self.note_at(Lane::Station(station), text);
                 }
                 CheckpointCommand::Rewrite(ranges) => {
                     self.stats.cover(CoveragePoint::ShardCompacted);
                     self.team.epoch.stations[station].peer.rewrite(ranges);
                 }
-                CheckpointCommand::Loaded(pages) => {
-                    self.on_checkpoint_pages_loaded(station, &pages)?
-                }
+                CheckpointCommand::Loaded(pages) => self.on_pages_loaded(station, &pages)?,
                 CheckpointCommand::Finished {
-                    barrier,
-                    commit: number,
-                    ..
-                } => self.finish_team_checkpoint(station, barrier, number)?,
+                    barrier, commit, ..
+                } => self.finish_team_checkpoint(station, barrier, commit)?,
                 CheckpointCommand::Unavailable(reason @ TeamCheckpointError::ShardLost(id)) => {
                     self.team.stores.model.check_lost(id)?;
                     self.team.liveness.failure(self.now);
@@ -268,8 +252,7 @@ impl World {
                         .leave_team(station, &format!("rejected by the page server: {reason}"));
                 }
                 CheckpointCommand::Unavailable(reason) => {
-                    let message = format!("station {station}: checkpoint is unavailable: {reason}");
-                    return Err(Violation::new(ORACLE, message));
+                    fail!("station {station}: checkpoint is unavailable: {reason}");
                 }
             }
         }
@@ -292,17 +275,12 @@ impl World {
                     .stall(connection, Side::Server, self.now + delay);
             }
         }
-        self.queue
-            .push(self.now, Event::Fault(Fault::BreakTeamLink));
+        self.schedule_after(Span(0), Event::Fault(Fault::BreakTeamLink));
     }
 
     /// Sends a message of a checkpoint client, and schedules the faults that the message triggers.
-    fn send_from_client(
-        &mut self,
-        connection: Option<ConnectionId>,
-        message: &(impl Message + std::fmt::Debug),
-    ) {
-        let Some(connection) = connection else {
+    fn send_from_client(&mut self, to: Option<ConnectionId>, message: &(impl Message + Debug)) {
+        let Some(connection) = to else {
             return;
         };
         self.send(connection, Side::Server, message);
@@ -322,22 +300,20 @@ impl World {
     }
 
     /// Collects the next pages of a station's shard. Returns whether more work may remain.
-    fn collect_shard_pages(&mut self, station: usize) -> Result<bool, Violation> {
+    fn collect_shard_pages(&mut self, station: usize) -> Result<bool> {
         let local = &mut self.team.epoch.stations[station];
         let Some(barrier) = local.checkpointing.client.wants_pages() else {
             return Ok(false);
         };
         let was_full = local.peer.is_checkpoint_buffer_full();
-        let collected = local
-            .peer
-            .collect(barrier, self.plan.team.checkpoints.pages_per_batch);
+        let pages_max = self.plan.team.checkpoints.pages_per_batch;
+        let collected = local.peer.collect(barrier, pages_max);
         let id = (self.team.epoch.start.epoch, barrier.ordinal);
-        let raced = self.team.scripts.race.map(|race| race.address);
         let pages = collected.iter().flat_map(|(pages, _)| pages);
-        for (page, bytes) in pages.flat_map(Pages::iter) {
-            let model = &self.team.checkpoints.model;
-            let context = format_args!("shard of station {station}");
-            model.check_shard(id, page, bytes, raced, &context)?;
+        let context = format!("shard of station {station}");
+        let model = &self.team.checkpoints.model;
+        for page in pages.flat_map(Pages::iter) {
+            model.check_shard(id, page, &context)?;
         }
         local.checkpointing.client.on_collected(collected);
         if was_full {
@@ -355,12 +331,10 @@ impl World {
         connection: ConnectionId,
         station: usize,
         bytes: &[u8],
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         self.team.last_active = self.now;
-        let response: ToStation = expect_accepted(
-            frame::decode(bytes),
-            format_args!("checkpoint client {station} cannot decode a response"),
-        )?;
+        let context = format_args!("checkpoint client {station} cannot decode a response");
+        let response: ToStation = expect_accepted(frame::decode(bytes), context)?;
         if self.handle_restore_response(connection, &response)? {
             return Ok(());
         }
@@ -380,22 +354,15 @@ impl World {
     }
 
     /// Checks and installs pages that were loaded from the checkpoint.
-    fn on_checkpoint_pages_loaded(
-        &mut self,
-        station: usize,
-        pages: &Pages,
-    ) -> Result<(), Violation> {
+    fn on_pages_loaded(&mut self, station: usize, pages: &Pages) -> Result<()> {
         self.stats.cover(CoveragePoint::TeamCheckpointPagesLoaded);
-        let raced = self.team.scripts.race.map(|race| race.address);
         let epoch = &mut self.team.epoch;
-        for (page, bytes) in pages.iter() {
-            epoch.start.check(page, bytes, raced, "loaded page")?;
+        for page in pages.iter() {
+            epoch.start.check(page, "loaded page")?;
         }
         let result = epoch.stations[station].peer.on_pages_loaded(pages);
-        expect_accepted(
-            result,
-            format_args!("station {station} rejected checkpoint pages"),
-        )?;
+        let context = format_args!("station {station} rejected checkpoint pages");
+        expect_accepted(result, context)?;
         self.flush_peer(station)?;
         self.wake_workers(station);
         self.check_coherence()
@@ -407,16 +374,11 @@ impl World {
         station: usize,
         barrier: CheckpointBarrier,
         number: Option<CommitNumber>,
-    ) -> Result<(), Violation> {
-        let Station {
-            peer,
-            checkpointing: local,
-            ..
-        } = &mut self.team.epoch.stations[station];
-        if let Some((_, interval)) = local
-            .last_barrier
-            .filter(|it| it.0 == barrier && number.is_some())
-        {
+    ) -> Result<()> {
+        let state = &mut self.team.epoch.stations[station];
+        let (peer, local) = (&mut state.peer, &mut state.checkpointing);
+        let committed = local.last_barrier.filter(|_| number.is_some());
+        if let Some((_, interval)) = committed.filter(|it| it.0 == barrier) {
             peer.truncate_log(phase_of(&self.plan.team, interval));
         }
         if station == 0 && self.plan.team.silent.is_some() && self.faults_enabled {
@@ -449,9 +411,9 @@ impl World {
 
     /// Checks the pages that the stations of an ended epoch would retain for local recovery. They
     /// must match the last checkpoint that the station knows of.
-    pub(super) fn check_retained_pages(&mut self) -> Result<(), Violation> {
-        let raced = self.team.scripts.race.map(|race| race.address);
+    pub(super) fn check_retained_pages(&mut self) -> Result<()> {
         let (epoch, model) = (&mut self.team.epoch, &self.team.checkpoints.model);
+        let start = &epoch.start;
         for station in &mut epoch.stations {
             let (unchanged, context) = (station.peer.unchanged_pages(), "retained page");
             if unchanged.is_empty() {
@@ -461,15 +423,10 @@ impl World {
             let pages: Vec<_> = unchanged.iter().flat_map(|it| retained.take(*it)).collect();
             self.stats
                 .cover_if(!pages.is_empty(), CoveragePoint::PagesRetained);
-            for (page, bytes) in pages.iter().flat_map(Pages::iter) {
+            for page in pages.iter().flat_map(Pages::iter) {
                 match station.checkpointing.committed {
-                    Some(ordinal) => {
-                        let id = (epoch.start.epoch, ordinal);
-                        model.check_shard(id, page, bytes, raced, &context)?;
-                    }
-                    None if epoch.start.sync_state.is_some() => {
-                        epoch.start.check(page, bytes, raced, context)?
-                    }
+                    Some(ordinal) => model.check_shard((start.epoch, ordinal), page, context)?,
+                    None if start.sync_state.is_some() => start.check(page, context)?,
                     None => {}
                 }
             }
@@ -478,16 +435,10 @@ impl World {
     }
 
     /// Notifies a checkpoint client that its connection has closed.
-    pub(crate) fn on_checkpoint_connection_closed(
-        &mut self,
-        connection: ConnectionId,
-        station: usize,
-    ) {
-        let stations = &mut self.team.epoch.stations;
-        let local = stations
-            .get_mut(station)
-            .map(|local| &mut local.checkpointing);
-        if let Some(local) = local.filter(|local| local.connection == Some(connection)) {
+    pub(crate) fn on_checkpoint_connection_closed(&mut self, id: ConnectionId, station: usize) {
+        let local = self.team.epoch.stations.get_mut(station);
+        let local = local.map(|local| &mut local.checkpointing);
+        if let Some(local) = local.filter(|local| local.connection == Some(id)) {
             local.connection = None;
             local.client.on_disconnected();
             self.monitor_connection(station, false);
@@ -512,10 +463,6 @@ impl World {
     pub(super) fn break_checkpoint_connection(&mut self) {
         let stations = self.team.epoch.stations.iter();
         let open = stations.filter_map(|station| station.checkpointing.connection);
-        let open: Vec<ConnectionId> = open.collect();
-        if !open.is_empty() {
-            let connection = self.rng.pick(&open);
-            self.break_connection(connection);
-        }
+        self.break_one_of(open.collect());
     }
 }

@@ -21,7 +21,7 @@ use super::RESTART_DELAY_US;
 use super::oracle::checkpoints::{CheckpointId, CheckpointModel, ORACLE, RestorePoint};
 use crate::event_queue::Event;
 use crate::network::{Endpoints, Side};
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, fail, require};
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
@@ -66,15 +66,13 @@ impl Checkpoints {
 impl World {
     /// Queries the latest checkpoint from the first station, provided that all stations have
     /// joined. Reschedules itself until epoch `number` has started.
-    pub(crate) fn try_restart_team(&mut self, number: u64) -> Result<(), Violation> {
+    pub(crate) fn try_restart_team(&mut self, number: u64) -> Result<()> {
         let epoch = &self.team.epoch;
         if !epoch.has_ended || epoch.number != number || self.team.finished.is_some() {
             return Ok(());
         }
         let mut span = self.team.timing.micros(RESTART_DELAY_US);
-        if self.all_stations_joined()
-            && (!self.has_silent_faults() || self.sessions_know_each_other())
-        {
+        if self.can_form_team() {
             if let Some(before) = self.team.checkpoints.restore_connection.take() {
                 self.close(before, Side::Client, false);
             }
@@ -89,8 +87,12 @@ impl World {
     }
 
     /// Returns whether every station has a session that the page server also knows. A station may
-    /// not have noticed that its session has expired.
-    fn all_stations_joined(&self) -> bool {
+    /// not have noticed that its session has expired. With silent faults, the sessions must also
+    /// know each other.
+    fn can_form_team(&self) -> bool {
+        if self.has_silent_faults() && !self.sessions_know_each_other() {
+            return false;
+        }
         let Some(status) = self.status() else {
             return false;
         };
@@ -112,29 +114,19 @@ impl World {
         request: TeamCheckpointRequest,
     ) -> ToLeader {
         let epoch = &self.team.epoch;
-        let detection = epoch
-            .stations
-            .get(station)
-            .and_then(|it| it.detection.as_ref());
-        let in_team = detection
-            .filter(|_| !epoch.has_ended)
-            .map(|detection| detection.tag);
-        ToLeader::TeamCheckpoint(
-            in_team.unwrap_or_else(|| self.session_tag(station)),
-            request,
-        )
+        let local = epoch.stations.get(station).filter(|_| !epoch.has_ended);
+        let in_team = local.and_then(|it| Some(it.detection.as_ref()?.tag));
+        let tag = in_team.unwrap_or_else(|| self.session_tag(station));
+        ToLeader::TeamCheckpoint(tag, request)
     }
 
     /// The incarnation and generation of a station's current session.
     pub(super) fn session_tag(&self, station: usize) -> IncarnationTag {
         let session = self.members[station].process.as_ref();
         let session = session.map(|process| &process.station);
-        let incarnation = session.and_then(|it| it.incarnation());
-        let generation = session.and_then(|it| it.generation());
-        IncarnationTag::new(
-            incarnation.unwrap_or_default(),
-            generation.unwrap_or_default(),
-        )
+        let incarnation = session.and_then(|it| it.incarnation()).unwrap_or_default();
+        let generation = session.and_then(|it| it.generation()).unwrap_or_default();
+        IncarnationTag::new(incarnation, generation)
     }
 
     /// Starts the next epoch if `response` answers the pending query for the latest checkpoint.
@@ -143,20 +135,21 @@ impl World {
         &mut self,
         connection: ConnectionId,
         response: &ToStation,
-    ) -> Result<bool, Violation> {
+    ) -> Result<bool> {
         if self.team.checkpoints.restore_connection != Some(connection) {
             return Ok(false);
         }
         self.team.checkpoints.restore_connection = None;
         self.close(connection, Side::Client, false);
-        if self.has_silent_faults()
-            && !(self.all_stations_joined() && self.sessions_know_each_other())
-        {
+        if self.has_silent_faults() && !self.can_form_team() {
             // A station was removed while the query was pending, so do not start the epoch. The
             // team will try to form again.
             return Ok(true);
         }
-        match response {
+        let (epoch, checkpoint) = match response {
+            ToStation::TeamCheckpoint(TeamCheckpointResponse::Latest { epoch, checkpoint }) => {
+                (*epoch, checkpoint.as_ref())
+            }
             // The team repeats the query after `REQUEST_TIMEOUT`.
             ToStation::TeamCheckpoint(TeamCheckpointResponse::Retry) => return Ok(true),
             ToStation::TeamCheckpoint(TeamCheckpointResponse::Fatal(
@@ -167,32 +160,20 @@ impl World {
                 self.finish_team();
                 return Ok(true);
             }
-            _ => {}
-        }
-        let ToStation::TeamCheckpoint(TeamCheckpointResponse::Latest { epoch, checkpoint }) =
-            response
-        else {
-            let message = format!("expected the latest checkpoint, but received {response:?}");
-            return Err(Violation::new(ORACLE, message));
+            _ => fail!("expected the latest checkpoint, but received {response:?}"),
         };
         let model = &self.team.checkpoints.model;
-        let number = checkpoint.as_ref().map(|checkpoint| checkpoint.number);
+        let number = checkpoint.map(|checkpoint| checkpoint.number);
         require!(
             number == model.latest(),
             "the latest checkpoint is {number:?}, expected {:?}",
             model.latest()
         );
-        let state = checkpoint
-            .as_ref()
-            .map(|checkpoint| TeamCheckpointState::from_bytes(&checkpoint.state));
-        let state = state.transpose().map_err(|error| {
-            Violation::new(
-                ORACLE,
-                format_args!("cannot decode the checkpoint state: {error}"),
-            )
-        })?;
-        let start = model.restore_point(state)?;
-        let epoch = *epoch;
+        let state = checkpoint.map(|it| TeamCheckpointState::from_bytes(&it.state));
+        let start = match state.transpose() {
+            Ok(state) => model.restore_point(state)?,
+            Err(error) => fail!("cannot decode the checkpoint state: {error}"),
+        };
         self.check_retained_pages()?;
         self.begin_team(RestorePoint { epoch, ..start });
         Ok(true)
@@ -203,10 +184,8 @@ impl World {
         if let ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::BeginShard { header, .. }) =
             message
         {
-            self.team
-                .checkpoints
-                .last_shard
-                .insert(connection, header.id());
+            let last_shard = &mut self.team.checkpoints.last_shard;
+            last_shard.insert(connection, header.id());
         }
     }
 
@@ -215,7 +194,7 @@ impl World {
         &mut self,
         connection: ConnectionId,
         response: &TeamCheckpointResponse,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let checkpoints = &mut self.team.checkpoints;
         match *response {
             TeamCheckpointResponse::Placed { ordinal, .. } => {
@@ -241,15 +220,10 @@ impl World {
 
     /// Checks the checkpoint that the leader has logged as commit `number`, with the encoded
     /// manifest `update`.
-    pub(crate) fn on_manifest_logged(
-        &mut self,
-        number: CommitNumber,
-        update: &[u8],
-    ) -> Result<(), Violation> {
+    pub(crate) fn on_manifest_logged(&mut self, number: CommitNumber, update: &[u8]) -> Result<()> {
         let manifest = self.latest_manifest().filter(|it| it.number == number);
         let (Some(manifest), Some(update)) = (manifest, ManifestUpdate::from_bytes(update)) else {
-            let message = format!("commit {number} is not the leader's latest manifest");
-            return Err(Violation::new(ORACLE, message));
+            fail!("commit {number} is not the leader's latest manifest");
         };
         let (checkpoints, shards) = (&mut self.team.checkpoints, &self.team.stores.model);
         let id = match update {
@@ -279,7 +253,7 @@ impl World {
     }
 
     /// Updates the model to the last commit of a restarted page server, and checks its checkpoint.
-    pub(crate) fn check_checkpoints_after_restart(&mut self) -> Result<(), Violation> {
+    pub(crate) fn check_checkpoints_after_restart(&mut self) -> Result<()> {
         if let Some(process) = &self.server.process {
             let number = process.leader().last_commit();
             self.team.checkpoints.model.on_server_restart(number)?;
@@ -295,44 +269,29 @@ impl World {
 
     /// Returns the leader's manifest of the team's latest checkpoint.
     fn latest_manifest(&self) -> Option<Manifest> {
-        let (_, manifests) = self
-            .server
-            .process
-            .as_ref()?
-            .leader()
-            .team_manifests()
-            .next()?;
+        let leader = self.server.process.as_ref()?.leader();
+        let (_, manifests) = leader.team_manifests().next()?;
         Some(manifests.latest.clone())
     }
 
     /// Checks that the shards of the latest checkpoint match its barrier byte for byte. So must the
     /// published pages in the heap, and in a replica that is built only from the WAL.
-    fn check_latest_team_checkpoint(&self) -> Result<(), Violation> {
+    fn check_latest_team_checkpoint(&self) -> Result<()> {
         let (checkpoints, plan) = (&self.team.checkpoints, &self.plan.team);
-        let (Some(process), Some(manifest)) =
-            (&self.server.process, checkpoints.model.latest_manifest())
+        let model = &checkpoints.model;
+        let (Some(process), Some(manifest)) = (&self.server.process, model.latest_manifest())
         else {
             return Ok(());
         };
-        let raced = self.team.scripts.race.map(|race| race.address);
         for page in plan.pages() {
             let bytes = self.team.stores.model.page(manifest, page)?;
-            checkpoints
-                .model
-                .check(page, bytes, raced, "the manifest")?;
+            model.check((page, bytes), "the manifest")?;
         }
-        let published = || {
-            plan.checkpoints
-                .published
-                .iter()
-                .flat_map(|range| range.pages())
-        };
+        let ranges = &plan.checkpoints.published;
+        let published = || ranges.iter().flat_map(|range| range.pages());
         process.compare_replica(published())?;
         for page in published().filter(|_| !checkpoints.has_fallen_back) {
-            let bytes = process.page(page);
-            checkpoints
-                .model
-                .check(page, bytes.as_deref(), raced, "the heap")?;
+            model.check((page, process.page(page).as_deref()), "the heap")?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
     Arrive, DiffBatch, DiffCount, FromCoordinator, Home, LockBatch, LockMessage, Notices, Pages,
-    Release, Subscription, ToCoordinator, ToPeer, WeakArrival, WeakMessage,
+    Release, Subscription, ToCoordinator, ToPeer, WeakMessage,
 };
 use plurix_wire::{CACHE_LINE_BYTES, Interval, PageNumber, Rank, SyncId};
 
@@ -69,14 +69,9 @@ fn release() -> ToPeer {
 
 fn arrive(interval: Interval, home: u16) -> ToPeer {
     let (from, to, count) = (Rank(0), Rank(home), 1);
-    let arrive = Arrive {
-        interval,
-        weak: WeakArrival {
-            diffs: vec![DiffCount { from, to, count }],
-            ..WeakArrival::default()
-        },
-        ..Arrive::default()
-    };
+    let mut arrive = Arrive::default();
+    arrive.weak.diffs.push(DiffCount { from, to, count });
+    arrive.interval = interval;
     ToCoordinator::Arrive(arrive).into()
 }
 
@@ -89,18 +84,13 @@ fn fetch(interval: Interval) -> ToPeer {
 }
 
 fn claimed() -> ToPeer {
-    let home = Home {
-        range: INVALID_RANGE,
-        rank: Rank(0),
-    };
-    WeakMessage::Claimed(vec![home]).into()
+    let (range, rank) = (INVALID_RANGE, Rank(0));
+    WeakMessage::Claimed(vec![Home { range, rank }]).into()
 }
 
 fn pages(interval: Interval) -> ToPeer {
-    let pages = Pages {
-        range: INVALID_RANGE,
-        bytes: Default::default(),
-    };
+    let (range, bytes) = (INVALID_RANGE, Default::default());
+    let pages = Pages { range, bytes };
     WeakMessage::Pages { interval, pages }.into()
 }
 

@@ -82,9 +82,7 @@ impl World {
             return;
         };
         let timeout = plan.failure_timeout;
-        let tags: Vec<IncarnationTag> = (0..self.members.len())
-            .map(|it| self.session_tag(it))
-            .collect();
+        let tags = Vec::from_iter((0..self.members.len()).map(|it| self.session_tag(it)));
         let participant = |(host, tag): (u16, &IncarnationTag)| Participant {
             incarnation: tag.incarnation,
             host,
@@ -253,15 +251,6 @@ impl World {
         self.close_store_links(station, false);
         if self.team.epoch.stations.iter().all(|it| it.has_left) {
             self.end_team();
-        }
-    }
-
-    /// Breaks one link of the team. Both ends see it closed.
-    pub(super) fn break_team_link(&mut self) {
-        let links: Vec<_> = self.team.epoch.connections.values().copied().collect();
-        if !links.is_empty() {
-            let link = self.rng.pick(&links);
-            self.break_connection(link);
         }
     }
 

@@ -25,18 +25,14 @@ impl Memory {
 
     /// Loads a byte from a page to which the protocol has granted read access.
     pub(super) fn load(&self, address: Address) -> Result<u8> {
-        match self.0.slice::<u8>(address.heap_offset(), 1) {
-            Ok(bytes) => Ok(bytes[0]),
-            Err(error) => Err(access_violation(address, &error)),
-        }
+        let bytes = self.0.slice::<u8>(address.heap_offset(), 1);
+        Ok(bytes.map_err(|error| access_violation(address, &error))?[0])
     }
 
     /// Stores a byte to a page to which the protocol has granted write access.
     pub(super) fn store(&self, address: Address, value: u8) -> Result<()> {
-        match self.0.slice_mut::<u8>(address.heap_offset(), 1) {
-            Ok(mut bytes) => bytes[0] = value,
-            Err(error) => return Err(access_violation(address, &error)),
-        }
+        let bytes = self.0.slice_mut::<u8>(address.heap_offset(), 1);
+        bytes.map_err(|error| access_violation(address, &error))?[0] = value;
         Ok(())
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct MessageLogs {
     /// Stations whose workers are suspended for replay.
     suspended: BTreeSet<usize>,
     /// Stations whose log was lost with their process.
-    lost: BTreeSet<usize>,
+    pub(super) lost: BTreeSet<usize>,
     chance: Random,
     oracle: Determinants,
     pub(super) stores: Stores,
@@ -53,10 +53,6 @@ impl MessageLogs {
             oracle: Determinants::default(),
             stores: Stores::default(),
         }
-    }
-
-    pub(super) fn forget(&mut self, station: usize) {
-        self.lost.insert(station);
     }
 }
 
@@ -144,10 +140,9 @@ impl World {
         logs.stores.begin_epoch();
         let checkpoint_phase = phase_of(plan, epoch.start.phase);
         let peers = epoch.stations.iter_mut().map(|station| &mut station.peer);
-        let determinant_logs: Vec<_> = peers
-            .map(|it| it.determinant_log(checkpoint_phase, logs.max_bytes / 2))
-            .collect();
-        let determinant_logs: Option<Vec<_>> = determinant_logs.into_iter().collect();
+        let max_bytes = logs.max_bytes / 2;
+        let all = Vec::from_iter(peers.map(|it| it.determinant_log(checkpoint_phase, max_bytes)));
+        let determinant_logs: Option<Vec<_>> = all.into_iter().collect();
         let mut can_resume = true;
         for (index, station) in epoch.stations.iter_mut().enumerate() {
             let (workers, determinants) = (local_workers(plan, index), determinant_logs.clone());
@@ -166,11 +161,8 @@ impl World {
         let is_suspended = peer.is_suspended();
         let (epoch, stores) = (&mut self.team.epoch, &mut self.team.message_logs.stores);
         let worker = (index, epoch.workers[index].interval);
-        stores.enter(
-            worker,
-            is_replay || was_suspended,
-            &mut epoch.oracles.values,
-        );
+        let values = &mut epoch.oracles.values;
+        stores.enter(worker, is_replay || was_suspended, values);
         let peer = &self.team.epoch.stations[station].peer;
         let any_replaying =
             local_workers(&self.plan.team, station).any(|worker| peer.is_replaying(worker));
@@ -191,9 +183,8 @@ impl World {
             ReplayAction::ArriveAtBarrier { .. } => self.arrive_at_barrier(index)?,
             ReplayAction::Completed(event, result) => {
                 let how = if is_replay { "replayed" } else { "live" };
-                self.note(format_args!(
-                    "station {station} worker {index}, {how}: {event:?}"
-                ));
+                let text = format_args!("station {station} worker {index}, {how}: {event:?}");
+                self.note(text);
                 self.check_logged_event(index, (&event, &result), is_replay)?;
                 self.wake_workers(station);
                 self.wake_worker(index);

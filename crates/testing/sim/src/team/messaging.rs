@@ -114,7 +114,10 @@ impl World {
         while let Some(command) = self.team.epoch.stations[station].peer.poll() {
             match command {
                 Command::Send(to, message) => {
-                    self.send_peer_message(station, usize::from(to.0), &message)
+                    if let Some(point) = coverage_of(station, &message) {
+                        self.stats.cover(point);
+                    }
+                    self.send_with_datagrams([station, to.0.into()], &message);
                 }
                 Command::OpenBarrier => {
                     let opened = self.team.epoch.stations[station].peer.open_barrier();
@@ -148,13 +151,6 @@ impl World {
             }
             _ => Ok(()),
         }
-    }
-
-    fn send_peer_message(&mut self, from: usize, to: usize, message: &ToPeer) {
-        if let Some(point) = coverage_of(from, message) {
-            self.stats.cover(point);
-        }
-        self.send_with_datagrams([from, to], message);
     }
 
     pub(super) fn send_to_peer(&mut self, [from, to]: [usize; 2], message: &ToPeer) {
@@ -222,17 +218,15 @@ impl World {
     }
 
     fn open_barrier(&mut self, station: usize, interval: usize) -> Result<()> {
-        self.note(format_args!(
-            "station {station} leaves the barrier of interval {interval}"
-        ));
+        let text = format_args!("station {station} leaves the barrier of interval {interval}");
+        self.note(text);
         let epoch = &self.team.epoch;
         let gathered = epoch.stations[station].peer.contributions();
         let contributions = &self.team.scripts.contributions[interval];
         let barriers = &epoch.oracles.barriers;
         barriers.left(station, interval, contributions, gathered)?;
         if self.blocks_on_checkpoint(station, self.is_last(interval)) {
-            let checkpointing = &mut self.team.epoch.stations[station].checkpointing;
-            checkpointing.blocked_interval = Some(interval);
+            self.checkpointing(station).blocked_interval = Some(interval);
             return Ok(());
         }
         self.leave_barrier(station, interval)

@@ -151,7 +151,7 @@ impl Team {
 
     /// Records that the process of `station` has exited, and its message log is lost.
     pub(crate) fn forget_log(&mut self, station: usize) {
-        self.message_logs.forget(station);
+        self.message_logs.lost.insert(station);
     }
 }
 
@@ -259,16 +259,14 @@ impl World {
             self.finish_team();
             return self.is_team_done();
         }
+        let unfinished = || epoch.describe_unfinished();
         if self.has_silent_faults() {
-            let unfinished = || epoch.describe_unfinished();
             self.team.liveness.job_runs(self.now, unfinished)?;
             return Ok(false);
         }
         let idle = self.now.since(self.team.last_active);
         let size = self.plan.team.stations as u64;
-        progress::check(size, self.stats.events, idle, || {
-            epoch.describe_unfinished()
-        })?;
+        progress::check(size, self.stats.events, idle, unfinished)?;
         Ok(false)
     }
 
@@ -292,7 +290,7 @@ impl World {
         epoch.oracles.counters.finish()?;
         epoch.oracles.injected_race.finish()?;
         if self.mask.until_event.is_none() {
-            let raced = self.team.scripts.race.map(|race| race.address);
+            let raced = self.team.scripts.raced();
             results::check(&epoch.oracles.values, &self.team.expected_memory, raced)?;
         }
         Ok(())
@@ -372,7 +370,9 @@ impl World {
                 self.on_abort_received(station);
             }
             Fault::ForgeMessage => self.inject_invalid_message(station)?,
-            _ if self.has_silent_faults() => self.break_team_link(),
+            _ if self.has_silent_faults() => {
+                self.break_one_of(self.team.epoch.connections.values().copied().collect());
+            }
             _ => self.end_team(),
         }
         Ok(())
@@ -389,9 +389,9 @@ impl World {
         let (message, description) =
             invalid_messages::generate(&mut self.rng, interval, size as u16);
         let result = self.peer(station).handle(from, message);
-        self.note(format_args!(
-            "station {station} receives from {from}: {description}: {result:?}"
-        ));
+        let text =
+            format_args!("station {station} receives from {from}: {description}: {result:?}");
+        self.note(text);
         rejections::expect_rejected(from, description, &result)?;
         self.fail_team();
         Ok(())

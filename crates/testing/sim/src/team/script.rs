@@ -74,10 +74,8 @@ pub(super) enum Step {
 impl Step {
     /// Returns whether the step may race with steps of other workers.
     pub(super) fn is_racy(self) -> bool {
-        matches!(
-            self,
-            Self::RacyAdd(..) | Self::RacyAddPair(..) | Self::RacyLoad(_)
-        )
+        use Step::{RacyAdd, RacyAddPair, RacyLoad};
+        matches!(self, RacyAdd(..) | RacyAddPair(..) | RacyLoad(_))
     }
 
     pub(super) fn name(self) -> &'static str {
@@ -178,6 +176,11 @@ impl Scripts {
         Generator::new(seed, plan).generate()
     }
 
+    /// Returns the byte of the injected race, if there is one.
+    pub(super) fn raced(&self) -> Option<Address> {
+        self.race.map(|race| race.address)
+    }
+
     /// Computes the schedule-independent final memory by running the workers of each interval
     /// serially.
     pub(super) fn expected_memory(
@@ -190,9 +193,7 @@ impl Scripts {
             let workers = (0..self.steps.len()).filter(|worker| takes_part(*worker));
             for step in workers.flat_map(|worker| &self.steps[worker][interval]) {
                 match *step {
-                    Step::Store(address, value) => {
-                        bytes.insert(address, value);
-                    }
+                    Step::Store(address, value) => _ = bytes.insert(address, value),
                     Step::Add(address, value) | Step::RacyAdd(address, value) => {
                         add(&mut bytes, address, value);
                     }
@@ -378,8 +379,7 @@ impl<'a> Generator<'a> {
             if is_sole && self.random.chance(80) {
                 let address = Address::new(self.pages[page], 2 * self.random.below(12) as u16);
                 if self.role(page, address.offset) == Role::Owned(worker) {
-                    let value = self.value();
-                    steps.push(Step::Store(address, value));
+                    steps.push(Step::Store(address, self.value()));
                 }
             }
         }
@@ -499,9 +499,8 @@ impl<'a> Generator<'a> {
         let (address, ready) = (Address::new(page, at), Address::new(ready, at + 1));
         let lock = SyncId(self.random.below(self.plan.locks) as u32);
         self.lock_messages.push((address, ready, lock));
-        let value = self.value();
+        steps.push(Step::Store(address, self.value()));
         steps.extend([
-            Step::Store(address, value),
             Step::Acquire(lock),
             Step::Store(ready, 1),
             Step::Release(lock),
@@ -516,21 +515,18 @@ impl<'a> Generator<'a> {
         let at = MESSAGES_OFFSET + 2 * self.message_count;
         let flag = SyncId(FIRST_FLAG + u32::from(self.message_count));
         self.message_count += 1;
-        let page = self.random.pick(&self.pages);
-        let address = Address { page, offset: at };
+        let address = Address::new(self.random.pick(&self.pages), at);
         self.flag_messages.push((address, flag, worker));
-        let value = self.value();
-        steps.extend([Step::Store(address, value), Step::SetFlag(flag)]);
+        steps.extend([Step::Store(address, self.value()), Step::SetFlag(flag)]);
     }
 
     /// Appends steps that wait for a flag and load its message. The producer is this worker or one
     /// that was generated earlier, which rules out deadlock.
     fn consume_with_flag(&mut self, steps: &mut Vec<Step>) {
         let is_old = self.flag_messages.is_empty() || self.random.chance(20);
-        let flag_messages = if is_old {
-            &self.earlier_flag_messages
-        } else {
-            &self.flag_messages
+        let flag_messages = match is_old {
+            true => &self.earlier_flag_messages,
+            false => &self.flag_messages,
         };
         if flag_messages.is_empty() {
             return;
@@ -548,8 +544,8 @@ impl<'a> Generator<'a> {
             Step::Acquire(lock),
             Step::LoadReady(ready),
             Step::Release(lock),
-            Step::LoadIfReady(address),
         ]);
+        steps.push(Step::LoadIfReady(address));
     }
 
     /// Appends one load from each page, in ascending order.
@@ -565,8 +561,7 @@ impl<'a> Generator<'a> {
     /// Appends a final interval in which the first worker of each station loads every written byte.
     fn read_all(&mut self) {
         let addresses = self.scripts.expected_memory(|_| true).into_keys();
-        let raced = self.scripts.race.map(|race| race.address);
-        let addresses = addresses.filter(|address| Some(*address) != raced);
+        let addresses = addresses.filter(|address| Some(*address) != self.scripts.raced());
         let loads: Vec<Step> = addresses.map(Step::Load).collect();
         let mut last = None;
         for (worker, station) in self.plan.worker_stations.iter().enumerate() {

@@ -85,11 +85,10 @@ impl Snoop {
                 let bytes = Bytes::copy_from_slice(bytes);
                 self.received.insert((to, page, digest), (time, bytes));
             }
-            let bytes = std::sync::Arc::new(*bytes);
             let snooped = SnoopedPage {
                 page,
                 digest,
-                bytes,
+                bytes: std::sync::Arc::new(*bytes),
             };
             for store in 0..self.stores {
                 if let Some(time) = self.arrival(now, plan) {
@@ -147,10 +146,8 @@ impl World {
         {
             self.stats.cover(CoveragePoint::DatagramLost);
         }
-        let retransmits = retransmits
-            .into_iter()
-            .map(|pages| ToPeer::Snoop(SnoopMessage::Retransmit(pages)));
-        for message in retransmits.chain(ack) {
+        let retransmits = retransmits.into_iter().map(SnoopMessage::Retransmit);
+        for message in retransmits.map(ToPeer::Snoop).chain(ack) {
             self.send_to_peer([to, from], &message);
         }
         Ok(complete)

@@ -227,7 +227,7 @@ impl World {
                 return Ok(StepResult::DoneAndWake);
             }
             Step::WaitFlag(flag, _) => self.record_flag_seen(index, flag),
-            Step::FetchAdd(counter, value) => return self.fetch_add(index, step, counter, value),
+            Step::FetchAdd(counter, value) => return self.fetch_add(index, counter, value),
             Step::Prefetch(range) => {
                 let station = self.team.epoch.workers[index].station;
                 self.team.epoch.stations[station].peer.prefetch(range);
@@ -241,7 +241,7 @@ impl World {
     /// Requests the pages, lock or flag that `step` needs. Returns whether the step can run now.
     fn try_enable(&mut self, index: usize, step: Step) -> Result<bool> {
         let saw_ready = self.team.epoch.workers[index].saw_ready;
-        let mut access = |at, required| self.ensure_access(index, step, at, required);
+        let mut access = |at, required| self.try_access(index, step, at, required);
         match step {
             Step::Load(at) | Step::LoadReady(at) | Step::RacyLoad(at) => access(at, Access::Read),
             Step::LoadIfReady(at) if saw_ready => access(at, Access::Read),
@@ -271,13 +271,7 @@ impl World {
     }
 
     /// Returns whether the page has the required access, and requests it from the protocol if not.
-    fn ensure_access(
-        &mut self,
-        index: usize,
-        step: Step,
-        at: Address,
-        need: Access,
-    ) -> Result<bool> {
+    fn try_access(&mut self, index: usize, step: Step, at: Address, need: Access) -> Result<bool> {
         let (is_accessible, before, after) = self.call_peer(index, step, |peer| {
             let before = peer.checkpoint_buffer_pages();
             let is_accessible =
@@ -305,7 +299,7 @@ impl World {
         let epoch = &self.team.epoch;
         let found = epoch.memory_of(index).load(address)?;
         // The byte of the injected race may hold any value.
-        if self.team.scripts.race.map(|race| race.address) != Some(address) {
+        if self.team.scripts.raced() != Some(address) {
             epoch.oracles.values.loaded(address, found, index)?;
         }
         Ok(found)
@@ -344,10 +338,8 @@ impl World {
         let offset = u64::from(page) * plurix_wire::PAGE_BYTES as u64 + u64::from(address.offset);
         let epoch = &mut self.team.epoch;
         epoch.oracles.injected_race.accessed(access, address);
-        if let Some(race) = epoch
-            .race_detector
-            .access(access, address, (region, offset))
-        {
+        let detector = &mut epoch.race_detector;
+        if let Some(race) = detector.access(access, address, (region, offset)) {
             self.note(format_args!("RACE {race}"));
             self.team.epoch.oracles.injected_race.reported(&race)?;
             self.stats.cover(CoveragePoint::RaceDetected);
@@ -378,13 +370,8 @@ impl World {
         self.stats.cover(CoveragePoint::FlagSeen);
     }
 
-    fn fetch_add(
-        &mut self,
-        index: usize,
-        step: Step,
-        id: SyncId,
-        value: u64,
-    ) -> Result<StepResult> {
+    fn fetch_add(&mut self, index: usize, id: SyncId, value: u64) -> Result<StepResult> {
+        let step = Step::FetchAdd(id, value);
         let ticket = match self.team.epoch.workers[index].ticket {
             Some(ticket) => ticket,
             None => self.call_peer(index, step, |peer| peer.add(id, value))?,
@@ -407,7 +394,7 @@ impl World {
         if self.team.epoch.oracles.barriers.arrived(index) {
             self.team.epoch.race_detector.barrier();
             if !self.plan.team.checkpoints.phase_ends.is_empty() {
-                let snapshot = self.team.epoch.oracles.snapshot();
+                let snapshot = self.team.epoch.oracles.snapshot(self.team.scripts.raced());
                 self.team.checkpoints.model.on_barrier(snapshot);
             }
         }
@@ -416,9 +403,8 @@ impl World {
         if !local.all(|worker| worker.state == State::AtBarrier) {
             return Ok(());
         }
-        self.note(format_args!(
-            "station {station} is at the barrier of interval {interval}"
-        ));
+        let text = format_args!("station {station} is at the barrier of interval {interval}");
+        self.note(text);
         let contribution = self.team.scripts.contributions[interval][station].clone();
         let kind = self.barrier_kind(station, interval);
         let peer = &mut self.team.epoch.stations[station].peer;

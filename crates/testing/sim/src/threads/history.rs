@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "sequential consistency";
 
@@ -35,13 +35,9 @@ impl History {
     }
 
     /// Records a load that finds the version with `index`, and returns its value.
-    pub(super) fn load(&mut self, address: u64, index: usize, time: u64) -> Result<u64, Violation> {
+    pub(super) fn load(&mut self, address: u64, index: usize, time: u64) -> Result<u64> {
         let versions = (self.0.entry(address)).or_insert_with(|| vec![Version::default()]);
-        let is_visible = |index| {
-            versions
-                .get(index)
-                .is_some_and(|it: &Version| it.stored <= time)
-        };
+        let is_visible = |at: usize| versions.get(at).is_some_and(|it| it.stored <= time);
         require!(
             is_visible(index) && !is_visible(index + 1),
             "version {index} of {address:#x} is not current at logical time {time}"
@@ -57,18 +53,17 @@ impl History {
         index: &mut usize,
         time: u64,
         change: impl FnOnce(u64) -> u64,
-    ) -> Result<u64, Violation> {
+    ) -> Result<u64> {
         let old = self.load(address, *index, time)?;
         let versions = self.0.entry(address).or_default();
         require!(
             *index + 1 == versions.len() && versions[*index].loaded == time,
             "version {index} of {address:#x} is overwritten too early, at time {time}"
         );
-        let (value, stored, loaded) = (change(old), time, time);
         versions.push(Version {
-            value,
-            stored,
-            loaded,
+            value: change(old),
+            stored: time,
+            loaded: time,
         });
         *index += 1;
         Ok(old)

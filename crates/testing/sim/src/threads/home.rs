@@ -13,7 +13,10 @@ use super::machine::{Page, decode, encode};
 use super::program::DATA;
 use super::{Message, World};
 use crate::CoveragePoint;
-use crate::oracle::Violation;
+use crate::oracle::{Result, Violation};
+
+/// Pages by address.
+type PageMap = BTreeMap<u64, Page>;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -39,7 +42,7 @@ pub(super) struct Call {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Checkpoint {
-    pub(super) memory: BTreeMap<u64, Page>,
+    pub(super) memory: PageMap,
     pub(super) history: History,
     /// The position, the phase and the barrier's target of each thread.
     pub(super) positions: Vec<(usize, plurix_coherence::Phase, u64)>,
@@ -48,7 +51,7 @@ pub(super) struct Checkpoint {
 /// The process's own address space. It frees the pages that it gives away.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    pub(super) pages: BTreeMap<u64, Page>,
+    pub(super) pages: PageMap,
     /// The pages that a call has replaced, and that are being discarded on the nodes.
     replaced: Vec<Range<u64>>,
 }
@@ -56,22 +59,21 @@ pub(super) struct Memory {
 impl Frames for Memory {
     type Error = Violation;
 
-    fn install(&mut self, range: Range<u64>, bytes: &[u8], _: Access) -> Result<(), Violation> {
+    fn install(&mut self, range: Range<u64>, bytes: &[u8], _: Access) -> Result<()> {
         self.pages.extend(decode((range, bytes)));
         Ok(())
     }
 
-    fn protect(&mut self, _: Pages, _: Access) -> Result<(), Violation> {
+    fn protect(&mut self, _: Pages, _: Access) -> Result<()> {
         Ok(())
     }
 
-    fn read(&mut self, pages: Pages) -> Result<Contents, Violation> {
-        encode(pages, |it| {
-            Ok(self.pages.get(&it).copied().unwrap_or_default())
-        })
+    fn read(&mut self, pages: Pages) -> Result<Contents> {
+        let read = |it| Ok(self.pages.get(&it).copied().unwrap_or_default());
+        encode(pages, read)
     }
 
-    fn evict(&mut self, pages: Pages) -> Result<(), Violation> {
+    fn evict(&mut self, pages: Pages) -> Result<()> {
         let is_replaced = |address: &u64| self.replaced.iter().any(|it| it.contains(address));
         let freed = Vec::from_iter(pages.addresses().filter(|it| !is_replaced(it)));
         freed.iter().for_each(|it| _ = self.pages.remove(it));
@@ -123,11 +125,7 @@ impl Call {
 }
 
 /// Checks that `memory` has the latest version of a word.
-fn check(
-    oracle: &'static str,
-    (memory, history): (&BTreeMap<u64, Page>, &History),
-    address: u64,
-) -> Result<(), Violation> {
+fn check(oracle: &'static str, memory: &PageMap, history: &History, address: u64) -> Result<()> {
     let page = memory.get(&(address & !DATA));
     let index = page.map_or(0, |it| it[usize::from(address & DATA != 0)]);
     if index == history.latest(address) {
@@ -149,32 +147,24 @@ impl World {
         home.cache.thaw();
         home.phase = Phase::Distributed;
         let phase = self.machine.threads.iter().map(|it| it.phase).min();
-        self.broadcast(&Message::Start(
-            self.home.rounds.1,
-            phase.unwrap_or(0),
-            is_new,
-        ));
+        let start = Message::Start(home.rounds.1, phase.unwrap_or(0), is_new);
+        self.broadcast(&start);
     }
 
-    pub(super) fn receive_at_home(
-        &mut self,
-        node: NodeId,
-        message: Message,
-    ) -> Result<(), Violation> {
+    pub(super) fn receive_at_home(&mut self, node: NodeId, message: Message) -> Result<()> {
         let (home, now) = (&mut self.home, self.machine.now);
         match (message, &mut home.phase) {
             (Message::Pages(round, message), _) if round >= home.rounds.0 => {
                 home.cache.receive(&mut home.memory, (node, message), now)?;
             }
             (Message::Call(id, address, pages, claim), _) => {
-                let (pin, is_pinned, due) = (None, false, Some(now));
                 let call = Call {
                     address,
                     pages,
                     claim,
-                    pin,
-                    is_pinned,
-                    due,
+                    pin: None,
+                    is_pinned: false,
+                    due: Some(now),
                 };
                 home.calls.insert(id, call);
             }
@@ -191,12 +181,10 @@ impl World {
     }
 
     /// Starts, cancels or completes the system call of a thread.
-    pub(super) fn advance_call(&mut self, id: usize) -> Result<(), Violation> {
+    pub(super) fn advance_call(&mut self, id: usize) -> Result<()> {
         let (mut call, random) = (self.home.calls[&id], &mut self.machine.random);
-        let (later, may_cancel) = (
-            self.machine.now + random.log_uniform(1..1000),
-            random.chance(30),
-        );
+        let later = self.machine.now + random.log_uniform(1..1000);
+        let may_cancel = random.chance(30);
         let (cache, is_discard) = (&mut self.home.cache, call.claim == Claim::Discard);
         match call.pin {
             None if is_discard && cache.is_requested(call.range()) => call.due = Some(later),
@@ -232,12 +220,12 @@ impl World {
     }
 
     /// Accesses the word at `address` in consecutive pages of memory.
-    fn execute(&mut self, address: u64, pages: u64, claim: Claim) -> Result<(), Violation> {
+    fn execute(&mut self, address: u64, pages: u64, claim: Claim) -> Result<()> {
         let time = self.machine.tick();
         let (memory, history) = (&mut self.home.memory.pages, &mut self.machine.history);
         for address in (0..pages).map(|it| address + it * PAGE_BYTES) {
             if claim != Claim::Discard {
-                check("pinning", (memory, history), address)?;
+                check("pinning", memory, history, address)?;
             }
             let index = &mut memory.entry(address - DATA).or_default()[1];
             *index = history.latest(address);
@@ -250,7 +238,7 @@ impl World {
     }
 
     /// Does all work of the home that needs no waiting.
-    pub(super) fn settle(&mut self) -> Result<(), Violation> {
+    pub(super) fn settle(&mut self) -> Result<()> {
         let (home, now) = (&mut self.home, self.machine.now);
         match home.phase {
             Phase::Stopping(is_gathering, 0) if !home.calls.values().any(Call::is_updating) => {
@@ -286,8 +274,8 @@ impl World {
             }
         }
         if matches!(home.phase, Phase::Gathering(pin) if home.cache.is_pinned(pin)) {
-            let state = (&home.memory.pages, &self.machine.history);
-            (state.1.addresses()).try_for_each(|it| check("gathering", state, it))?;
+            let (memory, history) = (&home.memory.pages, &self.machine.history);
+            (history.addresses()).try_for_each(|it| check("gathering", memory, history, it))?;
             self.machine.cover(CoveragePoint::ThreadsGathered, true);
             self.execute(DATA, 200, Claim::Write)?;
             self.start_round(true);
@@ -297,10 +285,8 @@ impl World {
 
     /// Starts an incremental checkpoint, unless pages are still in transit.
     fn on_frozen(&mut self) {
-        let (owners, own) = (
-            std::mem::take(&mut self.home.owners),
-            self.home.cache.freeze(),
-        );
+        let owners = std::mem::take(&mut self.home.owners);
+        let own = self.home.cache.freeze();
         if owners.iter().map(|it| it.in_transit).sum::<i64>() + own.in_transit != 0 {
             return self.broadcast(&Message::Freeze);
         }
@@ -310,11 +296,8 @@ impl World {
             let stored = self.checkpoint.memory.get(&address);
             memory.insert(address, stored.copied().unwrap_or_default());
         }
-        let positions = self
-            .machine
-            .threads
-            .iter()
-            .map(|it| (it.position, it.phase, it.target));
+        let threads = self.machine.threads.iter();
+        let positions = threads.map(|it| (it.position, it.phase, it.target));
         let checkpoint = Checkpoint {
             memory,
             history: self.machine.history.clone(),
@@ -326,7 +309,7 @@ impl World {
         self.broadcast(&Message::SendSaved);
     }
 
-    fn on_saved(&mut self, node: NodeId, pages: Option<Contents>) -> Result<(), Violation> {
+    fn on_saved(&mut self, node: NodeId, pages: Option<Contents>) -> Result<()> {
         let Some((checkpoint, senders)) = &mut self.home.saving else {
             return Ok(());
         };
@@ -337,8 +320,8 @@ impl World {
         }
         *senders -= 1;
         if let Some((checkpoint, _)) = self.home.saving.take_if(|it| it.1 == 0) {
-            let state = (&checkpoint.memory, &checkpoint.history);
-            (state.1.addresses()).try_for_each(|it| check("checkpoints", state, it))?;
+            let (memory, history) = (&checkpoint.memory, &checkpoint.history);
+            (history.addresses()).try_for_each(|it| check("checkpoints", memory, history, it))?;
             self.machine.cover(CoveragePoint::CheckpointTaken, true);
             self.checkpoint = checkpoint;
         }

@@ -7,7 +7,7 @@ use plurix_coherence::{Access, Contents, Frames, Micros, Outcome, PAGE_BYTES, Pa
 
 use super::history::History;
 use super::program::{BARRIER, DATA, Operation};
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, Violation, require};
 use crate::{CoveragePoint, Random, RunStats};
 
 const ORACLE: &str = "page tables";
@@ -15,7 +15,7 @@ const ORACLE: &str = "page tables";
 /// The two words of a page, as indices of versions in the [`History`].
 pub(super) type Page = [usize; 2];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum State {
     /// Executes its next operation at this time.
     Running(Micros),
@@ -29,10 +29,11 @@ pub(super) enum State {
     Calling,
     /// Waits at the barrier among the nodes.
     Synchronizing,
+    #[default]
     Stopped,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Thread {
     pub(super) node: usize,
     pub(super) state: State,
@@ -74,9 +75,7 @@ pub(super) struct Machine {
 
 impl Machine {
     pub(super) fn cover(&mut self, point: CoveragePoint, is_reached: bool) {
-        if is_reached {
-            *self.stats.coverage.entry(point).or_default() += 1;
-        }
+        self.stats.cover_if(is_reached, point);
     }
 
     /// Returns a logical time that is later than all previous ones.
@@ -93,7 +92,7 @@ impl Machine {
     }
 
     /// Executes the next operation of a running thread.
-    pub(super) fn step(&mut self, id: usize) -> Result<(), Violation> {
+    pub(super) fn step(&mut self, id: usize) -> Result<()> {
         let thread = &self.threads[id];
         let (node, operation) = (thread.node, thread.program.get(thread.position).copied());
         let (address, pages, access) = match operation {
@@ -156,29 +155,21 @@ impl Machine {
         node: usize,
         address: u64,
         change: Option<impl FnOnce(u64) -> u64>,
-    ) -> Result<u64, Violation> {
-        let Host {
-            frames,
-            logical_time,
-            ..
-        } = &mut self.hosts[node];
+    ) -> Result<u64> {
+        let host = &mut self.hosts[node];
+        let (frames, time) = (&mut host.frames, host.logical_time);
         let index = &mut frame(frames, address & !DATA)?.1[usize::from(address & DATA != 0)];
         let is_outdated = *index != self.history.latest(address);
         let old = match change {
-            Some(change) => self.history.update(address, index, *logical_time, change),
-            None => self.history.load(address, *index, *logical_time),
+            Some(change) => self.history.update(address, index, time, change),
+            None => self.history.load(address, *index, time),
         };
         self.cover(CoveragePoint::OutdatedRead, is_outdated);
         old
     }
 
     /// Lets a thread continue `count` operations further on, after computing for `time`.
-    pub(super) fn complete(
-        &mut self,
-        id: usize,
-        count: usize,
-        time: Micros,
-    ) -> Result<(), Violation> {
+    pub(super) fn complete(&mut self, id: usize, count: usize, time: Micros) -> Result<()> {
         self.threads[id].position += count;
         self.threads[id].state = State::Running(self.now + time + self.random.log_uniform(1..8));
         if count > 0 {
@@ -189,12 +180,11 @@ impl Machine {
 
     /// Returns how many operations the `outcome` of a futex call completes. Checks that all threads
     /// have reached a barrier that has opened.
-    pub(super) fn progress(&mut self, id: usize, outcome: Outcome) -> Result<usize, Violation> {
+    pub(super) fn progress(&mut self, id: usize, outcome: Outcome) -> Result<usize> {
         let meetings = |it: &Thread| {
             let reached = it.program.iter().take(it.position + 1);
-            reached
-                .filter(|it| matches!(it, Operation::Meet(_)))
-                .count()
+            let meetings = reached.filter(|it| matches!(it, Operation::Meet(_)));
+            meetings.count()
         };
         let is_managed = matches!(outcome, Outcome::Woken { is_managed, .. } if is_managed);
         self.cover(CoveragePoint::WaiterWoken, is_managed);
@@ -213,7 +203,7 @@ impl Machine {
     }
 
     /// Changes the state of a thread, and schedules its node's event loop.
-    fn trap(&mut self, id: usize, state: State) -> Result<(), Violation> {
+    fn trap(&mut self, id: usize, state: State) -> Result<()> {
         self.threads[id].state = state;
         let time = self.now + self.random.below(10);
         let due = &mut self.hosts[self.threads[id].node].due;
@@ -222,7 +212,7 @@ impl Machine {
     }
 
     /// Runs some of the current node's threads for one operation, and returns the node's frames.
-    fn interleave(&mut self) -> Result<&mut BTreeMap<u64, (Access, Page)>, Violation> {
+    fn interleave(&mut self) -> Result<&mut BTreeMap<u64, (Access, Page)>> {
         for id in 0..self.threads.len() {
             let Thread { node, state, .. } = self.threads[id];
             let is_ready = matches!(state, State::Running(at) if at < self.now + 10);
@@ -248,12 +238,7 @@ impl Machine {
 impl Frames for Machine {
     type Error = Violation;
 
-    fn install(
-        &mut self,
-        range: Range<u64>,
-        bytes: &[u8],
-        access: Access,
-    ) -> Result<(), Violation> {
+    fn install(&mut self, range: Range<u64>, bytes: &[u8], access: Access) -> Result<()> {
         let frames = self.interleave()?;
         for (address, page) in decode((range.clone(), bytes)) {
             let old = frames.insert(address, (access, page));
@@ -263,7 +248,7 @@ impl Frames for Machine {
         Ok(())
     }
 
-    fn protect(&mut self, pages: Pages, access: Access) -> Result<(), Violation> {
+    fn protect(&mut self, pages: Pages, access: Access) -> Result<()> {
         let frames = self.interleave()?;
         for address in pages.addresses() {
             frame(frames, address)?.0 = access;
@@ -274,12 +259,12 @@ impl Frames for Machine {
         Ok(())
     }
 
-    fn read(&mut self, pages: Pages) -> Result<Contents, Violation> {
+    fn read(&mut self, pages: Pages) -> Result<Contents> {
         let frames = self.interleave()?;
         encode(pages, |address| frame(frames, address).map(|it| it.1))
     }
 
-    fn evict(&mut self, pages: Pages) -> Result<(), Violation> {
+    fn evict(&mut self, pages: Pages) -> Result<()> {
         let frames = self.interleave()?;
         pages.addresses().for_each(|it| _ = frames.remove(&it));
         Ok(())
@@ -290,15 +275,12 @@ impl Frames for Machine {
     }
 }
 
-fn frame<T>(frames: &mut BTreeMap<u64, T>, address: u64) -> Result<&mut T, Violation> {
+fn frame<T>(frames: &mut BTreeMap<u64, T>, address: u64) -> Result<&mut T> {
     let absent = || Violation::new(ORACLE, format_args!("page {address:#x} is absent"));
     frames.get_mut(&address).ok_or_else(absent)
 }
 
-pub(super) fn encode(
-    pages: Pages,
-    mut read: impl FnMut(u64) -> Result<Page, Violation>,
-) -> Result<Contents, Violation> {
+pub(super) fn encode(pages: Pages, mut read: impl FnMut(u64) -> Result<Page>) -> Result<Contents> {
     let mut bytes = vec![0; pages.bytes()];
     for (address, page) in pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize)) {
         page[..16].copy_from_slice(read(address)?.map(usize::to_le_bytes).as_flattened());

@@ -21,7 +21,7 @@ use plurix_coherence::{
 };
 use plurix_protocol::Time;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 use crate::random::RandomStream;
 use crate::trace::{EntryKind, Lane, Trace, TraceOptions};
 use crate::{CoveragePoint, Mask, Options, Random, Report, RunStats, panics};
@@ -127,20 +127,10 @@ impl World {
         let count = plan.within(nodes..(3 * nodes).min(16) + 1);
         let thread = |id: u64| {
             let is_active = mask.has_station(id as usize);
+            let (plan, random) = (&mut stream(1), &mut stream(3 + id));
             Thread {
-                node: 0,
-                state: State::Stopped,
-                program: program::generate(
-                    &mut stream(1),
-                    &mut stream(3 + id),
-                    [id, count],
-                    is_active,
-                ),
-                position: 0,
-                phase: 0,
-                target: 0,
-                futex: (0, 0),
-                is_spinning: false,
+                program: program::generate(plan, random, [id, count], is_active),
+                ..Thread::default()
             }
         };
         let kinds = [
@@ -188,23 +178,19 @@ impl World {
 
     /// Starts the threads from the latest checkpoint, on new `nodes`.
     fn restore(&mut self, nodes: usize) {
-        let Checkpoint {
-            memory,
-            history,
-            positions,
-        } = self.checkpoint.clone();
+        let saved = self.checkpoint.clone();
         (self.home, self.messages) = Default::default();
-        (self.home.memory.pages, self.machine.history) = (memory, history);
+        (self.home.memory.pages, self.machine.history) = (saved.memory, saved.history);
         self.nodes = Vec::from_iter((0..nodes).map(|_| Node::default()));
         self.machine.hosts = Vec::from_iter((0..nodes).map(|_| Host::default()));
         for (id, it) in self.machine.threads.iter_mut().enumerate() {
             (it.node, it.state) = (id % nodes, State::Stopped);
-            (it.position, it.phase, it.target) = positions[id];
+            (it.position, it.phase, it.target) = saved.positions[id];
         }
         self.start_round(true);
     }
 
-    fn run(&mut self, mask: &Mask) -> Result<(), Violation> {
+    fn run(&mut self, mask: &Mask) -> Result<()> {
         while let Some((time, event)) = self.next_event()
             && time < self.machine.progressed_at + STALL_MAX
         {
@@ -225,32 +211,22 @@ impl World {
             threads.filter_map(|(id, it)| Some((id, it.state, it.program.get(it.position)?)));
         let unfinished = Vec::from_iter(unfinished);
         require!(unfinished.is_empty(), "threads are stuck: {unfinished:x?}");
-        require!(
-            self.home.is_quiet(),
-            "the home is stuck in {:?}",
-            self.home.phase
-        );
+        let phase = self.home.phase;
+        require!(self.home.is_quiet(), "the home is stuck in {phase:?}");
         Ok(())
     }
 
     fn next_event(&self) -> Option<(Micros, Event)> {
-        let steps = self
-            .machine
-            .threads
-            .iter()
-            .enumerate()
-            .filter_map(|(id, it)| match it.state {
-                State::Running(time) => Some((time, Event::Step(id))),
-                _ => None,
-            });
+        let threads = self.machine.threads.iter().enumerate();
+        let steps = threads.filter_map(|(id, it)| match it.state {
+            State::Running(time) => Some((time, Event::Step(id))),
+            _ => None,
+        });
         let nodes = self.machine.hosts.iter().enumerate();
         let nodes = nodes.filter_map(|(node, it)| Some((it.due?, Event::Node(node as NodeId))));
         let nodes = nodes.chain(self.home.due.map(|it| (it, Event::Home)));
-        let calls = self
-            .home
-            .calls
-            .iter()
-            .filter_map(|(id, it)| Some((it.due?, Event::Call(*id))));
+        let calls = self.home.calls.iter();
+        let calls = calls.filter_map(|(id, it)| Some((it.due?, Event::Call(*id))));
         let message = self.messages.keys().next().map(|it| (it.0, Event::Deliver));
         let next = steps.chain(nodes).chain(calls).chain(message).min()?;
         // Restarting the threads would hide a lost wake-up, so a fault needs another pending event.
@@ -270,11 +246,8 @@ impl World {
             return;
         }
         let name = ["checkpoint", "gathering", "eviction", "node loss"][kind as usize];
-        self.trace.record(
-            Time(self.machine.now * 1000),
-            EntryKind::Fault { index },
-            name,
-        );
+        let time = Time(self.machine.now * 1000);
+        self.trace.record(time, EntryKind::Fault { index }, name);
         self.machine.stats.faults += 1;
         *self.machine.stats.faults_by_kind.entry(name).or_default() += 1;
         let count = self.nodes.len();
@@ -314,7 +287,7 @@ impl World {
         self.messages.insert(key, (sender, receiver, message));
     }
 
-    fn deliver(&mut self) -> Result<(), Violation> {
+    fn deliver(&mut self) -> Result<()> {
         let Some((_, (sender, receiver, message))) = self.messages.pop_first() else {
             return Ok(());
         };

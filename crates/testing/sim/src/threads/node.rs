@@ -1,6 +1,6 @@
 //! Drives the caches in the same way as `distributed/node` in `plurix-process`.
 
-use plurix_coherence::Message::{Invalidated, Request, Supply};
+use plurix_coherence::Message::{self as PageMessage, Invalidated, Request, Supply};
 use plurix_coherence::{
     Access, Barrier, Cache, Claim, Fault, FutexCommand, Futexes, Invalidation, MEMORY, Micros,
     NodeId, NodeState, Pages, Phase, ThreadId,
@@ -11,7 +11,7 @@ use super::machine::State;
 use super::program::Operation;
 use super::{Message, World};
 use crate::CoveragePoint;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "single writer and barrier";
 
@@ -34,7 +34,7 @@ impl World {
         &mut self,
         id: NodeId,
         message: Option<(NodeId, Message)>,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let node = usize::from(id);
         (self.machine.node, self.machine.hosts[node].due) = (node, None);
         let mut threads = Vec::from_iter(0..self.machine.threads.len());
@@ -77,7 +77,7 @@ impl World {
     }
 
     /// Executes the commands of a node's wait queues, and returns their deadline.
-    fn run_futexes(&mut self, id: NodeId) -> Result<Option<Micros>, Violation> {
+    fn run_futexes(&mut self, id: NodeId) -> Result<Option<Micros>> {
         let node = usize::from(id);
         let deadline = self.nodes[node].futexes.advance(self.machine.now);
         while let Some(command) = self.nodes[node].futexes.poll() {
@@ -101,11 +101,9 @@ impl World {
         id: NodeId,
         (sender, message): (NodeId, Message),
         threads: &[usize],
-    ) -> Result<(), Violation> {
-        let (node, members) = (
-            usize::from(id),
-            Vec::from_iter(0..self.nodes.len() as NodeId),
-        );
+    ) -> Result<()> {
+        let node = usize::from(id);
+        let members = Vec::from_iter(0..self.nodes.len() as NodeId);
         let it = &mut self.nodes[node];
         match message {
             Message::Pages(round, _) | Message::Barrier(round, _) | Message::Futex(round, _)
@@ -169,12 +167,7 @@ impl World {
         Ok(())
     }
 
-    fn on_pages(
-        &mut self,
-        node: usize,
-        sender: NodeId,
-        message: plurix_coherence::Message,
-    ) -> Result<(), Violation> {
+    fn on_pages(&mut self, node: usize, sender: NodeId, message: PageMessage) -> Result<()> {
         let supplied = match &message {
             Supply(it) => Some((it.pages, it.ownership.is_some(), it.is_relayed)),
             _ => None,
@@ -202,7 +195,7 @@ impl World {
         Ok(())
     }
 
-    fn observe_barrier(&mut self, node: usize, threads: &[usize]) -> Result<(), Violation> {
+    fn observe_barrier(&mut self, node: usize, threads: &[usize]) -> Result<()> {
         let Node { cache, barrier, .. } = &mut self.nodes[node];
         let (Some((barrier, arrived, released)), machine) = (barrier, &mut self.machine) else {
             return Ok(());
@@ -228,14 +221,12 @@ impl World {
         Ok(())
     }
 
-    fn complete_barrier(&mut self, id: NodeId, threads: &[usize]) -> Result<(), Violation> {
-        let Node {
-            barrier, rounds, ..
-        } = &mut self.nodes[usize::from(id)];
-        let Some((barrier, _, released)) = barrier else {
+    fn complete_barrier(&mut self, id: NodeId, threads: &[usize]) -> Result<()> {
+        let node = &mut self.nodes[usize::from(id)];
+        let Some((barrier, _, released)) = &mut node.barrier else {
             return Ok(());
         };
-        let (round, released) = (rounds.1, *released);
+        let (round, released) = (node.rounds.1, *released);
         for (node, phase) in Vec::from_iter(std::iter::from_fn(|| barrier.poll())) {
             self.send(id, node, Message::Barrier(round, phase));
         }
@@ -249,13 +240,10 @@ impl World {
     }
 
     /// Handles a thread's new fault or system call.
-    fn serve_thread(&mut self, node: NodeId, id: usize) -> Result<(), Violation> {
+    fn serve_thread(&mut self, node: NodeId, id: usize) -> Result<()> {
         let Node { cache, futexes, .. } = &mut self.nodes[usize::from(node)];
-        let (thread, now, it) = (
-            id as ThreadId,
-            self.machine.now,
-            &mut self.machine.threads[id],
-        );
+        let (thread, now) = (id as ThreadId, self.machine.now);
+        let it = &mut self.machine.threads[id];
         let fault = |address, access| Fault {
             thread,
             address,
@@ -272,10 +260,8 @@ impl World {
                     cache.on_spin_loop(address);
                 }
                 let asks_to_write = self.send_home(node, None);
-                (self.machine).cover(
-                    CoveragePoint::MigratoryPredicted,
-                    may_predict && asks_to_write,
-                );
+                let is_predicted = may_predict && asks_to_write;
+                (self.machine).cover(CoveragePoint::MigratoryPredicted, is_predicted);
                 return Ok(());
             }
             State::Trapped => {}
@@ -338,18 +324,12 @@ impl World {
             if let Request(request) = message {
                 let is_early = it.barrier.as_ref().is_some_and(|it| request.phase > it.1);
                 asks_to_write |= request.claim == Claim::Write;
-                machine.cover(
-                    CoveragePoint::PushRequested,
-                    is_early && request.requester == id,
-                );
-                machine.cover(CoveragePoint::OwnerMissed, request.requester != id);
+                let is_own = request.requester == id;
+                machine.cover(CoveragePoint::PushRequested, is_early && is_own);
+                machine.cover(CoveragePoint::OwnerMissed, !is_own);
                 machine.cover(CoveragePoint::PagesPrefetched, request.pages.bytes() > 4096);
             }
-            self.send(
-                id,
-                receiver,
-                Message::Pages(self.nodes[node].rounds.1, message),
-            );
+            self.send(id, receiver, Message::Pages(it.rounds.1, message));
         }
         last.into_iter().for_each(|it| self.send(id, MEMORY, it));
         asks_to_write

@@ -78,11 +78,8 @@ pub(super) fn generate(
     // In the last barrier, each thread that spins wakes one that sleeps. Unlike with a mutex, no
     // later wake-up makes up for a lost one.
     let is_waker = thread < threads.div_ceil(2);
-    program.extend([
-        Operation::Arrive,
-        Operation::Compute(1),
-        Operation::Await(is_waker),
-    ]);
+    program.extend([Operation::Arrive, Operation::Compute(1)]);
+    program.push(Operation::Await(is_waker));
     program.extend(is_waker.then_some(Operation::Wake(BARRIER, 1)));
     program
 }
@@ -98,20 +95,17 @@ fn extend(
     let word = |page| page * PAGE_BYTES + DATA;
     let touch = |page, access| Operation::Access(word(page), 1, access);
     let (hot, any) = (random.below(3), random.below(pages - 1));
-    let (access, count) = (
-        random.pick(&[Access::Read, Access::Write]),
-        random.log_uniform(1..60),
-    );
+    let access = random.pick(&[Access::Read, Access::Write]);
+    let count = random.log_uniform(1..60);
     let increment = [touch(hot, Access::Read), touch(hot, Access::Write)];
     match kind {
         0 => program.extend((0..count).map(|_| touch(random.below(pages.min(3 + hot)), access))),
         1 => program.extend(increment.repeat(count.min(8) as usize)),
         2 => program.push(Operation::Compute(random.log_uniform(1..2000))),
-        3 => program.push(Operation::Access(
-            word(random.pick(&[hot.min(1), any])),
-            2,
-            access,
-        )),
+        3 => {
+            let first = random.pick(&[hot.min(1), any]);
+            program.push(Operation::Access(word(first), 2, access));
+        }
         4 => {
             let mutex = random.within(1..3) * PAGE_BYTES;
             program.push(Operation::Lock(mutex, random.chance(20)));
@@ -123,15 +117,10 @@ fn extend(
             program.extend(sweep.take(3 * count as usize).map(|it| touch(it, access)));
         }
         6 => {
-            let (first, claim) = (
-                random.pick(&[hot, any]),
-                random.pick(&[Claim::Read, Claim::Write]),
-            );
-            program.push(Operation::Call(
-                word(first),
-                count.min(pages - first),
-                claim,
-            ));
+            let first = random.pick(&[hot, any]);
+            let claim = random.pick(&[Claim::Read, Claim::Write]);
+            let count = count.min(pages - first);
+            program.push(Operation::Call(word(first), count, claim));
         }
         _ => program.extend([
             touch(private, access),

@@ -48,13 +48,10 @@ impl ScriptKind {
     }
 
     /// Generates the steps of one transaction.
-    pub(super) fn steps(
-        self,
-        workload: &Workload,
-        author: Author,
-        random: &mut Random,
-    ) -> Vec<Step> {
-        let Author { index, writes, .. } = author;
+    pub(super) fn steps(self, workload: &Workload, by: Author, random: &mut Random) -> Vec<Step> {
+        let Author { index, writes } = by;
+        let read = |offset, bytes| Step::Read(offset..offset + bytes);
+        let line = CACHE_LINE_BYTES as u64;
         match self {
             Self::Registers => {
                 let read_only = !writes || random.chance(workload.read_only_percent);
@@ -70,15 +67,13 @@ impl ScriptKind {
             Self::LongReaders => reads(workload, 60, workload.think, random),
             Self::BlindLines if writes => blind_writes(random),
             Self::BlindLines => (0..BLIND_LINES)
-                .map(|line| Step::Read(blind_cache_line(line)))
+                .map(|at| read(BLIND_OFFSET + at * line, line))
                 .collect(),
             Self::SilentStores if writes => silent_stores(workload, random),
             Self::MergingWriters if writes => write_own_cache_line(index, random),
-            Self::MergingWriters => vec![Step::Read(
-                STATION_LINES_OFFSET..STATION_LINES_OFFSET + PAGE_BYTES as u64,
-            )],
+            Self::MergingWriters => vec![read(STATION_LINES_OFFSET, PAGE_BYTES as u64)],
             Self::HotCounter if writes => vec![Step::Add(COUNTER_OFFSET, 1)],
-            Self::HotCounter => vec![Step::Read(COUNTER_OFFSET..COUNTER_OFFSET + REGISTER_BYTES)],
+            Self::HotCounter => vec![read(COUNTER_OFFSET, REGISTER_BYTES)],
             Self::ReadMostly if writes && random.chance(10) => {
                 vec![Step::Modify(random_register(workload, random))]
             }
@@ -110,7 +105,7 @@ fn transfers(workload: &Workload, random: &mut Random) -> Vec<Step> {
 
 /// Reads every balance, sometimes slowly.
 fn audit(workload: &Workload, random: &mut Random) -> Vec<Step> {
-    let think = if random.chance(30) { workload.think } else { 0 };
+    let think = workload.think * u64::from(random.chance(30));
     let mut steps = Vec::new();
     for number in 0..workload.accounts {
         steps.push(Step::AddToTotal(account(workload, number)));
@@ -133,11 +128,6 @@ fn reads(workload: &Workload, max_reads: u64, think: u64, random: &mut Random) -
         steps.extend(pause(workload, think, random));
     }
     steps
-}
-
-fn blind_cache_line(line: u64) -> std::ops::Range<u64> {
-    let at = BLIND_OFFSET + line * CACHE_LINE_BYTES as u64;
-    at..at + CACHE_LINE_BYTES as u64
 }
 
 /// Generates blind writes to random ranges of the shared cache lines.

@@ -94,10 +94,8 @@ fn random_operation(random: &mut Random, value: u64) -> Operation {
 fn random_transaction(random: &mut Random, value: impl Fn(u64) -> u64) -> Vec<Operation> {
     let count = random.log_uniform(1..6);
     if random.chance(30) {
-        let mut pick_pair = || [0; 2].map(|_| random.pick(&Container::ALL));
-        let moves = (0..count)
-            .map(|_| pick_pair())
-            .map(|[from, to]| Operation::Move(from, to));
+        let mut container = || random.pick(&Container::ALL);
+        let moves = (0..count).map(|_| Operation::Move(container(), container()));
         return moves.collect();
     }
     // A transaction uses the collection sets, the unordered collections, or sometimes both.
@@ -163,10 +161,7 @@ impl CollectionSet {
             Operation::Dequeue => option(queue.pop(tx)?),
             Operation::DequeueMany(limit) => queue.drain(tx, limit as usize)?,
             Operation::Peek => option(queue.peek(tx)?.copied()),
-            Operation::ReadQueue => queue
-                .iter(tx)?
-                .map(|value| value.copied())
-                .collect::<Result<_>>()?,
+            Operation::ReadQueue => Result::from_iter(queue.iter(tx)?.map(|it| it.copied()))?,
             Operation::Swap(value) => vec![cell.swap(tx, value)?],
             Operation::Store(value) => cell.set(tx, value).map(nothing)?,
             Operation::Load => vec![cell.get(tx)?],
@@ -260,7 +255,7 @@ fn run(station: &mut Station, env: &Env, ops: &[Operation], options: &TxOptions)
             }
         }
         if options.aborts {
-            return Err(recorded.abort("deliberate abort"));
+            return Err(recorded.tx.abort("deliberate abort"));
         }
         env.report(Report::Results(answers));
         Ok(())

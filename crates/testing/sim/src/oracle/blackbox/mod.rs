@@ -35,9 +35,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-
-use super::{Result, Violation};
+use super::{Result, fail};
 use nodes::Nodes;
 use order::Order;
 use search::SearchResult;
@@ -111,13 +109,9 @@ pub fn check(history: &[Transaction], steps_max: u64) -> Result<Verdict> {
     match search::search(&nodes, &order, steps_max) {
         SearchResult::Order(positions) => Ok(Verdict::Valid(nodes.to_transactions(&positions))),
         SearchResult::StepLimit => Ok(Verdict::Undecided),
-        SearchResult::Impossible { prefixes } => Err(violation(format_args!(
+        SearchResult::Impossible { prefixes } => fail!(
             "no serial order of {} transactions explains their reads ({prefixes} prefixes tried)",
             history.len()
-        ))),
+        ),
     }
-}
-
-fn violation(message: impl fmt::Display) -> Violation {
-    Violation::new(ORACLE, message)
 }

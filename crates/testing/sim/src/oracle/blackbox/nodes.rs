@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Instant, ORACLE, OrderEntry, Outcome, Register, Transaction, Value, violation};
-use crate::oracle::{Result, require};
+use super::{Instant, ORACLE, OrderEntry, Outcome, Register, Transaction, Value};
+use crate::oracle::{Result, fail, require};
 
 /// Index of the node that represents the initial state.
 pub(super) const INITIAL_NODE: usize = 0;
@@ -115,12 +115,10 @@ impl Nodes {
 }
 
 fn initial_node(history: &[Transaction]) -> Node {
-    let touched = history
-        .iter()
-        .flat_map(|transaction| transaction.reads.iter().chain(&transaction.writes));
+    let touched = history.iter().flat_map(|it| [&it.reads, &it.writes]);
     Node {
         end: Some(0),
-        writes: touched.map(|(register, _)| *register).collect(),
+        writes: touched.flatten().map(|(register, _)| *register).collect(),
         ..Node::default()
     }
 }
@@ -132,11 +130,11 @@ fn writers(history: &[Transaction]) -> Result<Writers> {
             let last = entry.writes[at + 1..].iter().all(|(r, _)| *r != register);
             let before = writers.insert((register, value), Writer { transaction, last });
             if let Some(before) = before {
-                return Err(violation(format_args!(
+                fail!(
                     "transactions {} and {transaction} both wrote {value:#x} into register \
                      {register:#x}; values must be unique",
                     before.transaction
-                )));
+                );
             }
             require!(
                 value != 0,
@@ -154,10 +152,10 @@ fn observed_writers(history: &[Transaction], writers: &Writers) -> Result<BTreeS
     for (reader, transaction) in history.iter().enumerate() {
         for &(register, value) in transaction.reads.iter().filter(|(_, value)| *value != 0) {
             let Some(writer) = writers.get(&(register, value)) else {
-                return Err(violation(format_args!(
+                fail!(
                     "transaction {reader} read {value:#x} from register {register:#x}, which \
                      no transaction wrote there"
-                )));
+                );
             };
             let from = writer.transaction;
             require!(

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use super::nodes::{INITIAL_NODE, Node, Nodes};
-use super::{Register, violation};
+use super::{ORACLE, Register};
 use crate::oracle::{Result, Violation};
 
 /// A bit set of node indices.
@@ -72,63 +72,61 @@ impl fmt::Display for EdgeReason {
             Self::Initial => write!(f, "precedes"),
             Self::ReadFrom(register) => write!(f, "wrote the value of {register:#x} read by"),
             Self::RealTime => write!(f, "ended before the start of"),
-            Self::LatestSnapshot => write!(
-                f,
-                "was acknowledged before the latest snapshot was requested by"
-            ),
+            Self::LatestSnapshot => {
+                f.write_str("was acknowledged before the latest snapshot was requested by")
+            }
             Self::Session => write!(f, "precedes in its session"),
-            Self::AntiDependency(register) => {
-                write!(f, "read a value of {register:#x} overwritten by")
-            }
-            Self::WriteOrder(register) => {
-                write!(f, "wrote a value of {register:#x} overwritten by")
-            }
+            Self::AntiDependency(at) => write!(f, "read a value of {at:#x} overwritten by"),
+            Self::WriteOrder(at) => write!(f, "wrote a value of {at:#x} overwritten by"),
         }
     }
 }
 
 /// A transitively closed partial order of all nodes.
 #[derive(Debug)]
-pub(super) struct Order {
+pub(super) struct Order<'a> {
+    nodes: &'a Nodes,
     pub(super) before: Vec<NodeSet>,
     after: Vec<NodeSet>,
     /// The direct constraints with their reasons. All others follow by transitivity.
     edges: Vec<(usize, usize, EdgeReason)>,
 }
 
-impl Order {
+impl<'a> Order<'a> {
     /// Derives all known constraints on the order of `nodes`.
-    pub(super) fn deduce(nodes: &Nodes) -> Result<Self> {
+    pub(super) fn deduce(nodes: &'a Nodes) -> Result<Self> {
         let count = nodes.0.len();
         let mut order = Self {
+            nodes,
             before: vec![NodeSet::empty(count); count],
             after: vec![NodeSet::empty(count); count],
             edges: Vec::new(),
         };
         for index in 1..count {
-            order.add_edge(nodes, INITIAL_NODE, index, EdgeReason::Initial)?;
+            order.add_edge(INITIAL_NODE, index, EdgeReason::Initial)?;
         }
-        order.add_time_edges(nodes)?;
+        order.add_time_edges()?;
         for (index, node) in nodes.0.iter().enumerate() {
             for &(register, writer) in &node.reads {
-                order.add_edge(nodes, writer, index, EdgeReason::ReadFrom(register))?;
+                order.add_edge(writer, index, EdgeReason::ReadFrom(register))?;
             }
         }
         let writers = nodes.writers();
-        while order.propagate(nodes, &writers)? {}
+        while order.propagate(&writers)? {}
         Ok(order)
     }
 
     /// Adds the real-time and session edges. Nodes are sorted by begin time, so only lower indices
     /// can have ended. The latest ends are added first, because they often imply the earlier ones.
-    fn add_time_edges(&mut self, nodes: &Nodes) -> Result<()> {
+    fn add_time_edges(&mut self) -> Result<()> {
+        let nodes = self.nodes;
         let mut ended: Vec<usize> = (1..nodes.0.len()).collect();
         ended.retain(|&index| nodes.0[index].end.is_some());
         ended.sort_by_key(|&index| std::cmp::Reverse(nodes.0[index].end));
         for (index, node) in nodes.0.iter().enumerate().skip(1) {
             for &earlier in ended.iter().filter(|earlier| **earlier < index) {
                 if let Some(reason) = time_constraint(&nodes.0[earlier], node) {
-                    self.add_edge(nodes, earlier, index, reason)?;
+                    self.add_edge(earlier, index, reason)?;
                 }
             }
         }
@@ -136,12 +134,8 @@ impl Order {
     }
 
     /// Applies the reads-from rules once. Returns whether any edge was added.
-    fn propagate(
-        &mut self,
-        nodes: &Nodes,
-        writers: &BTreeMap<Register, Vec<usize>>,
-    ) -> Result<bool> {
-        let known = self.edges.len();
+    fn propagate(&mut self, writers: &BTreeMap<Register, Vec<usize>>) -> Result<bool> {
+        let (nodes, known) = (self.nodes, self.edges.len());
         for (reader, node) in nodes.0.iter().enumerate() {
             for &(register, writer) in &node.reads {
                 for &other in &writers[&register] {
@@ -149,10 +143,10 @@ impl Order {
                         continue;
                     }
                     if self.after[writer].contains(other) {
-                        self.add_edge(nodes, reader, other, EdgeReason::AntiDependency(register))?;
+                        self.add_edge(reader, other, EdgeReason::AntiDependency(register))?;
                     }
                     if self.before[reader].contains(other) {
-                        self.add_edge(nodes, other, writer, EdgeReason::WriteOrder(register))?;
+                        self.add_edge(other, writer, EdgeReason::WriteOrder(register))?;
                     }
                 }
             }
@@ -161,19 +155,13 @@ impl Order {
     }
 
     /// Adds the constraint that `first` precedes `second`, and updates the transitive closure.
-    fn add_edge(
-        &mut self,
-        nodes: &Nodes,
-        first: usize,
-        second: usize,
-        why: EdgeReason,
-    ) -> Result<()> {
+    fn add_edge(&mut self, first: usize, second: usize, why: EdgeReason) -> Result<()> {
         if self.after[first].contains(second) {
             return Ok(());
         }
         self.edges.push((first, second, why));
         if first == second || self.after[second].contains(first) {
-            return Err(self.cycle(nodes, first, second));
+            return Err(self.cycle(first, second));
         }
         let mut earlier = self.before[first].clone();
         earlier.insert(first);
@@ -190,7 +178,7 @@ impl Order {
 
     /// Describes the cycle that the edge from `first` to `second` has closed, using a breadth-first
     /// search for the shortest path from `second` to `first`.
-    fn cycle(&self, nodes: &Nodes, first: usize, second: usize) -> Violation {
+    fn cycle(&self, first: usize, second: usize) -> Violation {
         let mut incoming_edge: Vec<Option<usize>> = vec![None; self.before.len()];
         let mut queue = VecDeque::from([second]);
         while let Some(index) = queue.pop_front().filter(|index| *index != first) {
@@ -201,7 +189,7 @@ impl Order {
                 }
             }
         }
-        let name = |index: usize| match nodes.0[index].source {
+        let name = |index: usize| match self.nodes.0[index].source {
             Some(source) => format!("transaction {source}"),
             None => "the initial state".to_owned(),
         };
@@ -215,7 +203,7 @@ impl Order {
         steps.reverse();
         let closing = self.edges.last().map_or(EdgeReason::Initial, |edge| edge.2);
         steps.push(format!("{} {closing} {}", name(first), name(second)));
-        violation(format_args!("no order is possible: {}", steps.join(" ")))
+        Violation::new(ORACLE, format!("no order is possible: {}", steps.join(" ")))
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> SearchResu
 /// The nodes that have been ordered so far.
 struct Prefix<'a> {
     nodes: &'a Nodes,
-    order: &'a Order,
+    order: &'a Order<'a>,
     /// Number of readers of each value, keyed by register and writing node.
     readers: BTreeMap<(Register, usize), i32>,
     placed: Vec<usize>,

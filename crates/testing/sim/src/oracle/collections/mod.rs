@@ -126,11 +126,8 @@ impl Collections {
     /// Discards the reads that `incarnation` made from commit `first` on, because its commits were
     /// lost.
     pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
-        for (_, seen) in self
-            .read_only
-            .iter_mut()
-            .filter(|(at, _)| at.number >= first)
-        {
+        let reads = self.read_only.iter_mut();
+        for (_, seen) in reads.filter(|(at, _)| at.number >= first) {
             seen.retain(|(reader, _)| *reader != incarnation);
         }
     }

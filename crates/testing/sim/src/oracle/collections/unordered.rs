@@ -37,38 +37,29 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn apply(&mut self, operation: Unordered) -> OpResult {
+        let map = &mut self.map;
         match operation {
             Unordered::Add(change) => self.count += change,
             Unordered::Count => return vec![self.count.cast_unsigned()],
             Unordered::Reset => self.count = 0,
-            Unordered::Length => return vec![self.map.len() as u64],
-            Unordered::InsertRange(from, count) => {
-                self.map.extend((from..from + count).map(|key| (key, key)));
-            }
-            Unordered::Retain(divisor) => self.map.retain(|key, _| key % divisor != 0),
-            Unordered::Clear => self.map.clear(),
-            other => return self.apply_to_map(other),
-        }
-        Vec::new()
-    }
-
-    fn apply_to_map(&mut self, operation: Unordered) -> OpResult {
-        let map = &mut self.map;
-        match operation {
-            Unordered::Insert(key, value) => map.insert(key, value).into_iter().collect(),
-            Unordered::GetOrInsert(key, value) => vec![*map.entry(key).or_insert(value)],
+            Unordered::Length => return vec![map.len() as u64],
+            Unordered::InsertRange(from, n) => map.extend((from..from + n).map(|key| (key, key))),
+            Unordered::Retain(divisor) => map.retain(|key, _| key % divisor != 0),
+            Unordered::Clear => map.clear(),
+            Unordered::Insert(key, value) => return Vec::from_iter(map.insert(key, value)),
+            Unordered::GetOrInsert(key, value) => return vec![*map.entry(key).or_insert(value)],
             Unordered::Update(key, by) => {
                 let updated = map.get_mut(&key).map(|it| *it = it.wrapping_add(by));
-                vec![updated.is_some().into()]
+                return vec![updated.is_some().into()];
             }
-            Unordered::Remove(key) => map.remove(&key).into_iter().collect(),
+            Unordered::Remove(key) => return Vec::from_iter(map.remove(&key)),
             Unordered::RemoveRange(from, count) => {
                 let keys = from..from + count;
-                keys.filter_map(|key| map.remove(&key)).collect()
+                return keys.filter_map(|key| map.remove(&key)).collect();
             }
-            Unordered::Find(key) => map.get(&key).copied().into_iter().collect(),
-            Unordered::ReadMap => map.iter().flat_map(|(key, value)| [*key, *value]).collect(),
-            _ => unreachable!("{operation:?} is not a map operation with a result"),
+            Unordered::Find(key) => return Vec::from_iter(map.get(&key).copied()),
+            Unordered::ReadMap => return map.iter().flat_map(|(k, v)| [*k, *v]).collect(),
         }
+        Vec::new()
     }
 }

@@ -12,6 +12,7 @@
 //! tolerance", IEEE Transactions on Software Engineering SE-1(2), 1975.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::sync::Arc;
 
 use plurix_wire::message::shards::ShardId;
@@ -22,12 +23,15 @@ use plurix_wire::{CommitNumber, PAGE_BYTES, PageBytes, PageNumber, SyncId};
 use super::super::script::Address;
 use super::counters::Counters;
 use super::values::Values;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, fail, first_difference, require};
 
 pub(crate) const ORACLE: &str = "team checkpoints";
 
 /// Identifies a checkpoint by its epoch and its ordinal within that epoch.
 pub(crate) type CheckpointId = (u64, u32);
+
+/// A page with its contents, which are `None` if the page is zero.
+type Page<'a> = (PageNumber, Option<&'a PageBytes>);
 
 /// The reference state at a barrier.
 #[derive(Debug, Default)]
@@ -35,6 +39,8 @@ pub(crate) struct Snapshot {
     pub(crate) values: Values,
     pub(crate) counters: Counters,
     pub(crate) flags: BTreeMap<SyncId, u64>,
+    /// The byte of the injected race, which may have any value.
+    pub(crate) raced: Option<Address>,
 }
 
 /// The state from which an epoch starts.
@@ -52,43 +58,23 @@ pub(crate) struct RestorePoint {
 
 impl RestorePoint {
     /// Checks a page against the checkpoint's barrier. `context` names the page's source in errors.
-    pub(crate) fn check(
-        &self,
-        page: PageNumber,
-        bytes: Option<&PageBytes>,
-        raced: Option<Address>,
-        context: &str,
-    ) -> Result<(), Violation> {
+    pub(crate) fn check(&self, page: Page<'_>, context: &str) -> Result<()> {
         let label = format_args!("{context}, checkpoint {}", self.number);
-        self.snapshot.check(page, bytes, raced, &label)
+        self.snapshot.check(page, label)
     }
 }
 
 impl Snapshot {
-    fn check(
-        &self,
-        page: PageNumber,
-        bytes: Option<&PageBytes>,
-        raced: Option<Address>,
-        context: &dyn std::fmt::Display,
-    ) -> Result<(), Violation> {
+    fn check(&self, (page, bytes): Page<'_>, context: impl Display) -> Result<()> {
         let mut expected = self.values.page(page);
         let found = bytes.unwrap_or(&[0; PAGE_BYTES]);
-        if let Some(raced) = raced.filter(|address| address.page == page) {
+        if let Some(raced) = self.raced.filter(|address| address.page == page) {
             expected[usize::from(raced.offset)] = found[usize::from(raced.offset)];
         }
-        if *found == expected {
-            return Ok(());
+        if let Some(at) = first_difference(found, &expected) {
+            let (has, had) = (found[at], expected[at]);
+            fail!("{context}: page {page} has {has} at offset {at}, but had {had} at the barrier");
         }
-        let differs =
-            crate::oracle::first_difference(&found[..PAGE_BYTES], &expected[..PAGE_BYTES]);
-        require!(
-            differs.is_none(),
-            "{context}: page {page} has {} at offset {}, but had {} at the barrier",
-            found[differs.unwrap_or_default()],
-            differs.unwrap_or_default(),
-            expected[differs.unwrap_or_default()]
-        );
         Ok(())
     }
 }
@@ -129,44 +115,33 @@ impl CheckpointModel {
     /// Records that a station has passed a checkpoint barrier. All other stations are at that
     /// barrier or have passed it, too.
     pub(crate) fn begin_checkpoint(&mut self, id: CheckpointId, phase: usize) {
-        let barrier = &self.last_barrier;
-        self.started
-            .entry(id)
-            .or_insert_with(|| (phase, Arc::clone(barrier)));
+        let barrier = (phase, Arc::clone(&self.last_barrier));
+        self.started.entry(id).or_insert(barrier);
     }
 
     /// Checks a page of a shard of checkpoint `id`. `context` names its source in errors.
     pub(crate) fn check_shard(
         &self,
         id: CheckpointId,
-        page: PageNumber,
-        bytes: Option<&PageBytes>,
-        raced: Option<Address>,
-        context: &dyn std::fmt::Display,
-    ) -> Result<(), Violation> {
+        page: Page<'_>,
+        context: &str,
+    ) -> Result<()> {
         match self.started.get(&id) {
-            Some((_, snapshot)) => snapshot.check(page, bytes, raced, context),
+            Some((_, snapshot)) => snapshot.check(page, context),
             None => Ok(()),
         }
     }
 
     /// Records that checkpoint `id` was committed with `manifest`.
-    pub(crate) fn on_committed(
-        &mut self,
-        manifest: Manifest,
-        id: CheckpointId,
-    ) -> Result<(), Violation> {
-        let number = manifest.number;
+    pub(crate) fn on_committed(&mut self, manifest: Manifest, id: CheckpointId) -> Result<()> {
+        let (number, latest) = (manifest.number, self.latest);
         require!(
-            number > self.latest,
-            "checkpoint {number} committed after {}",
-            self.latest
+            number > latest,
+            "checkpoint {number} committed after {latest}"
         );
         self.latest = number;
-        let known = self.started.get(&id);
-        let Some((phase, snapshot)) = known else {
-            let label = format!("checkpoint {number} belongs to unknown barrier {id:?}");
-            return Err(Violation::new(ORACLE, label));
+        let Some((phase, snapshot)) = self.started.get(&id) else {
+            fail!("checkpoint {number} belongs to unknown barrier {id:?}");
         };
         self.committed.push(Checkpoint {
             id,
@@ -183,7 +158,7 @@ impl CheckpointModel {
     }
 
     /// Discards the checkpoints after `through`, the last commit of a restarted page server.
-    pub(crate) fn on_server_restart(&mut self, through: CommitNumber) -> Result<(), Violation> {
+    pub(crate) fn on_server_restart(&mut self, through: CommitNumber) -> Result<()> {
         self.committed.retain(|it| it.manifest.number <= through);
         self.latest = through.min(self.latest);
         let acknowledged = self.acknowledged;
@@ -223,9 +198,8 @@ impl CheckpointModel {
     ) -> BTreeSet<ShardId> {
         let up_to = |at| (self.committed).partition_point(|it| it.manifest.number <= at);
         positions.push(first);
-        let latest = positions
-            .iter()
-            .filter_map(|at| self.committed[..up_to(*at)].last());
+        let ends = positions.into_iter().map(up_to);
+        let latest = ends.filter_map(|end| self.committed[..end].last());
         let checkpoints = latest.chain(&self.committed[up_to(first)..]);
         checkpoints.flat_map(Checkpoint::shards).collect()
     }
@@ -238,17 +212,11 @@ impl CheckpointModel {
     }
 
     /// Checks a page against the latest checkpoint.
-    pub(crate) fn check(
-        &self,
-        page: PageNumber,
-        bytes: Option<&PageBytes>,
-        raced: Option<Address>,
-        context: &str,
-    ) -> Result<(), Violation> {
+    pub(crate) fn check(&self, page: Page<'_>, context: &str) -> Result<()> {
         match self.committed.last() {
             Some(checkpoint) => {
                 let label = format_args!("{context}, checkpoint {}", checkpoint.manifest.number);
-                checkpoint.snapshot.check(page, bytes, raced, &label)
+                checkpoint.snapshot.check(page, label)
             }
             None => Ok(()),
         }
@@ -256,10 +224,7 @@ impl CheckpointModel {
 
     /// Checks the `state` that the page server returned for the latest checkpoint, and returns the
     /// restore point for the next epoch.
-    pub(crate) fn restore_point(
-        &self,
-        state: Option<TeamCheckpointState>,
-    ) -> Result<RestorePoint, Violation> {
+    pub(crate) fn restore_point(&self, state: Option<TeamCheckpointState>) -> Result<RestorePoint> {
         let (Some(checkpoint), Some(state)) = (self.committed.last(), state) else {
             return Ok(RestorePoint::default());
         };
@@ -297,10 +262,7 @@ impl CheckpointModel {
 mod tests {
     use super::*;
 
-    const ADDRESS: Address = Address {
-        page: PageNumber(2),
-        offset: 9,
-    };
+    const ADDRESS: Address = Address::new(PageNumber(2), 9);
 
     fn snapshot(value: u8) -> Snapshot {
         let mut snapshot = Snapshot::default();
@@ -327,24 +289,18 @@ mod tests {
         model.on_barrier(snapshot(1));
         model.begin_checkpoint((0, 1), 4);
         model.on_barrier(snapshot(2));
-        assert!(
-            model.on_committed(manifest(1), (0, 2)).is_err(),
-            "unknown id"
-        );
-        let mut model = CheckpointModel {
-            latest: CommitNumber(0),
-            ..model
-        };
+        let unknown_id = model.on_committed(manifest(1), (0, 2));
+        assert!(unknown_id.is_err());
+        model.latest = CommitNumber(0);
         assert_eq!(model.on_committed(manifest(1), (0, 1)), Ok(()));
-        let check = |value| model.check(ADDRESS.page, Some(&page(value)), None, "here");
+        let check = |value| model.check((ADDRESS.page, Some(&page(value))), "here");
         assert_eq!(check(1), Ok(()));
         assert!(check(2).is_err());
-        assert!(model.check(ADDRESS.page, None, None, "here").is_err());
-        assert_eq!(
-            model.check(ADDRESS.page, Some(&page(7)), Some(ADDRESS), "here"),
-            Ok(()),
-            "a racy byte may have any value"
-        );
+        assert!(model.check((ADDRESS.page, None), "here").is_err());
+        let mut racy = snapshot(1);
+        racy.raced = Some(ADDRESS);
+        let verdict = racy.check((ADDRESS.page, Some(&page(7))), "here");
+        assert_eq!(verdict, Ok(()), "a racy byte may have any value");
     }
 
     #[test]
@@ -354,17 +310,13 @@ mod tests {
         for number in [3, 5] {
             assert_eq!(model.on_committed(manifest(number), (0, 1)), Ok(()));
         }
-        assert!(
-            model.on_committed(manifest(5), (0, 1)).is_err(),
-            "ascending"
-        );
+        let repeated = model.on_committed(manifest(5), (0, 1));
+        assert!(repeated.is_err(), "ascending");
         model.on_acknowledged(CommitNumber(3));
         assert_eq!(model.on_server_restart(CommitNumber(4)), Ok(()));
         assert_eq!(model.latest(), Some(CommitNumber(3)));
-        assert!(
-            model.on_server_restart(CommitNumber(0)).is_err(),
-            "acknowledged"
-        );
+        let lost = model.on_server_restart(CommitNumber(0));
+        assert!(lost.is_err(), "acknowledged");
         assert_eq!(model.latest(), None);
     }
 
@@ -384,10 +336,8 @@ mod tests {
                 counters: BTreeMap::from([(SyncId(6), 4)]),
             },
         };
-        assert_eq!(
-            model.restore_point(Some(state(1, 3))).map(|it| it.phase),
-            Ok(3)
-        );
+        let start = model.restore_point(Some(state(1, 3)));
+        assert_eq!(start.map(|it| it.phase), Ok(3));
         assert!(model.restore_point(Some(state(0, 3))).is_err());
         assert!(model.restore_point(Some(state(1, 2))).is_err());
     }

@@ -21,7 +21,7 @@ use plurix_memory::View;
 use plurix_protocol::team::{Access, Consistency, Peer, Region, Sharing};
 use plurix_wire::PageNumber;
 
-use crate::oracle::{Result, Violation, require};
+use crate::oracle::{Result, fail, require};
 
 const ORACLE: &str = "coherence";
 
@@ -73,10 +73,8 @@ fn check_owned(page: PageNumber, peers: &[&Peer<View>]) -> Result<()> {
         peers.map(|peer| peer.rank()).collect::<Vec<_>>()
     };
     let owners = ranks(&|peer, page| peer.sharing(page).is_some());
-    require!(
-        owners.len() <= 1,
-        "page {page} has several owners: {owners:?}"
-    );
+    let is_unique = owners.len() <= 1;
+    require!(is_unique, "page {page} has several owners: {owners:?}");
     let writers = ranks(&|peer, page| peer.view().access(page) == Access::Write);
     let others = ranks(&|peer, page| peer.view().access(page) >= Access::Read);
     require!(
@@ -87,13 +85,11 @@ fn check_owned(page: PageNumber, peers: &[&Peer<View>]) -> Result<()> {
 }
 
 fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<()> {
-    let mut homes = peers
-        .iter()
-        .filter_map(|it| Some((it.rank(), it.sharing(page)?)));
+    let all = peers.iter();
+    let mut homes = all.filter_map(|it| Some((it.rank(), it.sharing(page)?)));
     let home = homes.next();
     if let (Some((first, _)), Some((second, _))) = (&home, homes.next()) {
-        let message = format!("page {page} has two homes, {first} and {second}");
-        return Err(Violation::new(ORACLE, message));
+        fail!("page {page} has two homes, {first} and {second}");
     }
     for peer in peers {
         let (rank, access) = (peer.rank(), peer.view().access(page));
@@ -101,8 +97,7 @@ fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<()> {
             continue;
         }
         let Some((home, sharing)) = &home else {
-            let message = format!("{rank} has a copy of page {page}, which has no home");
-            return Err(Violation::new(ORACLE, message));
+            fail!("{rank} has a copy of page {page}, which has no home");
         };
         require!(
             !sharing.is_exclusive,

@@ -24,10 +24,7 @@ impl Counters {
     /// Returns the current value of each counter.
     pub(crate) fn sums(&self) -> BTreeMap<SyncId, u64> {
         let sum = |additions: &Vec<(u64, u64)>| additions.iter().map(|(_, value)| value).sum();
-        let counters = self.0.iter();
-        counters
-            .map(|(counter, additions)| (*counter, sum(additions)))
-            .collect()
+        self.0.iter().map(|(id, all)| (*id, sum(all))).collect()
     }
 
     /// Checks all counters. No addition may be outstanding.

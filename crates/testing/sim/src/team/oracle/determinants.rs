@@ -46,14 +46,9 @@ impl Determinants {
         self.counts.clear();
     }
 
-    /// Records that a worker acquired `lock`. A replay must find the same previous holders.
-    pub(crate) fn acquired(
-        &mut self,
-        at: WorkerInterval,
-        lock: SyncId,
-        replay: bool,
-    ) -> Result<()> {
-        let holders = self.holders.entry((at.1, lock)).or_default();
+    /// Records that a worker acquired lock `id`. A replay must find the same previous holders.
+    pub(crate) fn acquired(&mut self, at: WorkerInterval, id: SyncId, replay: bool) -> Result<()> {
+        let holders = self.holders.entry((at.1, id)).or_default();
         let observation = Observation::Holders(holders.clone());
         holders.push(at.0);
         self.observe(at, observation, replay)
@@ -64,22 +59,17 @@ impl Determinants {
         self.observe(at, Observation::Count(before), replay)
     }
 
-    fn observe(
-        &mut self,
-        at: WorkerInterval,
-        observation: Observation,
-        replay: bool,
-    ) -> Result<()> {
+    fn observe(&mut self, at: WorkerInterval, seen: Observation, replay: bool) -> Result<()> {
         let count = self.counts.entry(at).or_default();
         *count += 1;
         let (key, (worker, interval)) = ((at, *count), at);
         let first = self.observations.get(&key);
         require!(
-            !replay || first == Some(&observation),
-            "replay of worker {worker} observed {observation:?} in interval {interval}, \
+            !replay || first == Some(&seen),
+            "replay of worker {worker} observed {seen:?} in interval {interval}, \
              but the original execution observed {first:?}"
         );
-        self.observations.insert(key, observation);
+        self.observations.insert(key, seen);
         Ok(())
     }
 }

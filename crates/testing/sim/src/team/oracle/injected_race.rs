@@ -11,7 +11,7 @@ use crate::oracle::{Result, require};
 const ORACLE: &str = "races";
 
 /// Tracks the injected race during one epoch.
-#[derive(Debug, Clone)]
+#[derive(Debug, Default)]
 pub(crate) struct InjectedRaceOracle {
     injected: Option<InjectedRace>,
     /// Whether each of the two workers has made its access.
@@ -23,8 +23,7 @@ impl InjectedRaceOracle {
     pub(crate) fn new(injected: Option<InjectedRace>) -> Self {
         Self {
             injected,
-            seen: [false; 2],
-            is_reported: false,
+            ..Self::default()
         }
     }
 

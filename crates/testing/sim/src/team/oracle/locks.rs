@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
 
-use crate::oracle::{Result, require};
+use crate::oracle::{Result, fail};
 
 const ORACLE: &str = "locks";
 
@@ -18,12 +18,9 @@ pub(crate) struct Locks(BTreeMap<SyncId, usize>);
 
 impl Locks {
     pub(crate) fn acquired(&mut self, worker: usize, lock: SyncId) -> Result<()> {
-        let holder = self.0.insert(lock, worker);
-        require!(
-            holder.is_none(),
-            "worker {worker} acquired lock {lock} while worker {} holds it",
-            holder.unwrap_or_default()
-        );
+        if let Some(holder) = self.0.insert(lock, worker) {
+            fail!("worker {worker} acquired lock {lock} while worker {holder} holds it");
+        }
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
 
-use super::script::InjectedRace;
+use super::script::{Address, InjectedRace};
 use barriers::Barriers;
 use checkpoints::{RestorePoint, Snapshot};
 use coherence::Coherence;
@@ -57,11 +57,12 @@ impl Oracles {
     }
 
     /// Returns the reference state at a barrier where all workers have arrived.
-    pub(super) fn snapshot(&self) -> Snapshot {
+    pub(super) fn snapshot(&self, raced: Option<Address>) -> Snapshot {
         Snapshot {
             values: self.values.clone(),
             counters: self.counters.clone(),
             flags: self.flags.clone(),
+            raced,
         }
     }
 }

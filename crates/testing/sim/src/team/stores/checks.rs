@@ -34,10 +34,9 @@ impl World {
         let contents = contents.map_err(|error| Violation::new(ORACLE, error))?;
         // Free the index, which stays cached for one more call, so that later reads load it.
         (0..2).for_each(|_| shards.release_indexes());
-        let raced = self.team.scripts.race.map(|race| race.address);
         let (model, context) = (&self.team.checkpoints.model, "stored shard");
-        for (page, bytes) in contents.iter().flat_map(Pages::iter) {
-            model.check_shard((id.epoch, id.ordinal), page, bytes, raced, &context)?;
+        for page in contents.iter().flat_map(Pages::iter) {
+            model.check_shard((id.epoch, id.ordinal), page, context)?;
         }
         let host = store.host;
         self.team.stores.model.on_stored(id, index, host, contents);
@@ -108,9 +107,8 @@ impl World {
     pub(in crate::team) fn close_station_sessions(&mut self) {
         for store in 0..self.team.stores.hosts.len() {
             for (connection, _) in self.network.open_ends(Lane::Store(store)) {
-                if let Some(Endpoints::Shards(Lane::Station(_), _)) =
-                    self.network.endpoints(connection)
-                {
+                let endpoints = self.network.endpoints(connection);
+                if let Some(Endpoints::Shards(Lane::Station(_), _)) = endpoints {
                     self.break_connection(connection);
                 }
             }
@@ -130,11 +128,8 @@ impl World {
         };
         let required = hosts(&|_| true).min(self.plan.leader.replicas.into());
         let latest = self.team.checkpoints.model.latest_manifest();
-        for id in latest
-            .iter()
-            .flat_map(|it| &it.shards)
-            .map(|it| it.shard.id)
-        {
+        let shards = latest.iter().flat_map(|it| &it.shards);
+        for id in shards.map(|it| it.shard.id) {
             let found = hosts(&|store| store.has_copy(id));
             if found < required && !self.team.stores.model.is_lost(id) {
                 return Err(format!("shard {id} is on {found} of {required} hosts"));

@@ -25,13 +25,8 @@ impl World {
     /// Schedules the plan's next store fault with a probability of `percent` percent.
     pub(in crate::team) fn trigger_store_fault(&mut self, percent: u64) {
         let random = &mut self.team.stores.random;
-        if let Some(fault) = self
-            .plan
-            .team
-            .stores
-            .faults
-            .pop_if(|_| random.chance(percent))
-        {
+        let faults = &mut self.plan.team.stores.faults;
+        if let Some(fault) = faults.pop_if(|_| random.chance(percent)) {
             let delay = Span::from_micros(random.log_uniform(TRIGGER_DELAY_US));
             self.schedule_after(delay, Event::Fault(fault));
         }
@@ -53,10 +48,7 @@ impl World {
         match fault {
             Fault::BreakStoreLink => {
                 let ends = self.network.open_ends(Lane::Store(index));
-                if !ends.is_empty() {
-                    let (connection, _) = self.rng.pick(&ends);
-                    self.break_connection(connection);
-                }
+                self.break_one_of(ends.into_iter().map(|(id, _)| id).collect());
             }
             Fault::StallStore => {
                 until = self.now + Span(4 * outage.0);
@@ -83,10 +75,7 @@ impl World {
             _ if !is_registered(store) => {}
             Fault::PauseStore => {
                 store.frozen_until = until;
-                store
-                    .process
-                    .iter_mut()
-                    .for_each(|it| it.is_registered = false);
+                store.process.as_mut().expect("registered").is_registered = false;
             }
             _ => {
                 let is_silent = self.has_silent_faults() && self.rng.chance(50);

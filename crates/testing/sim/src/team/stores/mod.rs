@@ -29,7 +29,7 @@ use super::oracle::shards::{ORACLE, ShardModel};
 use crate::event_queue::{Event, Timer};
 use crate::nemesis::Slowdown;
 use crate::network::{Endpoints, Side};
-use crate::oracle::{Result, Violation};
+use crate::oracle::{Result, Violation, fail};
 use crate::plan::StorePlan;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -56,6 +56,7 @@ pub(crate) struct Stores {
 }
 
 /// The machine of one shard store.
+#[derive(Default)]
 pub(crate) struct Store {
     host: HostId,
     machine: Machine,
@@ -96,15 +97,7 @@ impl Stores {
     pub(super) fn new(seed: u64, plan: &StorePlan) -> Self {
         let store = |&host| Store {
             host,
-            machine: Machine::new(),
-            process: None,
-            process_id: 0,
-            frozen_until: Time(0),
-            slowdown: Slowdown::default(),
-            stalled_until: Time(0),
-            is_silent: false,
-            half_open: Vec::new(),
-            damaged: BTreeSet::new(),
+            ..Store::default()
         };
         Self {
             hosts: plan.hosts.iter().map(store).collect(),
@@ -253,20 +246,6 @@ impl World {
         Time(0)
     }
 
-    /// Passes a store's response to the station or store that requested it.
-    pub(crate) fn on_shard_response(
-        &mut self,
-        id: ConnectionId,
-        to: Lane,
-        bytes: &[u8],
-    ) -> Result<()> {
-        match to {
-            Lane::Station(station) => self.on_store_response(id, station, bytes),
-            Lane::Store(store) => self.on_copy_response(store, bytes),
-            Lane::Leader | Lane::RogueClient => unreachable!("{to} sends no requests to stores"),
-        }
-    }
-
     /// Notifies the station or store `at` that a connection of a store has closed.
     pub(crate) fn on_shard_connection_closed(&mut self, id: ConnectionId, at: Lane) -> Result<()> {
         match at {
@@ -338,12 +317,10 @@ impl World {
     /// Handles the leader's response to a report.
     pub(crate) fn on_store_orders(&mut self, store: usize, bytes: &[u8]) -> Result<()> {
         let Ok(ToStation::StoreOrders(orders)) = frame::decode(bytes) else {
-            let message = format!("store {store} received no orders in response to its report");
-            return Err(Violation::new(ORACLE, message));
+            fail!("store {store} received no orders in response to its report");
         };
-        let is_deleting = !orders.delete.is_empty();
-        self.stats
-            .cover_if(is_deleting, CoveragePoint::ShardDeleted);
+        let deletes = !orders.delete.is_empty();
+        self.stats.cover_if(deletes, CoveragePoint::ShardDeleted);
         let (now, stores) = (self.now, &mut self.team.stores);
         let Some(process) = &mut stores.hosts[store].process else {
             return Ok(());

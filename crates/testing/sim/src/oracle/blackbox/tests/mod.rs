@@ -27,9 +27,7 @@ fn committed(
 }
 
 /// Returns `transaction` with a different outcome.
-fn with_outcome(outcome: Outcome, transaction: Transaction) -> Transaction {
-    Transaction {
-        outcome,
-        ..transaction
-    }
+fn with_outcome(outcome: Outcome, mut transaction: Transaction) -> Transaction {
+    transaction.outcome = outcome;
+    transaction
 }

@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use super::super::{OrderEntry, Outcome, Register, Transaction, Value, Verdict, check};
 use crate::random::{Random, RandomStream};
 
-type Accesses = Vec<(Register, Value)>;
-
 const RUNS: u64 = 150;
 const STEPS_MAX: u64 = 100_000;
 
@@ -181,11 +179,18 @@ impl Run {
             false => random.within(seen as u64..latest as u64 + 1) as usize,
         };
         let mut state = self.states[at].clone();
-        let (reads, writes) = self.random_accesses(&state, now, random);
-        let writes = match outcome {
-            Outcome::Committed if !update => Vec::new(),
-            _ => writes,
-        };
+        let (mut reads, mut writes) = (Vec::new(), Vec::new());
+        for register in 0..self.registers {
+            if random.chance(30) {
+                reads.push((register, state.get(&register).copied().unwrap_or(0)));
+            }
+            if random.chance(20) {
+                writes.push((register, now));
+            }
+        }
+        if outcome == Outcome::Committed && !update {
+            writes.clear();
+        }
         if happens && !writes.is_empty() {
             state.extend(writes.iter().copied());
             self.states.push(state);
@@ -210,23 +215,5 @@ impl Run {
             writes,
             outcome,
         });
-    }
-
-    fn random_accesses(
-        &self,
-        state: &BTreeMap<Register, Value>,
-        now: u64,
-        random: &mut Random,
-    ) -> (Accesses, Accesses) {
-        let (mut reads, mut writes) = (Vec::new(), Vec::new());
-        for register in 0..self.registers {
-            if random.chance(30) {
-                reads.push((register, state.get(&register).copied().unwrap_or(0)));
-            }
-            if random.chance(20) {
-                writes.push((register, now));
-            }
-        }
-        (reads, writes)
     }
 }
