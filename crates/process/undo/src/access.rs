@@ -7,8 +7,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-use super::FileId;
-use crate::procfs;
+use crate::{FileId, procfs};
 
 /// A reference to the inode of a directory entry. Checks of its metadata remain valid if another
 /// process replaces the entry. Drop it before deleting the entry, which NFS would only rename.
@@ -40,7 +39,7 @@ impl Inode {
     }
 }
 
-fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+pub(super) fn open(path: &Path, flags: OFlags) -> io::Result<File> {
     Ok(rustix::fs::open(path, flags | OFlags::CLOEXEC, 0.into())?.into())
 }
 
@@ -69,10 +68,7 @@ pub(super) fn with_owner_access<T>(
 
 /// Creates a file that only its owner can access. Fails if the name exists.
 pub(super) fn create_private(path: &Path) -> io::Result<File> {
-    File::options()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
+    let mut options = File::options();
+    options.read(true).write(true).create_new(true);
+    options.mode(0o600).open(path)
 }

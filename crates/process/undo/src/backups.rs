@@ -70,9 +70,8 @@ impl Extract {
         };
         let action = format!("open {}", root.describe(&self.backup));
         let inode = Inode::at(&root.resolve(&self.backup)).context(&action)?;
-        let inode = inode
-            .filter(is_genuine)
-            .ok_or_else(|| missing(root, &self.backup))?;
+        let inode = inode.filter(is_genuine);
+        let inode = inode.ok_or_else(|| missing(root, &self.backup))?;
         inode.open(OFlags::RDONLY).context(action)
     }
 
@@ -101,11 +100,8 @@ impl Extract {
             Some(it) => RangeSet::from(self.range.clone()).difference(it),
             None => {
                 let mut data = data_pages(file, self.range.clone());
-                data.extend(
-                    data_pages(backup, 0..length)
-                        .iter()
-                        .map(|it| start + it.start..start + it.end),
-                );
+                let stored = data_pages(backup, 0..length);
+                data.extend(stored.iter().map(|it| start + it.start..start + it.end));
                 data.extend(self.patches.keys().map(|it| *it..it + PAGE_BYTES));
                 data
             }
@@ -133,20 +129,15 @@ impl Extract {
 
     /// Appends the `changed` pages of `file` to `backup`, which keeps the older extracts valid.
     fn patch(&mut self, backup: &File, file: &File, changed: &RangeSet) -> io::Result<()> {
-        let (end, mut bytes) = (
-            backup.metadata()?.len().next_multiple_of(PAGE_BYTES),
-            Vec::new(),
-        );
+        let end = backup.metadata()?.len().next_multiple_of(PAGE_BYTES);
+        let mut bytes = Vec::new();
         for range in changed.iter() {
             let start = bytes.len();
             bytes.resize(start + (range.end - range.start) as usize, 0);
             file.read_exact_at(&mut bytes[start..], range.start)?;
-            self.patches.extend(
-                range
-                    .clone()
-                    .step_by(PAGE_BYTES as usize)
-                    .map(|it| (it, end + start as u64 + it - range.start)),
-            );
+            let patch = |page| (page, end + start as u64 + page - range.start);
+            let pages = range.clone().step_by(PAGE_BYTES as usize);
+            self.patches.extend(pages.map(patch));
         }
         backup.write_all_at(&bytes, end)
     }
@@ -176,16 +167,14 @@ impl Extract {
         backup: &File,
         file: &File,
     ) -> impl Iterator<Item = io::Result<(u64, Vec<u8>)>> {
-        self.range
-            .clone()
-            .step_by(CHUNK_BYTES as usize)
-            .filter_map(move |offset| {
-                let mut old = vec![0; CHUNK_BYTES.min(self.range.end - offset) as usize];
-                match self.read(backup, offset, &mut old) {
-                    Ok(()) if has_bytes(file, offset, &old) => None,
-                    read => Some(read.map(|()| (offset, old))),
-                }
-            })
+        let offsets = self.range.clone().step_by(CHUNK_BYTES as usize);
+        offsets.filter_map(move |offset| {
+            let mut old = vec![0; CHUNK_BYTES.min(self.range.end - offset) as usize];
+            match self.read(backup, offset, &mut old) {
+                Ok(()) if has_bytes(file, offset, &old) => None,
+                read => Some(read.map(|()| (offset, old))),
+            }
+        })
     }
 }
 
@@ -251,16 +240,13 @@ impl Files {
                 found => found,
             };
             if let Some(extract) = saved {
-                return self
-                    .log(host, file, Some(id), Change::Copied { extract, purpose })
-                    .map(drop);
+                self.log(host, file, Some(id), Change::Copied { extract, purpose })?;
+                return Ok(());
             }
         }
         if length >= CHUNK_BYTES {
-            let copied = match is_mapping
-                .then(|| self.reuse(host, id, &source, &range))
-                .flatten()
-            {
+            let reused = is_mapping.then(|| self.reuse(host, id, &source, &range));
+            let copied = match reused.flatten() {
                 Some(reused) => Ok(reused),
                 None => self.copy(host, file, &source, range.clone(), purpose)?,
             };
@@ -313,33 +299,25 @@ impl Files {
         file: &File,
         range: &Range<u64>,
     ) -> Option<(Backup, Extract)> {
-        let is_match = |it: &Backup| {
-            it.mapped
-                .as_ref()
-                .is_some_and(|it| it.0 == id && it.1.range == *range)
-        };
-        let index =
-            self.backups.iter().rposition(is_match).filter(|_| {
-                !self.space.is_reclaiming() && range.start.is_multiple_of(PAGE_BYTES)
-            })?;
+        let is_match =
+            |it: &Backup| matches!(&it.mapped, Some(it) if it.0 == id && it.1.range == *range);
+        if self.space.is_reclaiming() || !range.start.is_multiple_of(PAGE_BYTES) {
+            return None;
+        }
+        let index = self.backups.iter().rposition(is_match)?;
         let (_, mut extract) = self.backups[index].mapped.clone()?;
         let backup = extract.open(&self.root).ok()?;
         // A new backup is cheaper than more patches than this.
         let room =
             ((range.end - range.start) * 3 / 2).checked_sub(backup.metadata().ok()?.len())?;
-        let changed = extract.changed_pages(
-            &backup,
-            file,
-            self.surveys.unchanged.get(&extract.backup),
-            room,
-        )?;
+        let unchanged = self.surveys.unchanged.get(&extract.backup);
+        let changed = extract.changed_pages(&backup, file, unchanged, room)?;
         if !changed.is_empty() {
             let backup = open_as_owner(&procfs::path_of(&backup), OFlags::WRONLY).ok()?;
             extract.patch(&backup, file, &changed).ok()?;
-            needs_sync(host, file)
-                .then(|| backup.sync_data())
-                .transpose()
-                .ok()?;
+            if needs_sync(host, file) {
+                backup.sync_data().ok()?;
+            }
             self.backups[index].bytes += changed.len();
         }
         Some((self.backups.remove(index), extract))
@@ -442,9 +420,8 @@ pub(super) fn delete(path: &Path) {
         && let Ok(entries) = fs::read_dir(procfs::path_of(&inode.handle))
     {
         let paths = entries.flatten().map(|it| it.path());
-        paths
-            .filter(|it| has_name_prefix(it, BACKUP_PREFIX))
-            .for_each(|it| delete(&it));
+        let backups = paths.filter(|it| has_name_prefix(it, BACKUP_PREFIX));
+        backups.for_each(|it| delete(&it));
     }
     let remove = || fs::remove_dir(path).or_else(|_| fs::remove_file(path));
     // The program may have made the directory read-only since.

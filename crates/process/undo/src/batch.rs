@@ -71,6 +71,11 @@ impl Batches {
         self.open.as_ref().map(|it| it.expiry)
     }
 
+    /// Returns the open batch if it is unscoped.
+    pub(crate) fn unscoped(&mut self) -> Option<&mut Batch> {
+        self.open.as_mut().filter(|it| it.scope.is_none())
+    }
+
     /// Excludes the entries that exist by now from all later announcements.
     pub(crate) fn raise_barrier(&mut self) {
         self.barrier = self.barrier.max(Some(SystemTime::now()));
@@ -108,10 +113,7 @@ impl Batches {
 
 impl Batch {
     fn admits(&self, entry: &Location) -> bool {
-        let contains = |it: &Location| {
-            entry.path().starts_with(it.path()) && entry.path().has_root() == it.path().has_root()
-        };
-        self.scope.as_ref().is_none_or(contains)
+        self.scope.as_ref().is_none_or(|it| entry.is_within(it))
             && Instant::now() < self.expiry
             && self.end - self.start < BYTES_MAX
     }
@@ -140,11 +142,8 @@ impl Files {
         let is_suitable = || {
             nfs::is_local(&directory) && directory.metadata().and_then(|it| it.created()).is_ok()
         };
-        let is_admitted = self
-            .batches
-            .open
-            .as_ref()
-            .is_some_and(|it| it.admits(entry));
+        let open = self.batches.open.as_ref();
+        let is_admitted = open.is_some_and(|it| it.admits(entry));
         if self.can_omit_scope(host)? {
             return match is_suitable() {
                 true if is_admitted => Ok(()),
@@ -208,10 +207,8 @@ impl Files {
             copy_end: GrantTable::BYTES,
             uncopied: Vec::new(),
         };
-        self.grant_table()?
-            .file
-            .set_len(batch.copy_end)
-            .context("truncate the table of write grants")?;
+        let truncated = self.grant_table()?.file.set_len(batch.copy_end);
+        truncated.context("truncate the table of write grants")?;
         batch.copy(start, &bytes);
         self.batches.open = Some(batch);
         Ok(())
@@ -224,12 +221,8 @@ impl Files {
         };
         let (bytes, offset) = (std::mem::take(&mut batch.uncopied), batch.copy_end);
         batch.copy_end += bytes.len() as u64;
-        if self
-            .grant_table()?
-            .file
-            .write_all_at(&bytes, offset)
-            .is_err()
-        {
+        let written = self.grant_table()?.file.write_all_at(&bytes, offset);
+        if written.is_err() {
             self.needs_flush = true;
             self.end_batch(host)?;
         }
@@ -243,32 +236,24 @@ impl Files {
         id: Option<FileId>,
         (record, bytes): (&Record, &[u8]),
     ) -> Result<Option<u64>> {
-        use Change::{
-            Appended, Copied, Created, Creating, Deleted, Extended, Granted, Mode, Modified,
-            Overwritten,
-        };
+        use Change::*;
         let Some(batch) = &mut self.batches.open else {
             return Ok(None);
         };
         let position = batch.end;
+        let is_growth = matches!(
+            record.change,
+            Granted(_) | Extended { .. } | Appended { .. }
+        );
         let is_covered = match (&record.change, id.and_then(|it| batch.files.get_mut(&it))) {
-            (
-                Created { .. } | Granted(_) | Extended { .. } | Appended { .. } | Mode(_),
-                Some(it),
-            ) => {
+            (change, Some(it)) if is_growth || matches!(change, Created { .. } | Mode(_)) => {
                 it.push(position);
                 true
             }
-            (
-                Modified { .. }
-                | Granted(_)
-                | Extended { .. }
-                | Appended { .. }
-                | Overwritten { .. }
-                | Copied { .. }
-                | Deleted,
-                None,
-            ) => batch.scope.is_none(),
+            (_, None) if is_growth => batch.scope.is_none(),
+            (Modified { .. } | Overwritten { .. } | Copied { .. } | Deleted, None) => {
+                batch.scope.is_none()
+            }
             (Creating { kind: Some(_) }, _) => batch.admits(&record.file),
             _ => false,
         };
@@ -281,11 +266,8 @@ impl Files {
 
     /// Adds the `record` of a granted creation to the batch, without ending it.
     pub(crate) fn log_in_batch(&mut self, id: FileId, record: Vec<u8>) {
-        let batch = self
-            .batches
-            .open
-            .as_mut()
-            .expect("a batch outlasts its directory grant");
+        let batch = self.batches.open.as_mut();
+        let batch = batch.expect("a batch outlasts its directory grant");
         let position = batch.push(record);
         batch.files.insert(id, vec![position]);
         self.log_position = position + 1;
@@ -298,9 +280,8 @@ impl Files {
         if let Some(batch) = &mut self.batches.open {
             batch.copy(DIRECTORY, directory.path().join("*").as_os_str().as_bytes());
             let id = path.metadata().ok().map(|it| FileId::of(&it));
-            batch.directory = id
-                .filter(|it| it.created.is_some() && !is_watched)
-                .map(|it| (directory, it));
+            let id = id.filter(|it| it.created.is_some() && !is_watched);
+            batch.directory = id.map(|it| (directory, it));
         }
     }
 
@@ -358,10 +339,8 @@ pub(crate) fn recover(table: &Arc<GrantTable>, host: &mut dyn Host) -> Result<()
         (rest, end) = (next, end.max(position.checked_add(length).unwrap_or(0)));
     }
     if let Some(pattern) = records.remove(&DIRECTORY) {
-        let granted = Location::default()
-            .child(OsStr::from_bytes(&pattern))
-            .sibling("");
-        for record in directory::recover(table, &granted)? {
+        let pattern = Location::default().child(OsStr::from_bytes(&pattern));
+        for record in directory::recover(table, &pattern.sibling(""))? {
             let position = end;
             end += record.len() as u64;
             records.insert(position, record);

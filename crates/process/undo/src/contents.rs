@@ -34,7 +34,7 @@ pub(super) const SEARCH_BYTES: u64 = 1 << 20;
 /// A shared log gets grants again after this many appends without one of another process.
 const SOLE_APPENDS_MIN: u64 = 128;
 
-const ACTION: &str = "inspect a file of the program";
+pub(super) const ACTION: &str = "inspect a file of the program";
 
 type ReadBytes<'a> = dyn Fn(u64, &mut [u8]) -> io::Result<()> + 'a;
 
@@ -73,15 +73,16 @@ impl Write<'_> {
                 Ok(count) if count == part.len() => done += count as u64,
                 Ok(count) => return Ok(Outcome::Return(done as i64 + count as i64)),
                 Err(_) if done > 0 => break,
-                Err(error) => {
-                    return Ok(Outcome::Return(-i64::from(
-                        error.raw_os_error().unwrap_or(EIO),
-                    )));
-                }
+                Err(error) => return Ok(failure(&error)),
             }
         }
         Ok(Outcome::Return(done as i64))
     }
+}
+
+/// Returns the outcome that reports `error` to the program.
+fn failure(error: &io::Error) -> Outcome {
+    Outcome::Return(-i64::from(error.raw_os_error().unwrap_or(EIO)))
 }
 
 /// A regular file that the program is about to change.
@@ -136,19 +137,11 @@ impl Files {
         // This process has neither the alignment for direct I/O nor the program's size limit.
         let can_emulate = !flags.contains(OFlags::DIRECT) && end <= write.size_limit;
         let is_logged_append = flags.contains(OFlags::APPEND) && can_emulate;
-        let slot = self.admit(
-            request.host,
-            write,
-            (offset..end, metadata.len(), is_append),
-            slot,
-        )?;
-        let mut devices = self
-            .backups
-            .iter()
-            .rev()
-            .filter_map(|it| Some(it.id?.device));
+        let extent = (offset..end, metadata.len(), is_append);
+        let slot = self.admit(request.host, write, extent, slot)?;
+        let mut backups = self.backups.iter().rev().filter_map(|it| it.id);
         let is_watched = (is_releasing
-            || (self.can_reclaim() && devices.any(|it| it == id.device)))
+            || (self.can_reclaim() && backups.any(|it| it.device == id.device)))
             && end <= write.size_limit
             && !self.replays.contains_key(&id);
         let changed = self.changed.get(&id).filter(|_| !is_append);
@@ -159,11 +152,7 @@ impl Files {
         if slot.is_none() {
             self.begin_write_batch(request.host, &target.link)?;
             // In an unscoped batch, a grant costs no more than the record of one write.
-            let is_free = self
-                .batches
-                .open
-                .as_ref()
-                .is_some_and(|it| it.scope.is_none());
+            let is_free = self.batches.unscoped().is_some();
             earns_grant = self.grants.on_write(id, overwritten.clone(), self.waited)
                 || (is_free && extends_new_file);
         }
@@ -191,19 +180,14 @@ impl Files {
         } else {
             request.complete().map(|_| Outcome::Proceed)?
         };
+        let before = (position, is_append.then_some(offset));
         let outcome = match is_watched {
-            true => self.withdraw_if_cut(
-                request,
-                write,
-                outcome,
-                (position, is_append.then_some(offset)),
-            )?,
+            true => self.withdraw_if_cut(request, write, outcome, before)?,
             false => outcome,
         };
         if earns_grant && !self.needs_records(id, is_append) && !matches!(outcome, Outcome::Retry) {
-            let frontier = overwritten
-                .map(|_| end)
-                .filter(|_| !self.shared.contains_key(&id));
+            let is_shared = self.shared.contains_key(&id);
+            let frontier = (overwritten.is_some() && !is_shared).then_some(end);
             self.grant_after(request.host, write, [is_append, is_watched], frontier)?;
         }
         Ok(outcome)
@@ -237,11 +221,7 @@ impl Files {
             Ok(()) => return Ok(outcome),
             // A transfer has consumed its source.
             Err(error) if space::is_full(&error) && !(write.is_transfer && result > 0) => {}
-            Err(error) => {
-                return Ok(Outcome::Return(-i64::from(
-                    error.raw_os_error().unwrap_or(EIO),
-                )));
-            }
+            Err(error) => return Ok(failure(&error)),
         }
         if let Some(offset) = old_size.filter(|_| result > 0) {
             if file.metadata().context(ACTION)?.len() > offset + result as u64 {
@@ -281,13 +261,12 @@ impl Files {
         bytes: &[u8],
     ) -> Result<io::Result<usize>> {
         let mut file = &write.file;
-        let metadata = file.metadata().context("inspect a file of the program")?;
+        let metadata = file.metadata().context(ACTION)?;
         let (id, offset, mut filtered) = (FileId::of(&metadata), metadata.len(), Vec::new());
         let mut new = bytes;
         if let Some((location, mut replay)) = self.replays.remove(&id) {
-            let is_usable = replay
-                .filter(bytes, request.is_alone, &mut filtered)
-                .is_ok();
+            let outcome = replay.filter(bytes, request.is_alone, &mut filtered);
+            let is_usable = outcome.is_ok();
             if !is_usable || replay.take_difference() {
                 self.warn_different_appends(request.host, &location);
             }
@@ -300,13 +279,8 @@ impl Files {
         if let Some(target) = Target::new(file, &metadata).filter(|_| length > 0)
             && let Some(changed) = self.touch(request.host, &target, offset..offset + length)?
         {
-            let location = changed.location.clone();
-            self.log(
-                request.host,
-                &location,
-                Some(id),
-                Change::appended(offset, new),
-            )?;
+            let (location, change) = (changed.location.clone(), Change::appended(offset, new));
+            self.log(request.host, &location, Some(id), change)?;
             self.on_appended(id, offset..offset + length);
             self.flush(request.host)?;
         }
@@ -366,10 +340,7 @@ impl Files {
             let Some(location) = self.anchor(id).cloned().or(location) else {
                 return Ok(None);
             };
-            let time = target
-                .metadata
-                .modified()
-                .context("inspect a file of the program")?;
+            let time = target.metadata.modified().context(ACTION)?;
             self.log(host, &location, Some(id), Change::Modified { size, time })?;
             self.changed.insert(id, Changed::new(location, size, false));
         }
@@ -413,34 +384,26 @@ impl Files {
         }
         let unsaved = changed.unsaved(range.clone(), size);
         let is_synced = !unsaved.is_empty() && host.log_generation().is_some();
-        let reserve = is_synced
-            .then(|| changed.count_overwrite(&range, size))
-            .flatten();
-        let (location, from) = (changed.location.clone(), changed.floor);
-        if range.end > changed.claimed {
-            changed.claimed = range.end;
-            let change = Change::Extended {
-                from,
-                to: range.end,
-            };
+        let reserve = is_synced.then(|| changed.count_overwrite(&range, size));
+        let (location, from, to) = (changed.location.clone(), changed.floor, range.end);
+        if to > changed.claimed {
+            changed.claimed = to;
+            let change = Change::Extended { from, to };
             self.log(host, &location, Some(target.id), change)?;
         }
-        let reserve = reserve.map(|it| (it, Purpose::Reserve));
-        for (range, purpose) in reserve
-            .into_iter()
-            .chain(unsaved.iter().map(|it| (it, purpose)))
-        {
+        let reserve = reserve.flatten().map(|it| (it, Purpose::Reserve));
+        let unsaved = unsaved.iter().map(|it| (it, purpose));
+        for (range, purpose) in reserve.into_iter().chain(unsaved) {
             let start = Instant::now();
             self.save(host, (target, &location), range.clone(), purpose)?;
             if purpose != Purpose::Mapping {
                 host.on_saved(start.elapsed());
             }
-            self.changed
-                .entry(target.id)
-                .and_modify(|it| match purpose {
-                    Purpose::Reserve => it.reserved.insert(range),
-                    _ => it.saved.insert(range),
-                });
+            match (self.changed.get_mut(&target.id), purpose) {
+                (Some(it), Purpose::Reserve) => it.reserved.insert(range),
+                (Some(it), _) => it.saved.insert(range),
+                (None, _) => {}
+            }
         }
         Ok(())
     }
@@ -464,15 +427,11 @@ impl Files {
         }
         let range = new_size.min(size)..new_size.max(size);
         self.log_write(host, target, range, Purpose::Write)?;
-        if let Some(changed) = self
-            .changed
-            .get(&id)
-            .filter(|it| new_size < size.min(it.floor))
+        if let Some(changed) = self.changed.get(&id)
+            && new_size < size.min(changed.floor)
         {
-            let change = Change::Truncated {
-                from: size,
-                to: new_size,
-            };
+            let (from, to) = (size, new_size);
+            let change = Change::Truncated { from, to };
             self.log(host, &changed.location.clone(), Some(id), change)?;
             // The program's next writes extend the file again, and are undone before this record.
             if let Some(changed) = self.changed.get_mut(&id) {
@@ -514,18 +473,15 @@ impl Changed {
     fn count_overwrite(&mut self, range: &Range<u64>, size: u64) -> Option<Range<u64>> {
         let start = range.start - range.start % RESERVE_BYTES;
         let count = self.overwrites.entry(start).or_default();
-        let logged = Some(range.end - range.start)
-            .filter(|it| *it < CHUNK_BYTES)
-            .unwrap_or(0);
+        let length = range.end - range.start;
+        let logged = if length < CHUNK_BYTES { length } else { 0 };
         let before = std::mem::replace(count, *count + 1 + (logged / BYTES_PER_SYNC) as u32);
         let block = start..(start + RESERVE_BYTES).min(self.floor).min(size);
-        let saved: u64 =
-            ((before + 1..=*count).contains(&RESERVE_AFTER) && !self.is_new).then(|| {
-                self.saved
-                    .within(block.clone())
-                    .map(|it| it.end - it.start)
-                    .sum()
-            })?;
+        if !(before + 1..=*count).contains(&RESERVE_AFTER) || self.is_new {
+            return None;
+        }
+        let saved = self.saved.within(block.clone());
+        let saved: u64 = saved.map(|it| it.end - it.start).sum();
         // A few more large writes would complete the block.
         (saved < RESERVE_BYTES / 2).then_some(block)
     }

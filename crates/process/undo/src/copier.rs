@@ -150,10 +150,8 @@ mod tests {
 
     #[test]
     fn both_methods_copy_several_parts_with_unaligned_ends() {
-        let (source, bytes) = (
-            tempfile::tempfile().unwrap(),
-            Vec::from_iter(1..=251).repeat(140_000),
-        );
+        let source = tempfile::tempfile().unwrap();
+        let bytes = Vec::from_iter(1..=251).repeat(140_000);
         source.write_all_at(&bytes, 0).unwrap();
         for (start, costs) in [(4096, [0.0, 1.0]), (4096, [1.0, 0.0]), (7, [1.0, 0.0])] {
             let (target, end) = (tempfile::tempfile().unwrap(), bytes.len() as u64);

@@ -21,9 +21,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Change, FileId, Files, Location, Unsynced};
-use crate::Host;
 use crate::error::Result;
+use crate::{Change, FileId, Files, Host, Location, Unsynced};
 
 /// Periodic records are due after this multiple of the time that a sync takes, within the bounds
 /// below. On a slow file server, the program would otherwise do nothing but wait for them.

@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 
 use libc::{S_IWGRP, S_IWOTH};
 
-use super::inventory::is_own;
-use super::names::LINKS_MAX;
-use super::{FileId, Files};
-use crate::Host;
 use crate::error::{Error, Result};
+use crate::inventory::is_own;
+use crate::names::LINKS_MAX;
+use crate::{FileId, Files, Host};
 
 /// The ending of a target that distinguishes these links from those of the user.
 const SUFFIX: &str = "./.";
@@ -34,9 +33,8 @@ impl Files {
     fn link_former_paths(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
         let mut unchecked = Vec::from_iter(&self.former_paths);
         for spelling in lookups(path).map(|(entry, rest)| entry.join(rest)) {
-            if let Some(old) = unchecked
-                .extract_if(.., |it| spelling.starts_with(it))
-                .next()
+            let is_used = |it: &mut &PathBuf| spelling.starts_with(it);
+            if let Some(old) = unchecked.extract_if(.., is_used).next()
                 && let Some(root) = self.root.path()
                 && !(root.starts_with(old) && spelling.starts_with(&root))
             {

@@ -66,6 +66,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use access::Inode;
 use backups::{Backup, Purpose};
 pub use contents::Write;
 use error::Context as _;
@@ -264,6 +265,10 @@ impl Files {
         }
         let changed = id.and_then(|it| self.changed.get(&it));
         let is_shared = id.is_some_and(|it| self.shared.contains_key(&it));
+        let is_reserved = || {
+            let both = changed.zip(change.saved());
+            both.is_some_and(|(it, (range, _))| it.is_reserved(range))
+        };
         let is_lazy = match &change {
             Change::Created { .. }
             | Change::Deleted
@@ -271,25 +276,17 @@ impl Files {
             | Change::Appended { .. } => true,
             Change::Granted(terms) => terms.ahead.is_none(),
             Change::Mode(_) => changed.is_some_and(|it| it.is_new),
-            Change::Overwritten { offset, bytes, .. } => changed.is_some_and(|it| {
-                let range = *offset..offset + bytes.len() as u64;
-                it.is_new || it.is_reserved(range)
-            }),
-            Change::Copied {
-                extract,
-                purpose: Purpose::Write,
-            } => changed.is_some_and(|it| it.is_reserved(extract.range.clone())),
+            Change::Overwritten { .. } => changed.is_some_and(|it| it.is_new) || is_reserved(),
+            Change::Copied { purpose, .. } => *purpose == Purpose::Write && is_reserved(),
             _ => false,
         };
         let is_copied_up =
             changed.is_some() || !matches!(change, Change::Renamed { .. } | Change::Mode(_));
         let needs_handle = id.is_some_and(|it| it.created.is_none())
             && matches!(change, Change::Created { .. } | Change::Modified { .. });
-        let inode = needs_handle.then(|| access::Inode::at(&self.root.resolve(file)).ok()?);
+        let checksum = || sys::handle_checksum(&Inode::at(&self.root.resolve(file)).ok()??.handle);
         let record = Record {
-            handle: inode
-                .flatten()
-                .and_then(|it| sys::handle_checksum(&it.handle)),
+            handle: needs_handle.then(checksum).flatten(),
             file: file.clone(),
             inode: id.map(|it| it.inode),
             created: id.filter(|_| is_copied_up).and_then(|it| it.created),
@@ -306,18 +303,10 @@ impl Files {
         if id.is_some() && (is_append || !self.places.is_temporary(file)) {
             self.advance_marker(host)?;
         }
+        if let Some((range, Purpose::Write)) = record.change.saved() {
+            self.quarantine.on_overwritten(file, range);
+        }
         match record.change {
-            Change::Overwritten {
-                offset,
-                bytes,
-                purpose: Purpose::Write,
-            } => self
-                .quarantine
-                .on_overwritten(file, offset..offset + bytes.len() as u64),
-            Change::Copied {
-                extract,
-                purpose: Purpose::Write,
-            } => self.quarantine.on_overwritten(file, extract.range),
             Change::Created { .. } => self.changes.on_changed(file, Role::Created),
             Change::Modified { .. } | Change::Mode(_) => {
                 self.changes.on_changed(file, Role::Changed)
@@ -337,10 +326,8 @@ impl Files {
         let is_current = |it: &&Location| {
             fs::symlink_metadata(self.root.resolve(it)).is_ok_and(|it| it.ino() == inode)
         };
-        self.links
-            .get(&inode)
-            .filter(|it| !it.is_backup())
-            .filter(is_current)
+        let link = self.links.get(&inode);
+        link.filter(|it| !it.is_backup()).filter(is_current)
     }
 
     /// Returns whether a file has a name other than those of backups.
@@ -373,13 +360,9 @@ impl Files {
     /// Returns the index under which the contents of an unnamed file are stored.
     pub fn unnamed_index(&mut self, id: FileId) -> usize {
         let used: BTreeSet<_> = self.unnamed.values().map(|it| it.0).collect();
-        let free = (0..used.len())
-            .find(|it| !used.contains(it))
-            .unwrap_or(used.len());
-        self.unnamed
-            .entry(id)
-            .or_insert((free, (0..u64::MAX).into()))
-            .0
+        let free = (0..used.len()).find(|it| !used.contains(it));
+        let new = (free.unwrap_or(used.len()), (0..u64::MAX).into());
+        self.unnamed.entry(id).or_insert(new).0
     }
 
     /// Returns the `open` unnamed files with the bytes that have changed since the last call, and
@@ -391,15 +374,12 @@ impl Files {
     ) -> Vec<(usize, File, RangeSet)> {
         self.unnamed
             .retain(|_, (index, _)| open.iter().any(|it| it.0 == *index));
-        let mut written: BTreeMap<_, _> = self
-            .unnamed
-            .values_mut()
-            .map(|(index, written)| {
-                // Stores to a mapping are not observed, so assume that they change everything.
-                let next = if is_mapped(*index) { 0..u64::MAX } else { 0..0 };
-                (*index, std::mem::replace(written, next.into()))
-            })
-            .collect();
+        let mut written = BTreeMap::new();
+        for (index, bytes) in self.unnamed.values_mut() {
+            // Stores to a mapping are not observed, so assume that they change everything.
+            let next = if is_mapped(*index) { 0..u64::MAX } else { 0..0 };
+            written.insert(*index, std::mem::replace(bytes, next.into()));
+        }
         let with_changes =
             |(index, file)| (index, file, written.remove(&index).unwrap_or_default());
         open.into_iter().map(with_changes).collect()
@@ -450,11 +430,8 @@ impl Files {
         self.anchors.retain(|_, it| !it.is_backup());
         let changed = std::mem::take(&mut self.changed).into_values();
         // Merging sorted sets is several times faster than inserting each file.
-        let mut locations = changed
-            .map(|it| it.location)
-            .filter(|it| !it.is_backup())
-            .collect();
-        self.unsynced.append(&mut locations);
+        let locations = changed.map(|it| it.location).filter(|it| !it.is_backup());
+        self.unsynced.append(&mut locations.collect());
     }
 
     fn take_unsynced(&mut self, host: &dyn Host) -> Unsynced {
@@ -466,11 +443,8 @@ impl Files {
 
     /// Reports the new path of the job's directory to `host` if the directory has moved.
     fn publish_root(&mut self, host: &mut dyn Host) -> Result<()> {
-        match self
-            .root
-            .path()
-            .filter(|it| Some(it) != self.root_path.as_ref())
-        {
+        let is_new = |it: &PathBuf| Some(it) != self.root_path.as_ref();
+        match self.root.path().filter(is_new) {
             Some(path) => host.set_directory(self.root_path.insert(path)),
             None => Ok(()),
         }
@@ -488,9 +462,8 @@ impl Files {
             if replay.finish(&mut rest).is_err() || replay.take_difference() {
                 self.warn_different_appends(host, &location);
             }
-            let file = File::options()
-                .append(true)
-                .open(self.root.resolve(&location));
+            let path = self.root.resolve(&location);
+            let file = File::options().append(true).open(path);
             if !rest.is_empty() {
                 let written = file.and_then(|mut it| it.write_all(&rest));
                 written.context(format_args!("append to {}", self.root.describe(&location)))?;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -13,9 +13,8 @@ use std::time::SystemTime;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use super::History;
 use crate::error::{Context as _, Error, Result};
-use crate::procfs;
+use crate::{History, access, procfs};
 
 /// Prefix of the names of backups: deleted or overwritten files that a rollback may need.
 pub const BACKUP_PREFIX: &str = ".plurix-undo-";
@@ -41,6 +40,12 @@ impl Location {
     /// Iterates over this location and the directories above it.
     pub(super) fn ancestors(&self) -> impl Iterator<Item = Self> {
         self.path().ancestors().map(|it| Self(it.into()))
+    }
+
+    /// Returns whether this is `directory` or below it. No absolute location is below the root.
+    pub(super) fn is_within(&self, directory: &Self) -> bool {
+        let (path, directory) = (self.path(), directory.path());
+        path.starts_with(directory) && path.has_root() == directory.has_root()
     }
 
     /// Returns the range of the locations below this directory.
@@ -100,11 +105,8 @@ impl FileId {
 
     /// Compares the parts that are the same on all hosts. Not all hosts know the time of creation.
     pub(super) fn matches(self, inode: u64, created: Option<SystemTime>) -> bool {
-        self.inode == inode
-            && self
-                .created
-                .zip(created)
-                .is_none_or(|(now, then)| now == then)
+        let times = self.created.zip(created);
+        self.inode == inode && times.is_none_or(|(now, then)| now == then)
     }
 
     pub(super) fn is_same_inode(self, other: Self) -> bool {
@@ -182,10 +184,8 @@ impl Root {
         let created = paths.iter().find(|it| fs::create_dir(it).is_ok());
         let path = created.unwrap_or(&paths[0]);
         let directory = open_directory(path);
-        let directory = fs::remove_dir(path).and(directory);
-        directory
-            .context(format_args!("create {}", path.display()))
-            .map(Self::new)
+        let root = fs::remove_dir(path).and(directory).map(Self::new);
+        root.context(format_args!("create {}", path.display()))
     }
 
     /// Returns the current path of the directory, unless it has been deleted.
@@ -197,9 +197,8 @@ impl Root {
 
     /// Returns another descriptor of the directory.
     pub fn duplicate(&self) -> Result<File> {
-        self.directory
-            .try_clone()
-            .context("open the working directory")
+        let duplicate = self.directory.try_clone();
+        duplicate.context("open the working directory")
     }
 
     /// Converts a canonical path.
@@ -223,11 +222,8 @@ impl Root {
 
     /// Returns the path of `location` for messages.
     pub(super) fn describe(&self, location: &Location) -> String {
-        self.path()
-            .unwrap_or_default()
-            .join(location.path())
-            .display()
-            .to_string()
+        let root = self.path().unwrap_or_default();
+        root.join(location.path()).display().to_string()
     }
 
     /// Opens the directory at `location`, or a deleted one.
@@ -250,10 +246,7 @@ impl Root {
 }
 
 fn open_directory(path: &Path) -> std::io::Result<File> {
-    File::options()
-        .read(true)
-        .custom_flags(libc::O_PATH | libc::O_DIRECTORY)
-        .open(path)
+    access::open(path, OFlags::PATH | OFlags::DIRECTORY)
 }
 
 /// A file that the process has open or mapped at a checkpoint.
@@ -280,7 +273,7 @@ impl NamedFile {
         if flags & libc::O_PATH != 0 && root.resolve(&self.location).is_symlink() {
             flags |= libc::O_NOFOLLOW;
         }
-        let file = super::access::open_as_owner(&path, OFlags::from_bits_retain(flags as u32));
+        let file = access::open_as_owner(&path, OFlags::from_bits_retain(flags as u32));
         file.map_err(|error| root.unavailable(&self.location, error))
     }
 }

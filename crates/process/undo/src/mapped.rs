@@ -8,13 +8,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-use super::access::open_as_owner;
-use super::backups::Purpose;
-use super::contents::Target;
-use super::{Files, Location, is_unlinked};
-use crate::Host;
+use crate::access::open_as_owner;
+use crate::backups::Purpose;
+use crate::contents::Target;
 use crate::error::{Context as _, Result};
-use crate::procfs;
+use crate::{Files, Host, Location, is_unlinked, procfs};
 
 /// A mapped file is saved in parts of this size.
 pub(crate) const PART_BYTES: u64 = 32 << 20;
@@ -42,12 +40,8 @@ impl Files {
         let size = target.metadata.len();
         self.changes.on_written(target.id, 0..size);
         for start in (0..size.max(1)).step_by(PART_BYTES as usize) {
-            self.log_write(
-                host,
-                target,
-                start..size.min(start + PART_BYTES),
-                Purpose::Mapping,
-            )?;
+            let part = start..size.min(start + PART_BYTES);
+            self.log_write(host, target, part, Purpose::Mapping)?;
         }
         self.flush(host)
     }
@@ -74,10 +68,8 @@ impl Files {
     pub fn before_unprotect(&mut self, host: &mut dyn Host, inode: u64, path: &Path) -> Result<()> {
         let is_mapped =
             |it: &&Location| fs::metadata(self.root.resolve(it)).is_ok_and(|it| it.ino() == inode);
-        let backups = self
-            .backups
-            .iter()
-            .filter(|it| it.id.is_some_and(|it| it.inode == inode));
+        let backups = self.backups.iter();
+        let backups = backups.filter(|it| it.id.is_some_and(|it| it.inode == inode));
         let name = self.root.locate(path);
         let names = [&name].into_iter().chain(self.other_name(inode));
         let location = names.chain(backups.map(|it| &it.location)).find(is_mapped);
@@ -87,8 +79,7 @@ impl Files {
     /// Notes the deleted files among `all` inodes and paths that the paused program has in use.
     pub fn note_deleted(&mut self, all: impl Iterator<Item = (u64, PathBuf)>) {
         let hidden = all.filter(|(_, it)| is_unlinked(it) && procfs::strip_deleted(it).is_none());
-        self.hidden = hidden
-            .map(|(inode, it)| (inode, self.root.locate(&it)))
-            .collect();
+        let located = hidden.map(|(inode, it)| (inode, self.root.locate(&it)));
+        self.hidden = located.collect();
     }
 }

@@ -16,8 +16,9 @@ use super::{
     BACKUP_PREFIX, Backup, Change, Changed, FileId, Files, Location, Operation, Outcome, Request,
     space,
 };
-use crate::Host;
 use crate::error::{Context as _, Result};
+use crate::location::has_name_prefix;
+use crate::{Host, Role, access, procfs};
 
 /// Maximum number of dangling symbolic links that are followed.
 pub(super) const LINKS_MAX: usize = 40;
@@ -41,11 +42,7 @@ impl Entry {
 
     /// Returns whether this is a directory that the program sees as empty.
     fn is_empty_directory(&self) -> bool {
-        let is_backup = |it: fs::DirEntry| {
-            it.file_name()
-                .as_bytes()
-                .starts_with(BACKUP_PREFIX.as_bytes())
-        };
+        let is_backup = |it: fs::DirEntry| has_name_prefix(&it.path(), BACKUP_PREFIX);
         self.is_directory()
             && fs::read_dir(&self.path).is_ok_and(|mut all| all.all(|it| it.is_ok_and(is_backup)))
     }
@@ -53,21 +50,16 @@ impl Entry {
 
 /// Like [`Path::canonicalize`], without a system call for each component.
 fn canonicalize(path: &Path) -> Option<PathBuf> {
-    let handle = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, 0.into()).ok()?;
-    fs::read_link(crate::procfs::path_of(&handle))
-        .ok()
-        .filter(|it| it.is_absolute())
+    let handle = access::open(path, OFlags::PATH).ok()?;
+    let path = fs::read_link(procfs::path_of(&handle)).ok()?;
+    path.is_absolute().then_some(path)
 }
 
 /// Opens a regular file, which checks the permission, and lets an overlay copy the file up.
 fn open_for_writing(path: &Path) -> Option<File> {
-    let open = || {
-        File::options()
-            .write(true)
-            .custom_flags(O_NONBLOCK)
-            .open(path)
-    };
-    path.is_file().then(open)?.ok()
+    let mut options = File::options();
+    options.write(true).custom_flags(O_NONBLOCK);
+    path.is_file().then(|| options.open(path))?.ok()
 }
 
 impl Files {
@@ -140,10 +132,9 @@ impl Files {
         }
         if path.exists() {
             let truncates = flags & O_TRUNC != 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL;
-            return if truncates {
-                self.truncate(request, &path, 0)
-            } else {
-                Ok(Outcome::Proceed)
+            return match truncates {
+                true => self.truncate(request, &path, 0),
+                false => Ok(Outcome::Proceed),
             };
         }
         for _ in 0..LINKS_MAX {
@@ -182,13 +173,10 @@ impl Files {
             self.remove_record(request.host, position)?;
             request.host.sync_log()?;
         } else if let Ok(metadata) = fs::symlink_metadata(&entry.path) {
+            let is_file = kind == Some(S_IFREG);
             let change = Change::Created {
                 kind: metadata.mode() & S_IFMT,
-                size: if kind == Some(S_IFREG) {
-                    0
-                } else {
-                    metadata.len()
-                },
+                size: if is_file { 0 } else { metadata.len() },
                 is_link: kind.is_none() && metadata.nlink() > 1,
             };
             let id = FileId::of(&metadata);
@@ -196,11 +184,9 @@ impl Files {
             self.log(request.host, &entry.location, Some(id), change)?;
             if is_batched {
                 self.remove_record(request.host, position)?;
-                let location = &entry.location;
-                self.expect_creations_in(if is_mkdir {
-                    location.clone()
-                } else {
-                    location.sibling("")
+                self.expect_creations_in(match is_mkdir {
+                    true => entry.location.clone(),
+                    false => entry.location.sibling(""),
                 });
             }
             // The inode number may be that of a file which has disappeared with an open grant.
@@ -238,8 +224,7 @@ impl Files {
         let outcome = self.create(request, to, None)?;
         if let Some(from) = from.filter(|_| request.result == Some(0) && !scratch.is_empty()) {
             // A restore that knows both names can link them again.
-            self.changes
-                .on_changed(&from.location, super::Role::Changed);
+            self.changes.on_changed(&from.location, Role::Changed);
             let inode = from.id().map(|it| it.inode);
             self.anchors.extend(inode.into_iter().zip(permanent));
         }
@@ -330,11 +315,9 @@ impl Files {
             self.replays.remove(&id);
             self.changes.backed_up.insert(id.inode);
         }
-        let (backup, from) = (Self::backup_name(&entry.location), entry.location.clone());
-        let change = Change::Renamed {
-            from,
-            partner: None,
-        };
+        let backup = Self::backup_name(&entry.location);
+        let (from, partner) = (entry.location.clone(), None);
+        let change = Change::Renamed { from, partner };
         let position = self.log(host, &backup, entry.id(), change)?;
         self.flush(host)?;
         let path = self.root.resolve(&backup);
@@ -345,10 +328,8 @@ impl Files {
                 return Err(error).context("back up a file");
             }
             // With these errors, the program's own call fails as well.
-            if !matches!(
-                error.raw_os_error(),
-                Some(ENOENT | EACCES | EPERM | EROFS | EBUSY)
-            ) {
+            let code = error.raw_os_error();
+            if !matches!(code, Some(ENOENT | EACCES | EPERM | EROFS | EBUSY)) {
                 let mode = entry.metadata.as_ref().map_or(0, MetadataExt::mode);
                 self.log(host, &entry.location, None, Change::Lost { mode })?;
             }
@@ -375,9 +356,9 @@ impl Files {
         let Some(entry) = entry.filter(is_valid) else {
             return Ok(Outcome::Proceed);
         };
-        entry
-            .id()
-            .map_or(Ok(()), |it| self.revoke(request.host, it))?;
+        if let Some(id) = entry.id() {
+            self.revoke(request.host, id)?;
+        }
         self.flush(request.host)?;
         let link = self.replacement_of(&entry);
         self.quarantine
@@ -391,9 +372,8 @@ impl Files {
         // This saves the program a second stop.
         if self.is_disposable(&entry) && fs::remove_file(&entry.path).is_ok() {
             self.unsynced.insert(entry.location.sibling(""));
-            return self
-                .on_deleted(request.host, &entry)
-                .map(|()| Outcome::Return(0));
+            self.on_deleted(request.host, &entry)?;
+            return Ok(Outcome::Return(0));
         }
         if self.complete(request, &entry)? {
             self.on_deleted(request.host, &entry)?;
@@ -437,16 +417,10 @@ impl Files {
             self.batches.last_deleted = Some(entry.location.clone());
             self.new_names.remove(&id.inode);
             self.shared.remove(&id);
+            self.changed.remove(&id);
         }
-        self.forget(entry);
+        self.changes.on_changed(&entry.location, Role::Changed);
         Ok(())
-    }
-
-    /// Forgets a file that no longer exists.
-    fn forget(&mut self, entry: &Entry) {
-        self.changes
-            .on_changed(&entry.location, super::Role::Changed);
-        entry.id().and_then(|id| self.changed.remove(&id));
     }
 
     fn rename(
@@ -467,10 +441,9 @@ impl Files {
         self.make_spares(request.host, &from.location, &to.location)?;
         let mut backup = None;
         if to.metadata.is_some() && !is_exchange {
-            let is_replaceable = if from.is_directory() {
-                to.is_empty_directory()
-            } else {
-                !to.is_directory()
+            let is_replaceable = match from.is_directory() {
+                true => to.is_empty_directory(),
+                false => !to.is_directory(),
             };
             if flags & RENAME_NOREPLACE != 0 || !is_replaceable {
                 return Ok(Outcome::Proceed);
@@ -522,11 +495,8 @@ impl Files {
     fn on_renamed(&mut self, entry: &Entry, from: &Location, to: &Location) {
         self.changes.on_renamed(from, to);
         self.lost.on_rename(from, to);
-        let replays = self
-            .replays
-            .values_mut()
-            .map(|it| &mut it.0)
-            .chain(self.foreign.values_mut().map(|it| &mut it.0));
+        let replays = self.replays.values_mut().map(|it| &mut it.0);
+        let replays = replays.chain(self.foreign.values_mut().map(|it| &mut it.0));
         if entry.is_directory() {
             self.batches.on_moved_directory(from);
             let changed = self.changed.values_mut().map(|it| &mut it.location);

@@ -25,10 +25,8 @@ pub fn data_pages(file: &std::fs::File, range: Range<u64>) -> RangeSet {
             Ok(start) if start >= size => break,
             start => start.unwrap_or(end),
         };
-        end = seek(file, SeekFrom::Hole(start))
-            .ok()
-            .filter(|it| *it > start)
-            .unwrap_or(size);
+        let hole = seek(file, SeekFrom::Hole(start)).ok();
+        end = hole.filter(|it| *it > start).unwrap_or(size);
         pages.insert(whole_pages(start..end.min(size)));
     }
     pages

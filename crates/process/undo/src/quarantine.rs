@@ -110,9 +110,7 @@ impl Files {
             Ok(()) => self.sync_directory_of(&Quarantine::location(&self.root))?,
             Err(_) => self.log_quarantine(host, 0)?,
         }
-        obsolete
-            .into_iter()
-            .try_for_each(|it| host.remove_record(it))
+        obsolete.iter().try_for_each(|it| host.remove_record(*it))
     }
 }
 
@@ -163,11 +161,10 @@ impl Quarantine {
         store.read_exact_at(words.as_flattened_mut(), header).ok()?;
         let [origin_bytes, length, released] = words.map(u64::from_le_bytes);
         let mut origin = vec![0; u16::try_from(origin_bytes).ok()?.into()];
-        store
-            .read_exact_at(&mut origin, header + HEADER_BYTES)
-            .ok()?;
+        let origin_offset = header + HEADER_BYTES;
+        store.read_exact_at(&mut origin, origin_offset).ok()?;
         let (file, offset, is_overwrite): (_, u64, bool) = FORMAT.decode(&origin).ok()?;
-        let start = header + HEADER_BYTES + origin_bytes;
+        let start = origin_offset + origin_bytes;
         self.end = start.checked_add(length)?;
         if released == 0 {
             let bytes = start..self.end;
@@ -217,17 +214,14 @@ impl Quarantine {
             Some(store) => store,
             none => none.insert(create_private(&Self::path(root))?),
         };
-        let origin = FORMAT
-            .encode(&(file, range.start, range.end < u64::MAX))
-            .map_err(io::Error::other)?;
+        let origin = (file, range.start, range.end < u64::MAX);
+        let origin = FORMAT.encode(&origin).map_err(io::Error::other)?;
         let mut source = inode.open(OFlags::RDONLY)?;
         source.seek(SeekFrom::Start(range.start))?;
         store.set_len(self.end)?;
         store.seek(SeekFrom::Start(self.end + HEADER_BYTES))?;
-        let copied = io::copy(
-            &mut origin.chain(source.take(range.end - range.start)),
-            store,
-        );
+        let mut item = origin.chain(source.take(range.end - range.start));
+        let copied = io::copy(&mut item, store);
         // An incomplete copy must not keep the disk full.
         let length = copied.inspect_err(|_| drop(store.set_len(self.end)))? - origin.len() as u64;
         let header = [origin.len() as u64, length, 0].map(u64::to_le_bytes);
@@ -239,24 +233,19 @@ impl Quarantine {
     /// Notes that the program has overwritten a `range` of `file`.
     pub(crate) fn on_overwritten(&mut self, file: &Location, range: Range<u64>) {
         let items = self.items.get_mut(file).into_iter().flatten();
-        items
-            .flat_map(|it| &mut it.unwritten)
-            .for_each(|it| it.remove(range.clone()));
+        let unwritten = items.flat_map(|it| &mut it.unwritten);
+        unwritten.for_each(|it| it.remove(range.clone()));
     }
 
     /// Releases the bytes at or below `scope` that are in their files again, or all of them if the
     /// program `is_deleting` those.
     pub(crate) fn review(&mut self, root: &Root, scope: &Location, is_deleting: bool) {
         let Some(store) = &self.store else { return };
-        let inside = self
-            .items
-            .iter_mut()
-            .filter(|it| it.0.path().starts_with(scope.path()));
-        for (file, items) in inside {
+        let is_inside = |file: &Location| file.path().starts_with(scope.path());
+        for (file, items) in self.items.iter_mut().filter(|it| is_inside(it.0)) {
             let inode = Inode::at(&root.resolve(file)).ok().flatten();
-            let file = inode
-                .filter(|it| it.metadata.is_file())
-                .and_then(|it| it.open(OFlags::RDONLY).ok());
+            let inode = inode.filter(|it| it.metadata.is_file());
+            let file = inode.and_then(|it| it.open(OFlags::RDONLY).ok());
             let is_repeated = |it: &Item| {
                 it.unwritten.as_ref().is_some_and(RangeSet::is_empty)
                     || file.as_ref().is_some_and(|file| it.is_in(file, store))
@@ -279,11 +268,8 @@ impl Quarantine {
         let (Some(store), mut copies) = (&mut self.store, Vec::new()) else {
             return Ok(None);
         };
-        for (file, item) in self
-            .items
-            .iter()
-            .flat_map(|(file, it)| it.iter().map(move |it| (file, it)))
-        {
+        let items = self.items.iter();
+        for (file, item) in items.flat_map(|(file, it)| it.iter().map(move |it| (file, it))) {
             let mut name = conflict_name(file);
             let copy = create_private(&root.resolve(&name)).or_else(|_| {
                 // The file's directory may be gone, or on another host.
@@ -292,10 +278,8 @@ impl Quarantine {
             });
             let copied = copy.and_then(|mut copy| {
                 store.seek(SeekFrom::Start(item.bytes.start))?;
-                io::copy(
-                    &mut store.take(item.bytes.end - item.bytes.start),
-                    &mut copy,
-                )?;
+                let length = item.bytes.end - item.bytes.start;
+                io::copy(&mut store.take(length), &mut copy)?;
                 copy.sync_all()
             });
             copied.context(format_args!("write {}", root.describe(&name)))?;
@@ -329,14 +313,11 @@ impl Item {
         self.bytes.clone().step_by(CHUNK_BYTES as usize).all(|at| {
             let mut old = vec![0; CHUNK_BYTES.min(self.bytes.end - at) as usize];
             let mut new = old.clone();
-            file.read_exact_at(&mut new, self.offset + at - self.bytes.start)
-                .is_ok()
+            let offset = self.offset + at - self.bytes.start;
+            let is_kept = |(old, new): (&u8, &u8)| old == new || *old == 0;
+            file.read_exact_at(&mut new, offset).is_ok()
                 && store.read_exact_at(&mut old, at).is_ok()
-                && (old == new
-                    || old
-                        .iter()
-                        .zip(&new)
-                        .all(|(old, new)| old == new || *old == 0))
+                && (old == new || old.iter().zip(&new).all(is_kept))
         })
     }
 }

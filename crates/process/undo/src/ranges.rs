@@ -34,12 +34,10 @@ impl RangeSet {
         let first = self.0.partition_point(|it| it.end <= range.start);
         let end = self.0.partition_point(|it| it.start < range.end);
         if first < end && !range.is_empty() {
-            let rest = [
-                self.0[first].start..range.start,
-                range.end..self.0[end - 1].end,
-            ];
-            self.0
-                .splice(first..end, rest.into_iter().filter(|it| !it.is_empty()));
+            let before = self.0[first].start..range.start;
+            let after = range.end..self.0[end - 1].end;
+            let rest = [before, after].into_iter().filter(|it| !it.is_empty());
+            self.0.splice(first..end, rest);
         }
     }
 

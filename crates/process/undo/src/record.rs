@@ -127,6 +127,19 @@ impl Record {
 }
 
 impl Change {
+    /// Returns the range whose old bytes the record saves, and the purpose.
+    pub(crate) fn saved(&self) -> Option<(Range<u64>, Purpose)> {
+        match self {
+            Self::Overwritten {
+                offset,
+                bytes,
+                purpose,
+            } => Some((*offset..offset + bytes.len() as u64, *purpose)),
+            Self::Copied { extract, purpose } => Some((extract.range.clone(), *purpose)),
+            _ => None,
+        }
+    }
+
     pub(crate) fn appended(offset: u64, bytes: &[u8]) -> Self {
         Self::Appended {
             offset,

@@ -76,10 +76,8 @@ impl Files {
             files.add_staged(host)?;
         }
         files.find_backups(&mut |end| host.last_record(0..end), snapshot.log_position)?;
-        let mapped = writable.iter().copied();
-        let present: Vec<_> = mapped
-            .filter(|it| files.root.resolve(it).exists())
-            .collect();
+        let mut present = writable.to_vec();
+        present.retain(|it| files.root.resolve(it).exists());
         files.save_mapped(host, present.into_iter())?;
         files.batches.raise_barrier();
         Ok(files)
@@ -107,10 +105,8 @@ impl Files {
             .extend(snapshot.retained_directories.iter().cloned());
         for (id, appends) in remaining {
             for (_, location, bytes) in appends.into_iter().rev() {
-                let (_, replay) = self
-                    .replays
-                    .entry(id)
-                    .or_insert((location, Replay::default()));
+                let new = (location, Replay::default());
+                let (_, replay) = self.replays.entry(id).or_insert(new);
                 replay.expect(&bytes);
             }
         }

@@ -10,10 +10,9 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-use super::access::{create_private, open_as_owner};
-use super::{Backup, Change, FileId, Files, Location, Unsynced, backups};
-use crate::Host;
+use crate::access::{create_private, open_as_owner};
 use crate::error::Result;
+use crate::{Backup, Change, FileId, Files, Host, Location, Unsynced, backups};
 
 impl Files {
     /// Makes spares of `from` and its descendants if renaming it `to` moves it into scratch space.
@@ -75,9 +74,8 @@ impl Files {
 
     pub(super) fn anchor(&self, id: FileId) -> Option<&Location> {
         let id_at = |it| Some(FileId::of(&self.root.resolve(it).symlink_metadata().ok()?));
-        self.anchors
-            .get(&id.inode)
-            .filter(|it| id_at(it) == Some(id))
+        let anchor = self.anchors.get(&id.inode);
+        anchor.filter(|it| id_at(it) == Some(id))
     }
 }
 

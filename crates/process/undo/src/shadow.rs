@@ -35,19 +35,13 @@ impl Files {
         source: &File,
         range: Range<u64>,
     ) -> Option<Extract> {
-        let (_, reserve) = self
-            .changed
-            .get(&target.id)?
-            .reserves
-            .range(..=range.start)
-            .next_back()?;
+        let reserves = &self.changed.get(&target.id)?.reserves;
+        let (_, reserve) = reserves.range(..=range.start).next_back()?;
         let is_usable = range.end <= reserve.stored.end && range.end - range.start >= PAGE_BYTES;
         let mut extract = is_usable.then(|| reserve.clone())?;
         extract.range = range;
-        let is_equal = extract
-            .differences(&extract.open(&self.root).ok()?, source)
-            .next()
-            .is_none();
+        let backup = extract.open(&self.root).ok()?;
+        let is_equal = extract.differences(&backup, source).next().is_none();
         is_equal.then_some(extract)
     }
 
@@ -67,10 +61,8 @@ impl Files {
         {
             return Ok(None);
         }
-        let current = self
-            .changed
-            .get_mut(&target.id)
-            .and_then(|it| it.shadow.take());
+        let changed = self.changed.get_mut(&target.id);
+        let current = changed.and_then(|it| it.shadow.take());
         let mut shadow = match current.filter(|it| it.used.within(range.clone()).next().is_none()) {
             Some(shadow) => shadow,
             // With a backup on a nearly full disk, every write would need a request.
@@ -78,19 +70,15 @@ impl Files {
             None => match self.copy(host, file, source, 0..0, Purpose::Write)? {
                 Ok((backup, extract)) => {
                     self.backups.push(backup);
-                    Shadow {
-                        extract,
-                        used: RangeSet::default(),
-                    }
+                    let used = RangeSet::default();
+                    Shadow { extract, used }
                 }
                 Err(_) => return Ok(None),
             },
         };
         let mut fill = || {
-            let entry = self
-                .backups
-                .iter_mut()
-                .rfind(|it| it.location == shadow.extract.backup)?;
+            let mut backups = self.backups.iter_mut();
+            let entry = backups.rfind(|it| it.location == shadow.extract.backup)?;
             entry.bytes += length;
             let backup = shadow.extract.open(&self.root).ok()?;
             let backup = open_as_owner(&procfs::path_of(&backup), OFlags::WRONLY).ok()?;

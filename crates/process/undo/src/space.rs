@@ -16,9 +16,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{fstatvfs, statvfs};
 
-use super::{Change, Files, GrantTable, Operation, Outcome, Request};
-use crate::Host;
 use crate::error::{Context as _, Error, Result};
+use crate::{Change, Files, GrantTable, Host, Operation, Outcome, Request};
 
 /// Number of written bytes between two checks of the free space.
 const CHECK_BYTES: u64 = 1 << 20;
@@ -60,9 +59,8 @@ impl Space {
     /// Fails if a file server has rejected granted writes, so that only a rollback can help.
     pub(super) fn check_rejection(&self) -> Result<()> {
         let rejection = self.rejection.clone().map(io::Error::other);
-        rejection
-            .map_or(Ok(()), Err)
-            .context("write the program's files to their server")
+        let written = rejection.map_or(Ok(()), Err);
+        written.context("write the program's files to their server")
     }
 
     /// Returns whether the disk of `file` can spare `bytes` for a backup.
@@ -79,14 +77,17 @@ impl Space {
 
     pub(super) fn on_checkpoint(&mut self) {
         (self.is_declined, self.is_forfeited) = (false, false);
-        self.starved = self
-            .starved
-            .filter(|_| self.is_reclaiming() || self.is_releasing());
+        if !self.is_reclaiming() && !self.is_releasing() {
+            self.starved = None;
+        }
     }
 
     fn is_releasing(&self) -> bool {
-        self.released_at
-            .is_some_and(|it| it.elapsed() < RELEASE_DELAY)
+        self.has_released_within(RELEASE_DELAY)
+    }
+
+    fn has_released_within(&self, period: Duration) -> bool {
+        self.released_at.is_some_and(|it| it.elapsed() < period)
     }
 }
 
@@ -96,17 +97,12 @@ pub(super) fn has_room(path: &std::path::Path) -> bool {
 }
 
 pub(super) fn is_full(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
+    [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&error.kind())
 }
 
 /// Returns whether the result of a system call reports a lack of space.
 pub(super) fn is_full_result(result: i64) -> bool {
-    [libc::ENOSPC, libc::EDQUOT]
-        .map(i64::from)
-        .contains(&-result)
+    -result == i64::from(libc::ENOSPC) || -result == i64::from(libc::EDQUOT)
 }
 
 impl Files {
@@ -188,11 +184,7 @@ impl Files {
     /// rollback is possible.
     #[must_use]
     pub fn was_short_of_space(&self) -> bool {
-        !self.space.is_forfeited
-            && self
-                .space
-                .released_at
-                .is_some_and(|it| it.elapsed() < SHORTAGE_PERIOD)
+        !self.space.is_forfeited && self.space.has_released_within(SHORTAGE_PERIOD)
     }
 
     /// Returns whether the backups on some disk would exceed its free space or inodes after the
@@ -211,10 +203,8 @@ impl Files {
         }
         disks.into_values().any(|(backup, bytes, inodes)| {
             statvfs(self.root.resolve(&backup.location.sibling(""))).is_ok_and(|it| {
-                let free = it
-                    .f_bavail
-                    .saturating_mul(it.f_frsize)
-                    .saturating_sub(wanted);
+                let free = it.f_bavail.saturating_mul(it.f_frsize);
+                let free = free.saturating_sub(wanted);
                 (it.f_blocks > 0 && free < bytes) || (it.f_files > 0 && it.f_favail < inodes)
             })
         })

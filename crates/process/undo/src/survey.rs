@@ -161,10 +161,8 @@ impl Files {
 
     /// Returns the latest backup of each part of the mapped file `id`.
     fn parts_of(&self, id: FileId, is_tracked: bool) -> Vec<Part> {
-        let backups = self
-            .backups
-            .iter()
-            .filter_map(|it| Some((it.position, it.mapped.as_ref()?)));
+        let backups = self.backups.iter();
+        let backups = backups.filter_map(|it| Some((it.position, it.mapped.as_ref()?)));
         // If the disk was full, a part has only an outdated backup.
         let current =
             backups.filter(|(position, it)| it.0 == id && *position >= self.epoch_position);
@@ -199,10 +197,8 @@ impl Files {
 
     /// Ends the current survey while the program is paused. Returns [`Surveys::unchanged`].
     pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<Location, RangeSet> {
-        let (surveys, mut files) = (
-            &mut self.surveys,
-            survey.map(|it| it.files).unwrap_or_default(),
-        );
+        let surveys = &mut self.surveys;
+        let mut files = survey.map(|it| it.files).unwrap_or_default();
         surveys.read_events();
         files.retain(|id, _| surveys.valid.contains(id));
         for id in std::mem::take(&mut surveys.tracked) {

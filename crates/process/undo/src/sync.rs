@@ -31,20 +31,16 @@ fn handles_max() -> usize {
 }
 
 fn open(path: &Path, flags: i32) -> Option<File> {
-    File::options()
-        .read(true)
-        .custom_flags(flags)
-        .open(path)
-        .ok()
+    let mut options = File::options();
+    options.read(true).custom_flags(flags).open(path).ok()
 }
 
 impl Unsynced {
     pub(super) fn new(mut paths: impl Iterator<Item = PathBuf>) -> Self {
         let first = paths.by_ref().take(handles_max());
+        let handles = first.filter_map(|it| open(&it, libc::O_PATH | libc::O_NOFOLLOW));
         Self {
-            handles: first
-                .filter_map(|it| open(&it, libc::O_PATH | libc::O_NOFOLLOW))
-                .collect(),
+            handles: handles.collect(),
             others: paths.collect(),
         }
     }

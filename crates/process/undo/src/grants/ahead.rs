@@ -99,10 +99,8 @@ impl Files {
         }
         let extract = found.as_ref().map(|it| it.0.clone());
         while let Some(current) = &extract
-            && let start = ahead
-                .pending
-                .back()
-                .map_or(current.range.end, |it| it.0.end)
+            && let last = ahead.pending.back()
+            && let start = last.map_or(current.range.end, |it| it.0.end)
             && start < end
             && span >= BACKGROUND_BYTES_MIN
             && ahead.pending.len() < CONCURRENT_COPIES

@@ -15,6 +15,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use zerocopy::IntoBytes as _;
@@ -100,11 +101,8 @@ fn entries(grant: &Slot, directory: &Location) -> Vec<Entry> {
         let name: [u64; layout::NAME_WORDS] = grant.get(word + layout::ENTRY_NAME);
         let name = name.as_bytes().split(|it| *it == 0).next()?;
         let is_newest = grant.get(layout::NEWEST) == [word as u64];
-        let [size] = if is_newest {
-            grant.get(slot::SIZE)
-        } else {
-            [size]
-        };
+        let [newest_size] = grant.get(slot::SIZE);
+        let size = if is_newest { newest_size } else { size };
         (state != 0).then(|| Entry {
             file: directory.child(OsStr::from_bytes(name)),
             id: (inode != 0).then(|| FileId {
@@ -120,10 +118,7 @@ fn entries(grant: &Slot, directory: &Location) -> Vec<Entry> {
 }
 
 /// Returns the records of the files in `directory` that a failed execution has left in its list.
-pub(crate) fn recover(
-    table: &std::sync::Arc<GrantTable>,
-    directory: &Location,
-) -> Result<Vec<Vec<u8>>> {
+pub(crate) fn recover(table: &Arc<GrantTable>, directory: &Location) -> Result<Vec<Vec<u8>>> {
     let entries = entries(&table.seize(slot::COUNT), directory);
     entries.iter().map(Entry::encode).collect()
 }
@@ -136,16 +131,12 @@ impl Files {
             && self.grants.directory.is_none()
             && !self.space.is_reclaiming()
             && !self.checks_paths()
-            && let Some(grant) = self
-                .grants
-                .table
-                .as_ref()
-                .and_then(|it| it.lock(slot::COUNT))
+            && let Some(table) = &self.grants.table
+            && let Some(grant) = table.lock(slot::COUNT)
         {
             let scope = batch.scope.as_ref().map(Location::path);
-            let name = scope
-                .filter(|it| !directory.path().starts_with(it))
-                .and_then(|it| it.file_name());
+            let scope = scope.filter(|it| !directory.path().starts_with(it));
+            let name = scope.and_then(|it| it.file_name());
             let prefix = name.map(|it| [it.as_bytes(), &[0]].concat());
             grant.set_bytes(layout::PREFIX, &prefix.unwrap_or_default());
             grant.set(layout::KEY, id.key());

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::{Inode, open_as_owner};
 use crate::backups::{Extract, Purpose};
-use crate::contents::{SEARCH_BYTES, Target};
+use crate::contents::{ACTION, SEARCH_BYTES, Target};
 use crate::error::{Context as _, Error, Result};
 use crate::record::{FORMAT, decode};
 use crate::sys::cycles;
@@ -76,9 +76,8 @@ impl Rate {
         let previous = self.latest.replace(now).unwrap_or(now);
         let cost = waited - previous.1;
         let gap = (now.0 - previous.0).saturating_sub(cost);
-        let leaked = gap
-            .div_duration_f64(cost.clamp(Self::LEAK, PERIODS[0]))
-            .round() as u64;
+        let period = cost.clamp(Self::LEAK, PERIODS[0]);
+        let leaked = gap.div_duration_f64(period).round() as u64;
         self.count = self.count.min(4 * Self::FREQUENT).saturating_sub(leaked) + 1;
         self.count >= Self::FREQUENT
     }
@@ -217,16 +216,11 @@ impl Files {
         let Some(batch) = &self.batches.open else {
             return Ok(());
         };
-        let is_watched = batch.directory.is_none();
-        self.grant(
-            host,
-            id,
-            size,
-            Usage {
-                is_watched,
-                ..Usage::default()
-            },
-        )
+        let usage = Usage {
+            is_watched: batch.directory.is_none(),
+            ..Usage::default()
+        };
+        self.grant(host, id, size, usage)
     }
 
     /// Grants further writes to a file with `size` bytes that no thread is writing.
@@ -268,27 +262,19 @@ impl Files {
         let mut largest = Vec::from_iter(ranges.iter());
         largest.sort_by_key(|it| std::cmp::Reverse(it.end - it.start));
         slot.set(slot::RANGES, [first.start, first.start, first.end]);
-        slot.set(
-            slot::RANGES + 3,
-            largest.iter().flat_map(|it| [it.start, it.end, it.end]),
-        );
-        slot.set(
-            slot::KEY,
-            id.key().into_iter().filter(|_| !usage.is_watched),
-        );
-        slot.set(
-            slot::APPEND,
-            usage.is_append.then_some(libc::O_APPEND as u64),
-        );
+        let triples = largest.iter().flat_map(|it| [it.start, it.end, it.end]);
+        slot.set(slot::RANGES + 3, triples);
+        let key = id.key().into_iter().filter(|_| !usage.is_watched);
+        slot.set(slot::KEY, key);
+        let append_flag = usage.is_append.then_some(libc::O_APPEND as u64);
+        slot.set(slot::APPEND, append_flag);
         slot.set(slot::IS_NEW, [is_new.into()]);
         slot.set(slot::SIZE, [size]);
         slot.set(slot::PREVIOUS_SIZE, [size]);
         slot.set(slot::WRITTEN, [u64::MAX, 0]);
         slot.set(slot::RECORD, record.iter().flat_map(|it| [it.0, deadline]));
-        slot.set(
-            slot::EXPIRY,
-            (Instant::now() < expiry).then(|| cycles() + FENCE_CYCLES),
-        );
+        let fence = (Instant::now() < expiry).then(|| cycles() + FENCE_CYCLES);
+        slot.set(slot::EXPIRY, fence);
         let grant = Grant {
             id,
             terms,
@@ -309,10 +295,7 @@ impl Files {
         [is_append, is_watched]: [bool; 2],
         frontier: Option<u64>,
     ) -> Result<()> {
-        let metadata = write
-            .file
-            .metadata()
-            .context("inspect a file of the program")?;
+        let metadata = write.file.metadata().context(ACTION)?;
         let link = crate::procfs::path_of(&write.file);
         let is_remote = !nfs::is_local(&link);
         let reports_late = nfs::is_remote(&write.file);
@@ -335,19 +318,15 @@ impl Files {
         let Ok(unconfirmed) = unconfirmed.transpose() else {
             return Ok(());
         };
-        self.grant(
-            host,
-            FileId::of(&metadata),
-            metadata.len(),
-            Usage {
-                is_unnamed: metadata.nlink() == 0,
-                is_append,
-                is_watched,
-                is_remote,
-                unconfirmed,
-                ahead,
-            },
-        )
+        let usage = Usage {
+            is_unnamed: metadata.nlink() == 0,
+            is_append,
+            is_watched,
+            is_remote,
+            unconfirmed,
+            ahead,
+        };
+        self.grant(host, FileId::of(&metadata), metadata.len(), usage)
     }
 
     /// Settles the grant for file `id`. Returns `false` if a thread is still writing.
@@ -369,12 +348,8 @@ impl Files {
     /// threads continue to use the other grants.
     pub fn settle_expired(&mut self, host: &mut dyn Host) -> Result<()> {
         self.space.check_rejection()?;
-        if self.settle_delay().is_none()
-            || self
-                .grants
-                .fenced_at
-                .is_some_and(|it| it.elapsed() < FENCE_PERIOD / 2)
-        {
+        let is_recent = |it: Instant| it.elapsed() < FENCE_PERIOD / 2;
+        if self.settle_delay().is_none() || self.grants.fenced_at.is_some_and(is_recent) {
             return Ok(());
         }
         self.settle_until(host, Instant::now())?;
@@ -383,7 +358,7 @@ impl Files {
         host.check_lease()?;
         let current = self.grants.by_slot.iter().filter(|it| now < it.1.expiry);
         current.for_each(|it| table.extend(*it.0, end));
-        if let Some(batch) = self.batches.open.as_mut().filter(|it| it.scope.is_none()) {
+        if let Some(batch) = self.batches.unscoped() {
             batch.expiry_cycles = end;
         }
         self.grant_directory();
@@ -420,19 +395,14 @@ impl Files {
         let Some(slot) = self.grant_table()?.lock(index) else {
             return Ok(false);
         };
-        let Some(Grant {
-            id,
-            terms,
-            ranges,
-            record,
-            unconfirmed,
-            ..
-        }) = self.grants.by_slot.remove(&index)
-        else {
+        let Some(grant) = self.grants.by_slot.remove(&index) else {
             return Ok(true);
         };
+        let (id, terms) = (grant.id, grant.terms);
         slot.set(slot::EXPIRY, [0]);
-        unconfirmed.map_or(Ok(()), |it| self.confirm_writes(host, &it))?;
+        if let Some(file) = grant.unconfirmed {
+            self.confirm_writes(host, &file)?;
+        }
         let ([low, high], [calls]) = (slot.get(slot::WRITTEN), slot.get(slot::CALLS));
         let [start, frontier] = slot.get(slot::RANGES);
         let (rate, end) = self.grants.writes.entry(id).or_default();
@@ -440,7 +410,7 @@ impl Files {
         if frontier > start {
             (rate.count, *end) = (u64::MAX, frontier);
         }
-        let ranges = ranges.union(&(start..frontier).into());
+        let ranges = grant.ranges.union(&(start..frontier).into());
         // A write beyond the end also changes the bytes in between.
         for range in ranges.within(low.min(terms.size).min(high)..high) {
             (self.unnamed.entry(id)).and_modify(|it| it.1.insert(range.clone()));
@@ -448,7 +418,7 @@ impl Files {
             self.changes.on_dirty(id, range.clone());
             self.changes.on_written(id, range);
         }
-        if let Some((position, file)) = record {
+        if let Some((position, file)) = grant.record {
             for change in exact_changes(&self.root, (&file, id.inode), terms, &slot)? {
                 self.on_settled(id, &change);
                 self.log(host, &file, Some(id), change)?;

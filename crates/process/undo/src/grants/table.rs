@@ -223,10 +223,9 @@ impl Slot {
     }
 
     pub(super) fn set(&self, word: usize, values: impl IntoIterator<Item = u64>) {
-        let end = if self.1 == slot::COUNT {
-            layout::WORDS
-        } else {
-            slot::WORDS
+        let end = match self.1 {
+            slot::COUNT => layout::WORDS,
+            _ => slot::WORDS,
         };
         for (word, value) in (word..end).zip(values) {
             self.0.word(self.1, word).store(value, Relaxed);
@@ -235,16 +234,9 @@ impl Slot {
 
     /// Stores the length of `bytes`, followed by the bytes.
     pub(super) fn set_bytes(&self, word: usize, bytes: &[u8]) {
-        let pack = |it: &[u8]| {
-            it.iter()
-                .rfold(0, |word, byte| word << 8 | u64::from(*byte))
-        };
-        self.set(
-            word,
-            [bytes.len() as u64]
-                .into_iter()
-                .chain(bytes.chunks(8).map(pack)),
-        );
+        let pack = |it: &[u8]| it.iter().rfold(0, |word, it| word << 8 | u64::from(*it));
+        self.set(word, [bytes.len() as u64]);
+        self.set(word + 1, bytes.chunks(8).map(pack));
     }
 
     /// Notes a write to `range` of a file with `size` bytes, unless the grant does not cover it.
@@ -262,10 +254,8 @@ impl Slot {
         };
         let [low, high] = self.get(slot::WRITTEN);
         self.set(slot::WRITTEN, [low.min(range.start), high.max(range.end)]);
-        self.set(
-            word + 1,
-            self.get::<1>(word + 1).map(|it| it.max(range.end)),
-        );
+        let [frontier] = self.get(word + 1);
+        self.set(word + 1, [frontier.max(range.end)]);
         self.set(slot::CALLS, self.get::<1>(slot::CALLS).map(|it| it + 1));
         self.set(slot::PREVIOUS_SIZE, [size]);
         if let Some(head) = head {

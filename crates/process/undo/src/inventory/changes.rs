@@ -7,8 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{Entry, Inventory, Role, Status, Usage, Written, places};
-use crate::RangeSet;
-use crate::{FileId, Files, Location, is_unlinked};
+use crate::{FileId, Files, Location, RangeSet, is_unlinked};
 
 #[derive(Debug)]
 enum Event {
@@ -137,11 +136,8 @@ impl Inventory {
 
     /// Notes that `bytes` of file `id` may have changed.
     pub(crate) fn invalidate(&mut self, id: FileId, bytes: &RangeSet) {
-        let names = self
-            .catalog
-            .entries
-            .values_mut()
-            .filter(|it| it.status.id == id);
+        let entries = self.catalog.entries.values_mut();
+        let names = entries.filter(|it| it.status.id == id);
         names.for_each(|it| it.invalidate(bytes));
     }
 
@@ -157,9 +153,7 @@ impl Inventory {
     fn rename(&mut self, from: &Location, to: &Location) {
         self.catalog.unlisted.on_rename(from, to);
         let entries = &mut self.catalog.entries;
-        let mut moved: Vec<_> = entries
-            .extract_if(from.descendants(), |_, _| true)
-            .collect();
+        let mut moved = Vec::from_iter(entries.extract_if(from.descendants(), |_, _| true));
         moved.push((from.clone(), entries.remove(from).unwrap_or_default()));
         for (mut file, entry) in moved {
             file.on_rename(from, to);

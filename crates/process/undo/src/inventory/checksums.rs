@@ -61,11 +61,8 @@ impl Checksums {
     /// Returns whether all bytes that the program has written below `size` have a checksum.
     pub(super) fn covers_own(&self, size: u64) -> bool {
         let covered = self.blocks.keys().map(|it| block(*it, size)).collect();
-        self.own
-            .difference(&covered)
-            .within(0..size)
-            .next()
-            .is_none()
+        let uncovered = self.own.difference(&covered);
+        uncovered.within(0..size).next().is_none()
     }
 
     pub(super) fn add_own(&mut self, written: &Written) {
@@ -158,9 +155,8 @@ mod tests {
         let (mut checksums, size) = (Checksums::default(), 4 * BLOCK_BYTES);
         checksums.own.insert(0..BLOCK_BYTES + 1);
         for is_covered in [false, false, true] {
-            checksums
-                .update(|| File::open("/dev/zero"), size, &mut 1)
-                .unwrap();
+            let open = || File::open("/dev/zero");
+            checksums.update(open, size, &mut 1).unwrap();
             assert_eq!(checksums.covers_own(size), is_covered);
         }
     }

@@ -13,10 +13,9 @@ use plurix_wire::envelope::{Format, FormatError};
 use serde::{Deserialize, Serialize};
 
 use super::{Status, is_own, open};
-use crate::Host;
 use crate::access::create_private;
 use crate::error::Result;
-use crate::{BACKUP_PREFIX, Files, Location, Root};
+use crate::{BACKUP_PREFIX, Files, Host, Location, Root};
 
 const FORMAT: Format = Format::new("undo marker", 1);
 
@@ -53,10 +52,8 @@ impl Marker {
 
     pub(crate) fn read(root: &Root) -> Result<Self> {
         let mut bytes = [0; 64];
-        if Self::open(root)
-            .and_then(|it| it.read_at(&mut bytes, 0))
-            .is_err()
-        {
+        let read = Self::open(root).and_then(|it| it.read_at(&mut bytes, 0));
+        if read.is_err() {
             return Ok(Self(None));
         }
         match FORMAT.decode(&bytes) {
@@ -68,17 +65,11 @@ impl Marker {
 
     /// Records `position`, unless the job's directory is read-only or full.
     fn write(root: &Root, position: u64) -> Self {
-        let file = Self::open(root).or_else(|_| {
-            let path = root.resolve(&root.history.marker());
-            create_private(&path)
-        });
+        let create = |_| create_private(&root.resolve(&root.history.marker()));
+        let file = Self::open(root).or_else(create);
         let written = file.and_then(|it| it.write_all_at(&FORMAT.wrap(&position.to_le_bytes()), 0));
-        Self(
-            written
-                .and_then(|()| Self::open(root))
-                .ok()
-                .map(|_| position),
-        )
+        let is_written = written.and_then(|()| Self::open(root)).is_ok();
+        Self(is_written.then_some(position))
     }
 
     pub(crate) fn remove(root: &Root) {
@@ -102,8 +93,7 @@ impl Files {
         let period = self.sync_period();
         if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= period) {
             // The announcement of a batch is already durable, whereas a sync would end the batch.
-            let batch = self.batches.open.as_ref().filter(|it| it.scope.is_none());
-            let announced = batch.map(|it| it.start + 1);
+            let announced = self.batches.unscoped().map(|it| it.start + 1);
             self.needs_flush |= announced.is_none();
             self.flush(host)?;
             self.marker = Marker::write(&self.root, announced.unwrap_or(self.log_position));

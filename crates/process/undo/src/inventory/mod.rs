@@ -21,7 +21,7 @@ mod verify;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
-use std::io;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,9 +29,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FileId, Location, Root};
-use crate::Host;
-use crate::RangeSet;
+use crate::{FileId, Host, Location, RangeSet, Root};
 pub(super) use changes::Changes;
 use checksums::{Checksums, Written};
 pub use marker::History;
@@ -182,6 +180,12 @@ fn open(path: &Path, id: FileId, is_for_writing: bool) -> io::Result<File> {
     }
 }
 
+/// Fills `buffer` with the bytes at `offset`, and with zeros beyond the end of the file.
+fn read_padded(mut file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+    file.seek(SeekFrom::Start(offset))?;
+    file.chain(io::repeat(0)).read_exact(buffer)
+}
+
 /// Returns whether the user owns the entry at `path`.
 pub(super) fn is_own(path: &Path) -> bool {
     use rustix::fs::OFlags;
@@ -275,9 +279,7 @@ impl Inventory {
 
     /// Completes the inventory of the paused program.
     pub(super) fn capture(&mut self, host: &mut dyn Host) -> Catalog {
-        let Catalog {
-            entries, places, ..
-        } = &mut self.catalog;
+        let (entries, places) = (&mut self.catalog.entries, &self.catalog.places);
         entries.retain(|file, entry| {
             entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
             let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
@@ -297,13 +299,9 @@ impl Inventory {
     }
 
     fn add_parents(&mut self) {
-        let Catalog {
-            entries, places, ..
-        } = &mut self.catalog;
-        let scratch = entries
-            .iter()
-            .filter(|(file, it)| it.is_scratch && !it.is_system(file));
-        let parents = scratch.flat_map(|(file, _)| {
+        let (entries, places) = (&mut self.catalog.entries, &self.catalog.places);
+        let is_scratch = |(file, it): &(&Location, &Entry)| it.is_scratch && !it.is_system(file);
+        let parents = entries.iter().filter(is_scratch).flat_map(|(file, _)| {
             (file.ancestors().skip(1))
                 .take_while(|it| it.path().parent().is_some() && !entries.contains_key(it))
         });
@@ -352,11 +350,8 @@ impl Inventory {
             return;
         }
         self.apply(changes, Vec::new(), Vec::new());
-        let mut files = self
-            .catalog
-            .entries
-            .keys()
-            .filter(|it| !it.ancestors().any(|it| it.is_backup()));
+        let files = self.catalog.entries.keys();
+        let mut files = files.filter(|it| !it.ancestors().any(|it| it.is_backup()));
         if let Some(file) =
             files.find(|it| self.catalog.places.is_scratch(it) && self.root.resolve(it).is_file())
         {

@@ -1,7 +1,7 @@
 //! Decides which files belong to one host.
 
 use std::ffi::{OsStr, OsString};
-use std::fs;
+use std::fs::{self, DirBuilder};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -63,18 +63,13 @@ impl Places {
         });
         // The launcher's `TMPDIR` may exist only on its own host. The program reports a failure.
         for path in values.clone().filter(|it| it.starts_with(b"/")) {
-            let _ = fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(OsStr::from_bytes(path));
+            let path = OsStr::from_bytes(path);
+            let _ = DirBuilder::new().recursive(true).mode(0o700).create(path);
         }
+        let standard = TEMPORARY.iter().map(OsStr::new);
         Self {
             named: values.map(OsStr::from_bytes).filter_map(locate).collect(),
-            standard: TEMPORARY
-                .iter()
-                .map(OsStr::new)
-                .filter_map(locate)
-                .collect(),
+            standard: standard.filter_map(locate).collect(),
             is_root_remote: is_on_file_server(&here),
         }
     }
@@ -83,9 +78,7 @@ impl Places {
     /// directory does not count, because it holds the results.
     pub(crate) fn is_temporary(&self, file: &Location) -> bool {
         let mut directories = self.named.iter().chain(&self.standard);
-        directories.any(|it| {
-            file.path().starts_with(it.path()) && file.path().has_root() == it.path().has_root()
-        })
+        directories.any(|it| file.is_within(it))
     }
 
     /// Returns whether `file` is in scratch space.
@@ -110,7 +103,5 @@ pub(super) fn is_cache(file: &Location) -> bool {
 
 /// Returns whether the kernel generates the contents of `file`.
 pub(super) fn is_generated(file: &Location) -> bool {
-    ["/proc", "/sys"]
-        .iter()
-        .any(|it| file.path().starts_with(it))
+    file.path().starts_with("/proc") || file.path().starts_with("/sys")
 }

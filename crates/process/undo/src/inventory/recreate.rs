@@ -16,12 +16,10 @@ use serde::{Deserialize, Serialize};
 
 use super::verify::{Name, OVERRIDE};
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
-use crate::Host;
-use crate::LoadPages;
 use crate::access::{Inode, create_private};
 use crate::error::{Context as _, Error, Result};
 use crate::location::has_name_prefix;
-use crate::{Change, FileId, Files, Location, Root};
+use crate::{Change, FileId, Files, Host, LoadPages, Location, Root};
 
 /// Maximum number of files that are remembered from before the latest move.
 const ABANDONED_MAX: usize = 1 << 14;
@@ -66,11 +64,8 @@ impl Catalog {
 
     /// If the job has left `file` on this host, returns whether it is unchanged since.
     pub(super) fn is_abandoned(&self, file: &Location, now: &Status) -> Option<bool> {
-        let (_, time) = self
-            .abandoned
-            .get(file)?
-            .iter()
-            .find(|it| it.0.is_same_inode(now.id))?;
+        let copies = self.abandoned.get(file)?;
+        let (_, time) = copies.iter().find(|it| it.0.is_same_inode(now.id))?;
         Some(now.modified <= Some(*time) || now.kind() == libc::S_IFDIR)
     }
 }
@@ -106,21 +101,13 @@ impl Entry {
             libc::S_IFIFO => {
                 rustix::fs::mkfifoat(CWD, path, self.status.mode.into()).context(action)
             }
-            _ => {
-                let file = create_private(path);
-                self.fill(&file.context(&action)?, &action, source)
-            }
+            _ => self.fill(&create_private(path).context(&action)?, &action, source),
         }
     }
 
     /// Gives an empty file the stored contents and metadata.
     fn fill(&self, file: &File, action: &str, source: &mut LoadPages<'_>) -> Result<()> {
-        let Status {
-            size,
-            mode,
-            modified,
-            ..
-        } = self.status;
+        let (size, mode, modified) = (self.status.size, self.status.mode, self.status.modified);
         let mut written = file.set_len(size);
         if let Some(stored) = &self.stored {
             source(&stored.pages(), &mut |range, bytes| {
@@ -171,14 +158,9 @@ pub(crate) fn remove_mounted_directories(root: &Root) {
 /// Creates a directory. If only the scheduler could, as for the `TMPDIR` of an earlier job, a
 /// directory in the current `TMPDIR` is mounted in its place.
 fn provide_directory(root: &Root, location: &Location) -> Result<()> {
-    let is_denied = |error: &io::Error| {
-        matches!(
-            error.kind(),
-            ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
-        )
-    };
+    let denied = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
     let created = match create_directory(&root.resolve(location)) {
-        Err(error) if is_denied(&error) && location.path().has_root() => {
+        Err(error) if denied.contains(&error.kind()) && location.path().has_root() => {
             let crc = crc32fast::hash(location.path().as_os_str().as_encoded_bytes());
             let (parents, prefix) = mount_sources(root);
             let mut spares = parents.iter().map(|it| it.join(format!("{prefix}{crc:x}")));
@@ -191,10 +173,8 @@ fn provide_directory(root: &Root, location: &Location) -> Result<()> {
         }
         created => created,
     };
-    created.context(format_args!(
-        "re-create the directory {}",
-        root.describe(location)
-    ))
+    let name = root.describe(location);
+    created.context(format_args!("re-create the directory {name}"))
 }
 
 impl Recovery {
@@ -298,9 +278,7 @@ impl Recovery {
                 let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
             }
         }
-        let Catalog {
-            entries, abandoned, ..
-        } = &mut self.catalog;
+        let (entries, abandoned) = (&self.catalog.entries, &mut self.catalog.abandoned);
         let mut room = 0..ABANDONED_MAX;
         abandoned.retain(|file, it| {
             !it.is_empty() && (entries.contains_key(file) || room.next().is_some())
@@ -327,11 +305,7 @@ impl Recovery {
                 provide_directory(&files.root, &directory)?;
             }
         }
-        let own: BTreeSet<_> = names
-            .iter()
-            .filter(|it| it.2)
-            .map(|it| it.1.inode)
-            .collect();
+        let own = BTreeSet::from_iter(names.iter().filter(|it| it.2).map(|it| it.1.inode));
         names.retain(|(_, id, _)| own.contains(&id.inode) && !present.contains(&id.inode));
         for batch in names.chunks(BATCH_FILES) {
             let batch = batch.iter().map(|it| (it.0.clone(), it.1)).collect();
@@ -355,10 +329,9 @@ impl Recovery {
             }
         }
         let id = |it| Status::at(&files.root.resolve(it)).unwrap_or_default().id;
-        let directories = self
-            .directories()
-            .filter(|it| self.catalog.abandoned.contains_key(it.0));
-        let directories: Vec<_> = directories.map(|(it, _)| (it.clone(), id(it))).collect();
+        let directories = self.directories().map(|(location, _)| location);
+        let directories = directories.filter(|it| self.catalog.abandoned.contains_key(it));
+        let directories: Vec<_> = directories.map(|it| (it.clone(), id(it))).collect();
         for batch in directories.chunks(BATCH_FILES) {
             self.log(files, host, Relocation::Recreated(batch.to_vec()))?;
         }
@@ -368,12 +341,9 @@ impl Recovery {
         recreated?;
         let root = &mut files.root;
         for (location, mode) in created.iter().rev() {
-            let changed =
-                fs::set_permissions(root.resolve(location), PermissionsExt::from_mode(*mode));
-            changed.context(format_args!(
-                "re-create the directory {}",
-                root.describe(location)
-            ))?;
+            let (path, name) = (root.resolve(location), root.describe(location));
+            let changed = fs::set_permissions(path, PermissionsExt::from_mode(*mode));
+            changed.context(format_args!("re-create the directory {name}"))?;
         }
         for file in &self.substituted {
             let action = format!("restore a copy of {}", root.describe(file));

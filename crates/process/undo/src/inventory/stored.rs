@@ -2,17 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, Inventory, Usage, open, staged};
-use crate::Host;
+use super::{Entry, Inventory, Usage, open, read_padded, staged};
 use crate::pages::{NAMED_FILES, data_pages, whole_pages};
-use crate::{FileId, Location};
-use crate::{PAGE_BYTES, RangeSet};
+use crate::{FileId, Host, Location, PAGE_BYTES, RangeSet};
 
 /// Maximum size of an open file that is stored wherever it is.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
@@ -60,10 +58,8 @@ impl Stored {
 
     fn locate(&self, offsets: &RangeSet) -> RangeSet {
         let base = self.addresses.start;
-        (offsets
-            .iter()
-            .map(|it| whole_pages(base + it.start..base + it.end)))
-        .collect()
+        let pages = |it: Range<u64>| whole_pages(base + it.start..base + it.end);
+        offsets.iter().map(pages).collect()
     }
 }
 
@@ -110,12 +106,10 @@ impl Pages {
         let source = self.sources.range(..=address).next_back();
         let (base, source) = source.ok_or(io::ErrorKind::NotFound)?;
         let next = self.sources.range(address + 1..).next();
-        let count = next.map_or(buffer.len(), |it| {
-            buffer.len().min((it.0 - address) as usize)
-        });
-        let mut file = open(&source.path, source.id, false)?;
-        file.seek(SeekFrom::Start(address - base))?;
-        file.chain(io::repeat(0)).read_exact(&mut buffer[..count])?;
+        let distance = next.map_or(u64::MAX, |it| it.0 - address);
+        let count = buffer.len().min(distance as usize);
+        let file = open(&source.path, source.id, false)?;
+        read_padded(&file, address - base, &mut buffer[..count])?;
         Ok((count, source.is_mapped))
     }
 
@@ -156,10 +150,8 @@ impl Inventory {
         let mut staged_room = staged::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
             let (id, size) = (entry.status.id, entry.status.size);
-            let old = entry
-                .stored
-                .take()
-                .filter(|it| size <= it.addresses.end - it.addresses.start);
+            let fits = |it: &Stored| size <= it.addresses.end - it.addresses.start;
+            let old = entry.stored.take().filter(fits);
             let staged_size = if entry.is_only_staged() { size } else { 0 };
             if !entry.should_be_stored(file) || staged_size > staged_room {
                 continue;
@@ -185,9 +177,8 @@ impl Inventory {
                 continue;
             }
             room -= stored.data.len();
-            pages
-                .dirty
-                .extend(stored.locate(&dirty.intersection(&stored.data)).iter());
+            let changed = stored.locate(&dirty.intersection(&stored.data));
+            pages.dirty.extend(changed.iter());
             let source = Source {
                 path,
                 id,
@@ -202,22 +193,14 @@ impl Inventory {
     /// Returns the pages that a checkpoint needs, and those that have changed since the last call.
     pub fn take_pages(&mut self) -> (RangeSet, RangeSet) {
         let pages = &mut self.pages;
-        let needed: RangeSet = pages
-            .sources
-            .values()
-            .flat_map(|it| it.pages.iter())
-            .collect();
-        pages
-            .hashes
-            .retain(|at, _| needed.within(*at..at + 1).next().is_some());
+        let needed = RangeSet::from_iter(pages.sources.values().flat_map(|it| it.pages.iter()));
+        let is_needed = |at: u64| needed.within(at..at + 1).next().is_some();
+        pages.hashes.retain(|at, _| is_needed(*at));
         let (mut dirty, mut changed) = (std::mem::take(&mut pages.dirty), RangeSet::default());
         dirty.sort_by_key(|it| it.start);
         for range in dirty {
-            changed.extend(
-                RangeSet::from(range.clone())
-                    .difference(&pages.unchanged(range))
-                    .iter(),
-            );
+            let unchanged = pages.unchanged(range.clone());
+            changed.extend(RangeSet::from(range).difference(&unchanged).iter());
         }
         (needed, changed)
     }

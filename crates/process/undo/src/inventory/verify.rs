@@ -5,18 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::time::UNIX_EPOCH;
 
 use super::checksums::Likeness;
-use super::{Catalog, Entry, Marker, Role, Status, Usage, is_own, open};
-use crate::Host;
-use crate::RangeSet;
+use super::{Catalog, Entry, Marker, Role, Status, Usage, is_own, open, read_padded};
 use crate::error::{Context as _, Error, Result};
 use crate::grants::Terms;
 use crate::record::decode;
-use crate::{Change, FileId, Location, Record, Root, Snapshot};
+use crate::{Change, FileId, Host, Location, RangeSet, Record, Root, Snapshot};
 
 /// The user creates this file in the job's directory to resume although files have changed.
 pub(super) const OVERRIDE: &str = "plurix-accept-changes";
@@ -124,21 +121,15 @@ impl Recovery {
         record: Record,
         deleted: &mut BTreeSet<(Location, u64)>,
     ) {
-        let Record {
-            file,
-            inode,
-            created,
-            change,
-            ..
-        } = record;
+        let (file, inode) = (record.file, record.inode);
         self.uses_root |= file.path().is_relative() && !self.catalog.places.is_temporary(&file);
         let id = inode.map(|inode| FileId {
             device: 0,
             inode,
-            created,
+            created: record.created,
         });
         self.recorded.extend(inode);
-        let (saved, size) = match change {
+        let (saved, size) = match record.change {
             Change::Overwritten { offset, bytes, .. } => (offset..offset + bytes.len() as u64, 0),
             Change::Copied { extract, .. } => {
                 self.named
@@ -151,9 +142,8 @@ impl Recovery {
             Change::Modified { .. } => (0..0, 0),
             Change::Renamed { from, .. } => {
                 self.moved.extend([from.clone(), file.clone()]);
-                return self
-                    .named
-                    .extend(id.map(|it| ((file, it, false), Some(from))));
+                let name = id.map(|it| ((file, it, false), Some(from)));
+                return self.named.extend(name);
             }
             Change::Created { is_link, .. } => {
                 self.linked.extend(inode.filter(|_| is_link));
@@ -164,9 +154,9 @@ impl Recovery {
             _ => return,
         };
         let logged = self.logged.entry(file).or_default();
-        logged
-            .saved
-            .extend((!saved.is_empty()).then_some((saved, position)));
+        if !saved.is_empty() {
+            logged.saved.push((saved, position));
+        }
         logged.size_max = logged.size_max.max(size);
     }
 
@@ -306,10 +296,9 @@ impl Recovery {
         }
         if let [(file, reason), others @ ..] = &refused[..] {
             let (name, count) = (root.describe(file), others.len());
-            let others = if count > 0 {
-                format!(" and {count} other file(s)")
-            } else {
-                String::new()
+            let others = match count {
+                0 => String::new(),
+                _ => format!(" and {count} other file(s)"),
             };
             let remedy = match self.catalog.entries[*file].stored {
                 Some(_) => "move it away, so that it is re-created from the checkpoint",
@@ -325,11 +314,9 @@ impl Recovery {
             host.warn(format!(
                 "{name}, which the program uses, was modified after the checkpoint"
             ));
-            let everything = (0..u64::MAX).into();
-            self.catalog
-                .entries
-                .entry(file)
-                .and_modify(|it| it.invalidate(&everything));
+            if let Some(entry) = self.catalog.entries.get_mut(&file) {
+                entry.invalidate(&(0..u64::MAX).into());
+            }
         }
         Ok(())
     }
@@ -361,11 +348,8 @@ impl Recovery {
         const FOREIGN: Verdict = Verdict::Refuse("another file has taken its name");
         let (then, path) = (entry.status, root.resolve(file));
         if let Some(is_unchanged) = self.catalog.is_abandoned(file, &now) {
-            return Ok(if is_unchanged && entry.can_be_recreated() {
-                Verdict::Recreate
-            } else {
-                FOREIGN
-            });
+            let is_stale = is_unchanged && entry.can_be_recreated();
+            return Ok(if is_stale { Verdict::Recreate } else { FOREIGN });
         }
         let (is_same, is_newer) = (now.id.is_same_inode(then.id), now.modified != then.modified);
         let was_copied = !is_newer || (file.path().is_relative() && !root.has_original_inodes);
@@ -374,11 +358,8 @@ impl Recovery {
             return Ok(FOREIGN);
         }
         if then.kind() != libc::S_IFREG {
-            return Ok(if now.kind() == then.kind() {
-                Verdict::Keep
-            } else {
-                FOREIGN
-            });
+            let is_alike = now.kind() == then.kind();
+            return Ok(if is_alike { Verdict::Keep } else { FOREIGN });
         }
         if is_same && !is_newer && (now.size, now.changed) == (then.size, then.changed) {
             return Ok(Verdict::Keep);
@@ -448,30 +429,19 @@ fn judge_missing(root: &Root, file: &Location, entry: &Entry) -> Verdict {
 fn read_rolled_back(
     root: &Root,
     host: &mut dyn Host,
-    (file, mut current): (&Location, &File),
+    (file, current): (&Location, &File),
     saved: &[(Range<u64>, u64)],
     range: Range<u64>,
 ) -> Result<Vec<u8>> {
     let action = format!("check the contents of {}", root.describe(file));
     let mut block = vec![0; (range.end - range.start) as usize];
-    current
-        .seek(SeekFrom::Start(range.start))
-        .context(&action)?;
-    current
-        .chain(io::repeat(0))
-        .read_exact(&mut block)
-        .context(&action)?;
-    for (old, position) in saved
-        .iter()
-        .filter(|it| it.0.start < range.end && range.start < it.0.end)
-    {
+    read_padded(current, range.start, &mut block).context(&action)?;
+    let overlaps = |old: &Range<u64>| old.start < range.end && range.start < old.end;
+    for (old, position) in saved.iter().filter(|it| overlaps(&it.0)) {
         let (start, end) = (old.start.max(range.start), old.end.min(range.end));
         let part = &mut block[(start - range.start) as usize..(end - range.start) as usize];
-        let record = host
-            .last_record(*position..position + 1)?
-            .unwrap_or_default()
-            .1;
-        match decode(&record)?.change {
+        let record = host.last_record(*position..position + 1)?;
+        match decode(&record.unwrap_or_default().1)?.change {
             Change::Overwritten { bytes, .. } => {
                 part.copy_from_slice(&bytes[(start - old.start) as usize..][..part.len()]);
             }
@@ -480,9 +450,8 @@ fn read_rolled_back(
                 ahead: Some(extract),
                 ..
             }) => {
-                extract
-                    .read(&extract.open(root)?, start, part)
-                    .context(&action)?;
+                let backup = extract.open(root)?;
+                extract.read(&backup, start, part).context(&action)?;
             }
             _ => {}
         }

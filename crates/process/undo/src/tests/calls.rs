@@ -132,13 +132,10 @@ impl Call {
             Self::Link(from, to) => fs::hard_link(path(from), path(to))?,
             Self::Unlink(name) => fs::remove_file(path(name))?,
             Self::Rmdir(name) => fs::remove_dir(path(name))?,
-            Self::Rename(from, to, flags) => renameat_with(
-                CWD,
-                path(from),
-                CWD,
-                path(to),
-                RenameFlags::from_bits_retain(flags),
-            )?,
+            Self::Rename(from, to, flags) => {
+                let flags = RenameFlags::from_bits_retain(flags);
+                renameat_with(CWD, path(from), CWD, path(to), flags)?
+            }
         }
         Ok(())
     }

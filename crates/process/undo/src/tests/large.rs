@@ -39,16 +39,11 @@ fn sequential_and_scattered_overwrites_are_undone() {
 fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
     for change in ["own store", "write", "unmapped store", "mapped store"] {
         let (directory, mut log) = (directory(), Log::default());
-        let (mut files, path) = (
-            Files::new(root(directory.path())),
-            directory.path().join("a"),
-        );
-        let (name, open) = (files.root.locate(&path), || {
-            File::options().read(true).write(true).open(&path).unwrap()
-        });
-        let (file, map) = (open(), |file: &File| {
-            SharedWords::map(file, PART_BYTES as usize / 4).unwrap()
-        });
+        let mut files = Files::new(root(directory.path()));
+        let path = directory.path().join("a");
+        let open = || File::options().read(true).write(true).open(&path).unwrap();
+        let map = |file: &File| SharedWords::map(file, PART_BYTES as usize / 4).unwrap();
+        let (name, file) = (files.root.locate(&path), open());
         file.set_len(2 * PART_BYTES).unwrap();
         let (mapping, mapped) = (map(&file), || [&name].into_iter());
         let foreign = (change == "mapped store").then(|| map(&open()));
@@ -67,9 +62,8 @@ fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
         }
         let (snapshot, _) = files.checkpoint(&mut log, mapped(), Some(survey)).unwrap();
         mapping[0].store(8, Relaxed);
-        Files::new(root(directory.path()))
-            .undo_all(&mut log, &snapshot)
-            .unwrap();
+        let mut restarted = Files::new(root(directory.path()));
+        restarted.undo_all(&mut log, &snapshot).unwrap();
         assert_eq!(mapping[0].load(Relaxed), 7, "{change}");
     }
 }

@@ -25,13 +25,24 @@ pub(crate) fn root(path: &Path) -> Root {
 }
 
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(directory)
-        .unwrap()
-        .map(|it| it.unwrap().path());
-    paths
-        .filter(|it| it.is_file())
-        .map(|it| (it.clone(), fs::read(it).unwrap()))
-        .collect()
+    let entries = fs::read_dir(directory).unwrap();
+    let files = entries
+        .map(|it| it.unwrap().path())
+        .filter(|it| it.is_file());
+    let read = |path: PathBuf| (path.clone(), fs::read(path).unwrap());
+    files.map(read).collect()
+}
+
+/// Returns whether a file in `directory` contains `bytes`.
+fn is_preserved(directory: &Path, bytes: &[u8]) -> bool {
+    let mut files = contents(directory).into_values();
+    files.any(|it| memchr::memmem::find(&it, bytes).is_some())
+}
+
+/// Appends to a file, as another process would.
+fn append_foreign(path: PathBuf) {
+    let file = File::options().create(true).append(true).open(path);
+    std::io::Write::write_all(&mut file.unwrap(), b"foreign").unwrap();
 }
 
 pub(crate) fn directory() -> tempfile::TempDir {
@@ -132,8 +143,7 @@ fn a_log_that_was_shared_gets_grants_again_despite_frequent_checkpoints() {
     for call in [Call::Open("b", 0), append] {
         perform(&mut files, &mut log, path, &mut open, call).unwrap();
     }
-    let foreign = File::options().append(true).open(path.join("b"));
-    std::io::Write::write_all(&mut foreign.unwrap(), b"foreign").unwrap();
+    append_foreign(path.join("b"));
     let first_grant = (0..10_000).find(|count| {
         perform(&mut files, &mut log, path, &mut open, append).unwrap();
         let has_grant = files.settle_delay().is_some();
@@ -157,16 +167,11 @@ fn foreign_data_survives_a_kill_in_a_grant_or_a_batch() {
     ];
     for (name, burst) in bursts {
         let (directory, mut log, mut open) = (directory(), Log::default(), None);
-        let (path, log_end) = (directory.path(), u64::MAX);
-        let root = root(path).with_history(History {
-            job: crate::random(),
-            log_end,
-        });
+        let (path, job, log_end) = (directory.path(), crate::random(), u64::MAX);
+        let root = root(path).with_history(History { job, log_end });
         let (mut files, mut remaining) = (Files::new(root.clone()), 5);
-        for call in [Call::Mkdir("c"), Call::Open("b", 0)]
-            .into_iter()
-            .chain((0..).map(burst))
-        {
+        let setup = [Call::Mkdir("c"), Call::Open("b", 0)];
+        for call in setup.into_iter().chain((0..).map(burst)) {
             perform(&mut files, &mut log, path, &mut open, call).unwrap();
             remaining -= u32::from(files.settle_delay().is_some());
             if remaining == 0 {
@@ -174,11 +179,7 @@ fn foreign_data_survives_a_kill_in_a_grant_or_a_batch() {
             }
         }
         drop(open);
-        let foreign = File::options()
-            .create(true)
-            .append(true)
-            .open(path.join(name));
-        std::io::Write::write_all(&mut foreign.unwrap(), b"foreign").unwrap();
+        append_foreign(path.join(name));
         let mut files = Files::roll_back(root, &mut log, None, &[]).unwrap();
         assert!(fs::read(path.join(name)).unwrap().ends_with(b"foreign"));
         assert!(!path.join("c/a").exists());
@@ -193,11 +194,8 @@ fn foreign_data_survives_a_kill_in_a_grant_or_a_batch() {
 #[test]
 fn data_from_the_moment_of_a_host_loss_is_preserved_unless_it_is_repeated() {
     let create = [Call::Unlink("c/a"), Call::Open("c/a", libc::O_CREAT)];
-    for (foreign, burst) in
-        [None, Some("b"), None, Some("c/b")]
-            .into_iter()
-            .zip([&[][..], &[], &create, &create])
-    {
+    let bursts = [&[][..], &[], &create, &create];
+    for (foreign, burst) in [None, Some("b"), None, Some("c/b")].into_iter().zip(bursts) {
         let (directory, mut log, mut open) = (directory(), Log::default(), None);
         let (path, mut calls) = (directory.path(), vec![Call::Mkdir("c"), Call::Open("b", 0)]);
         // Without a job number, the table of grants has no name.
@@ -211,11 +209,7 @@ fn data_from_the_moment_of_a_host_loss_is_preserved_unless_it_is_repeated() {
         }
         open = None;
         if let Some(name) = foreign {
-            let file = File::options()
-                .create(true)
-                .append(true)
-                .open(path.join(name));
-            std::io::Write::write_all(&mut file.unwrap(), b"foreign").unwrap();
+            append_foreign(path.join(name));
         }
         Files::roll_back(root(path), &mut log, None, &[]).unwrap();
         let mut files = Files::roll_back(root(path), &mut log, None, &[]).unwrap();
@@ -223,13 +217,8 @@ fn data_from_the_moment_of_a_host_loss_is_preserved_unless_it_is_repeated() {
             perform(&mut files, &mut log, path, &mut open, call).unwrap();
         }
         drop(files.finish(&mut log).unwrap());
-        let mut all = contents(path)
-            .into_values()
-            .chain(contents(&path.join("c")).into_values());
-        assert_eq!(
-            all.any(|it| memchr::memmem::find(&it, b"foreign").is_some()),
-            foreign.is_some()
-        );
+        let is_found = is_preserved(path, b"foreign") || is_preserved(&path.join("c"), b"foreign");
+        assert_eq!(is_found, foreign.is_some());
         assert!(foreign.is_some() || log.warnings.is_empty());
     }
 }
@@ -244,36 +233,18 @@ fn foreign_write_in_front_of_an_overwrite_survives_a_host_loss() {
         let (mut files, open) = (Files::new(root(path)), &mut file.try_clone().ok());
         let (mut end, mut remaining) = (0, 3);
         while remaining > 0 {
-            perform(
-                &mut files,
-                &mut log,
-                path,
-                open,
-                Call::Write(Some(end), 1, 1),
-            )
-            .unwrap();
-            (end, remaining) = (
-                end + 1,
-                remaining - u32::from(files.settle_delay().is_some()),
-            );
+            let call = Call::Write(Some(end), 1, 1);
+            perform(&mut files, &mut log, path, open, call).unwrap();
+            end += 1;
+            remaining -= u32::from(files.settle_delay().is_some());
         }
         file.write_all_at(foreign, end + 10).unwrap();
         let mut files = Files::roll_back(root(path), &mut log, None, &[]).unwrap();
         // The program's own bytes need not be the same again.
-        perform(
-            &mut files,
-            &mut log,
-            path,
-            open,
-            Call::Write(Some(0), end, 7),
-        )
-        .unwrap();
+        let call = Call::Write(Some(0), end, 7);
+        perform(&mut files, &mut log, path, open, call).unwrap();
         drop(files.finish(&mut log).unwrap());
-        assert!(
-            contents(path)
-                .values()
-                .any(|it| memchr::memmem::find(it, foreign).is_some())
-        );
+        assert!(is_preserved(path, foreign));
         assert!(!foreign.is_empty() || log.warnings.is_empty());
     }
 }

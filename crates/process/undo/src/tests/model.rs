@@ -64,11 +64,8 @@ fn execution() -> impl Strategy<Value = Execution> {
         (weighted(probability, 0..points), weighted(0.4, 0..20_usize))
             .prop_map(|(after, lost)| Crash { after, lost })
     };
-    (
-        vec(event, 0..30),
-        crash(0.6, 200_u32),
-        vec(crash(0.99, 40), 0..4),
-    )
+    let later_crashes = vec(crash(0.99, 40), 0..4);
+    (vec(event, 0..30), crash(0.6, 200_u32), later_crashes)
 }
 
 /// The mode, size, checksum and first name of each entry.
@@ -90,10 +87,8 @@ fn tree(root: &Path, shows_backups: bool) -> Tree {
         };
         let name = path.strip_prefix(root).unwrap().to_owned();
         let first = inodes.entry(metadata.ino()).or_insert(name.clone()).clone();
-        tree.insert(
-            name,
-            (metadata.mode(), bytes.len(), crc32fast::hash(&bytes), first),
-        );
+        let crc = crc32fast::hash(&bytes);
+        tree.insert(name, (metadata.mode(), bytes.len(), crc, first));
     }
     tree
 }
@@ -121,18 +116,13 @@ struct Job {
 
 impl Job {
     fn new(size: u64) -> Self {
-        let create = |name, size| {
-            [
-                Call::Open(name, libc::O_CREAT),
-                Call::Write(Some(0), size, 1),
-            ]
-        };
         let calls = [
-            &[Call::Mkdir("d")][..],
-            &create("a", 30),
-            &create("d/a", size),
-        ]
-        .concat();
+            Call::Mkdir("d"),
+            Call::Open("a", libc::O_CREAT),
+            Call::Write(Some(0), 30, 1),
+            Call::Open("d/a", libc::O_CREAT),
+            Call::Write(Some(0), size, 1),
+        ];
         let calls = Vec::from_iter(calls.into_iter().map(Some).chain([None]));
         Self {
             directory: replay(&calls),
@@ -143,10 +133,8 @@ impl Job {
     }
 
     fn root(&self) -> Root {
-        let (job, log_end) = (
-            self.directory.path().metadata().unwrap().ino(),
-            self.log.end,
-        );
+        let job = self.directory.path().metadata().unwrap().ino();
+        let log_end = self.log.end;
         super::root(self.directory.path()).with_history(History { job, log_end })
     }
 
@@ -168,13 +156,9 @@ impl Job {
                     self.call(files, open, Call::Mkdir("c"))?;
                     // A batch cannot start in the clock tick of a checkpoint or a rename.
                     std::thread::sleep(std::time::Duration::from_millis(10));
-                    for call in [
-                        Call::Unlink(name),
-                        Call::Open(name, libc::O_CREAT),
-                        Call::Write(Some(0), 3, 7),
-                    ]
-                    .repeat(20)
-                    {
+                    let create = Call::Open(name, libc::O_CREAT);
+                    let cycle = [Call::Unlink(name), create, Call::Write(Some(0), 3, 7)];
+                    for call in cycle.repeat(20) {
                         self.call(files, open, call)?;
                     }
                 }
@@ -255,11 +239,8 @@ fn check(size: u64, [is_temporary, is_local]: [bool; 2], executions: &[Execution
         files = job.roll_back().unwrap();
     }
     // The calls are not repeated, so the quarantined bytes would become conflict copies.
-    if executions
-        .iter()
-        .flat_map(|it| it.2.iter().chain([&it.1]))
-        .any(|it| it.lost.is_some())
-    {
+    let mut crashes = executions.iter().flat_map(|it| it.2.iter().chain([&it.1]));
+    if crashes.any(|it| it.lost.is_some()) {
         let _ = fs::remove_file(crate::quarantine::Quarantine::path(&job.root()));
     }
     Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end), true).unwrap();
@@ -301,11 +282,8 @@ fn rare_sequences_are_rolled_back() {
             // Deleting a file reveals whether the rollback took it for that of another process.
             let deletions = (vec![unlink("a"), unlink("b")], kill, vec![]);
             let crashes = vec![Crash { after, lost }, kill];
-            check(
-                20,
-                [false; 2],
-                &[(events.clone(), kill, crashes), deletions],
-            );
+            let executions = [(events.clone(), kill, crashes), deletions];
+            check(20, [false; 2], &executions);
         }
     }
 }
@@ -314,11 +292,8 @@ fn rare_sequences_are_rolled_back() {
 fn a_sequential_overwrite_is_undone_without_the_grant_table() {
     let events = vec![Event::Call(Call::Open("a", 0)), Event::Burst(Some(0))];
     let (after, lost) = (None, Some(0));
-    check(
-        20,
-        [true, false],
-        &[(events, Crash { after, lost }, vec![])],
-    );
+    let execution = (events, Crash { after, lost }, vec![]);
+    check(20, [true, false], &[execution]);
 }
 
 proptest! {

@@ -13,8 +13,7 @@ use crate::backups::{Extract, Purpose, has_bytes};
 use crate::contents::SEARCH_BYTES;
 use crate::error::{Context as _, Result};
 use crate::grants::Terms;
-use crate::sys;
-use crate::{Change, Record, nfs};
+use crate::{Change, Record, nfs, sys};
 
 impl Undo<'_> {
     /// Undoes a change to the contents of `inode`. Returns `false` if the record must remain.
@@ -85,8 +84,23 @@ impl Undo<'_> {
                 self.batch.push(position);
                 self.end_batch()?;
             }
-            Change::Overwritten { .. } | Change::Copied { .. } => {
-                self.restore_bytes(record, inode)?
+            Change::Overwritten { purpose, .. } | Change::Copied { purpose, .. }
+                if *purpose == Purpose::Reserve && self.lost.is_none() => {}
+            Change::Overwritten {
+                offset,
+                bytes,
+                purpose,
+            } => {
+                let file = open(OFlags::RDWR)?;
+                if !has_bytes(&file, *offset, bytes)
+                    && (*purpose != Purpose::Reserve || self.claim(record, inode)?)
+                {
+                    self.host.check_lease()?;
+                    file.write_all_at(bytes, *offset).context(&action)?;
+                }
+            }
+            Change::Copied { extract, purpose } => {
+                self.restore_extract(record, inode, extract, *purpose)?;
             }
             _ => {}
         }
@@ -104,18 +118,17 @@ impl Undo<'_> {
         if is_late && (has_grown || terms.ahead.is_some()) && !self.claim(record, inode)? {
             self.files.preserve(self.host, &record.file, inode)?;
         } else if !self.claimed.contains(&inode.id()) && (self.lost.is_none() || record.is_shared) {
+            let file = (&record.file, inode);
             if has_grown {
-                self.files
-                    .quarantine(self.host, (&record.file, inode), terms.size..u64::MAX)?;
+                let grown = terms.size..u64::MAX;
+                self.files.quarantine(self.host, file, grown)?;
             }
             if let Some(extract) = &terms.ahead {
                 let backup = extract.open(&self.files.root)?;
-                let span = inode
-                    .open(OFlags::RDONLY)
-                    .and_then(|it| extract.changed_span(&backup, &it));
+                let current = inode.open(OFlags::RDONLY);
+                let span = current.and_then(|it| extract.changed_span(&backup, &it));
                 if let Some(span) = span.context(self.action(&record.file))? {
-                    self.files
-                        .quarantine(self.host, (&record.file, inode), span)?;
+                    self.files.quarantine(self.host, file, span)?;
                 }
             }
         }
@@ -143,40 +156,6 @@ impl Undo<'_> {
                 self.host.check_lease()?;
                 file.write_all_at(&bytes, offset).context(&action)?;
             }
-        }
-        Ok(())
-    }
-
-    /// Writes the old bytes that `record` has saved back to `inode`.
-    fn restore_bytes(&mut self, record: &Record, inode: &Inode) -> Result<()> {
-        let action = self.action(&record.file);
-        let open = |flags| inode.open(flags).context(&action);
-        match &record.change {
-            Change::Overwritten {
-                purpose: Purpose::Reserve,
-                ..
-            }
-            | Change::Copied {
-                purpose: Purpose::Reserve,
-                ..
-            } if self.lost.is_none() => {}
-            Change::Overwritten {
-                offset,
-                bytes,
-                purpose,
-            } => {
-                let file = open(OFlags::RDWR)?;
-                if !has_bytes(&file, *offset, bytes)
-                    && (*purpose != Purpose::Reserve || self.claim(record, inode)?)
-                {
-                    self.host.check_lease()?;
-                    file.write_all_at(bytes, *offset).context(&action)?;
-                }
-            }
-            Change::Copied { extract, purpose } => {
-                self.restore_extract(record, inode, extract, *purpose)?;
-            }
-            _ => {}
         }
         Ok(())
     }
@@ -212,9 +191,8 @@ impl Undo<'_> {
                 return self.truncate(record, inode, old).map(|()| true);
             }
             let start = record.inode.map_or(0, |it| self.histories[&it].size_max);
-            self.files
-                .foreign
-                .insert(inode.id(), (record.file.clone(), start));
+            let foreign = (record.file.clone(), start);
+            self.files.foreign.insert(inode.id(), foreign);
         }
         Ok(size == old)
     }
@@ -259,11 +237,8 @@ impl Undo<'_> {
 /// `head`. Pages that a failed host had not written back are missing, or read as zeros.
 fn is_torn(file: &File, offset: u64, head: &[u8]) -> bool {
     let mut bytes = vec![0; head.len()];
-    file.read_at(&mut bytes, offset).is_ok()
-        && bytes
-            .iter()
-            .zip(head)
-            .all(|(now, old)| now == old || *now == 0)
+    let is_explained = |(now, old): (&u8, &u8)| now == old || *now == 0;
+    file.read_at(&mut bytes, offset).is_ok() && bytes.iter().zip(head).all(is_explained)
 }
 
 /// Searches a file for appended bytes, from `offset` on. Returns their position and contents.
@@ -281,9 +256,8 @@ fn find(
         let mut start = 0;
         while let Some(found) = memchr::memmem::find(&window[start..], head) {
             start += found;
-            if let Some(bytes) = window
-                .get(start..start + length)
-                .filter(|it| crc32fast::hash(it) == crc)
+            if let Some(bytes) = window.get(start..start + length)
+                && crc32fast::hash(bytes) == crc
             {
                 return Ok(Some((offset + start as u64, bytes.to_vec())));
             }

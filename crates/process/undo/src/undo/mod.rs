@@ -12,14 +12,12 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::SystemTime;
 
-use super::access::Inode;
-use super::durability::Window;
-use super::record::decode;
-use super::rollback::Remaining;
-use super::{Change, FileId, Files, Location, Record, Snapshot, backups, nfs};
-use crate::Host;
+use crate::access::Inode;
+use crate::durability::Window;
 use crate::error::{Context as _, Error, Result};
-use crate::{procfs, sys};
+use crate::record::decode;
+use crate::rollback::Remaining;
+use crate::{Change, FileId, Files, Host, Location, Record, Snapshot, backups, nfs, procfs, sys};
 pub(crate) use names::conflict_name;
 
 /// What the records say about one inode number.
@@ -72,14 +70,11 @@ impl Files {
     ) -> Result<Remaining> {
         self.log_position = snapshot.log_position;
         self.has_protected_mapping = snapshot.has_protected_mapping;
+        let hidden = snapshot.hidden.keys();
         let mut undo = Undo {
             files: self,
             host,
-            histories: snapshot
-                .hidden
-                .keys()
-                .map(|it| (*it, History::default()))
-                .collect(),
+            histories: hidden.map(|it| (*it, History::default())).collect(),
             lost: None,
             found: BTreeMap::new(),
             claimed: BTreeSet::new(),
@@ -112,9 +107,8 @@ impl Files {
                     Change::Spare { .. } => last.push(position),
                     _ => undo.batch.extend(is_undone.then_some(position)),
                 }
-                undo.files
-                    .unsynced
-                    .extend([record.file.sibling(""), record.file]);
+                let changed = [record.file.sibling(""), record.file];
+                undo.files.unsynced.extend(changed);
             }
             end = position;
         }
@@ -151,13 +145,8 @@ impl Undo<'_> {
                     chunks.push((position, offset, bytes.clone()));
                     0
                 }
-                Change::Modified { size, .. }
-                | Change::Created {
-                    size,
-                    is_link: false,
-                    ..
-                }
-                | Change::Extended { to: size, .. } => size,
+                Change::Modified { size, .. } | Change::Extended { to: size, .. } => size,
+                Change::Created { size, is_link, .. } if !is_link => size,
                 Change::Appended { offset, length, .. } => offset + length,
                 _ => 0,
             };
@@ -168,12 +157,10 @@ impl Undo<'_> {
                 history.size_max = history.size_max.max(size);
                 history.is_shared |= record.is_shared;
                 history.handles.extend(record.handle);
-                if let Change::Modified { .. } | Change::Created { is_link: false, .. } =
-                    record.change
-                {
-                    history.first_size = position;
-                }
                 match record.change {
+                    Change::Modified { .. } | Change::Created { is_link: false, .. } => {
+                        history.first_size = position;
+                    }
                     Change::Spare { spare, .. } => history.spares.push(spare.inode),
                     Change::Renamed { partner, .. } => self.partners.extend(partner),
                     _ => {}
@@ -325,9 +312,8 @@ impl Undo<'_> {
             self.files.preserve(self.host, &record.file, &inode)?;
             self.claimed.insert(inode.id());
         }
-        self.found
-            .entry(inode.id())
-            .or_insert(inode.metadata.clone());
+        let found = self.found.entry(inode.id());
+        found.or_insert(inode.metadata.clone());
         match &record.change {
             Change::Creating { kind } => self.undo_unconfirmed(record, inode, *kind),
             Change::Created { size, is_link, .. } => self.remove(record, inode, *size, *is_link),
@@ -346,10 +332,8 @@ impl Undo<'_> {
     /// Returns whether the rollback may discard changes to a file that no record explains, which it
     /// may only after a power failure. Preserves a copy if another process may have made them.
     fn claim(&mut self, record: &Record, inode: &Inode) -> Result<bool> {
-        let (id, history) = (
-            inode.id(),
-            record.inode.and_then(|it| self.histories.get(&it)),
-        );
+        let id = inode.id();
+        let history = record.inode.and_then(|it| self.histories.get(&it));
         // A record of an earlier execution remains only because of another process.
         let is_private = |window: &&Window| {
             history.is_none_or(|it| !it.is_shared && it.first_position >= window.first_position)

@@ -11,12 +11,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 
 use super::Undo;
-use crate::Host;
 use crate::access::{Inode, create_private, with_owner_access};
 use crate::contents::Target;
 use crate::error::{Context as _, Error, Result};
 use crate::grants::MARGINS;
-use crate::{Change, FileId, Files, Location, PAGE_BYTES, Record, backups, random};
+use crate::{Change, FileId, Files, Host, Location, PAGE_BYTES, Record, backups, random};
 
 /// Maximum length of a file name to which the suffix of a conflict copy is added.
 const STEM_BYTES_MAX: usize = 230;
@@ -77,9 +76,7 @@ impl Undo<'_> {
             return Err(backups::missing(&self.files.root, file));
         }
         // The number may have been reused for another kind of file.
-        let is_reused = record
-            .inode
-            .is_some_and(|it| id.matches(it, record.created));
+        let is_reused = matches!(record.inode, Some(it) if id.matches(it, record.created));
         // If an exchange has not happened, the name still belongs to the program's other file.
         let is_rename = matches!(record.change, Change::Renamed { .. });
         if (is_rename && self.partners.contains(&id.inode)) || (self.is_known(id) && !is_reused) {
@@ -180,9 +177,8 @@ impl Undo<'_> {
         let (file, path) = (&record.file, self.files.root.resolve(&record.file));
         if inode.metadata.is_dir() {
             let is_removed = fs::remove_dir(&path).is_ok();
-            self.files
-                .retained_directories
-                .extend((!is_removed).then(|| file.clone()));
+            let retained = (!is_removed).then(|| file.clone());
+            self.files.retained_directories.extend(retained);
             return Ok(is_removed);
         }
         if is_link && inode.metadata.nlink() == 1 && self.files.root.has_original_inodes {
@@ -199,9 +195,8 @@ impl Undo<'_> {
         }
         self.renamed.extend(is_link.then_some(inode.metadata.ino()));
         drop(inode);
-        fs::remove_file(&path)
-            .context(self.action(file))
-            .map(|()| true)
+        fs::remove_file(&path).context(self.action(file))?;
+        Ok(true)
     }
 
     /// Renames `file` back to `from`.
@@ -290,10 +285,9 @@ impl Files {
             !fs::File::open(&target.link).is_ok_and(|it| backups::has_bytes(&it, offset, zeros))
         });
         if has_data {
-            self.protect_foreign_data(host, &file, target.id)
-        } else {
-            Ok(())
+            self.protect_foreign_data(host, &file, target.id)?;
         }
+        Ok(())
     }
 
     /// Makes a durable conflict copy of a regular file.
