@@ -109,12 +109,11 @@ pub(crate) fn is_store(entries: &[String]) -> bool {
 
 /// Returns an error unless `directory` contains an initialized store.
 pub(crate) fn check_existing(directory: &dyn Directory) -> Result<(), InspectError> {
-    match is_store(&checked_entries(directory)?) {
-        true => Ok(()),
-        false => Err(InspectError::NoStore {
-            directory: directory.path(""),
-        }),
+    if is_store(&checked_entries(directory)?) {
+        return Ok(());
     }
+    let directory = directory.path("");
+    Err(InspectError::NoStore { directory })
 }
 
 /// Takes the exclusive lock on the data directory.

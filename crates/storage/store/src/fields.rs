@@ -32,9 +32,8 @@ impl Field for bool {
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        u8::take(input)
-            .filter(|&byte| byte <= 1)
-            .map(|byte| byte == 1)
+        let byte = u8::take(input)?;
+        (byte <= 1).then_some(byte == 1)
     }
 }
 

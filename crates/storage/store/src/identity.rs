@@ -91,9 +91,9 @@ impl Field for Durability {
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        match <[u8; 1]>::take(input)? {
-            [0] => Some(Self::Memory),
-            [1] => Some(Self::Durable),
+        match u8::take(input)? {
+            0 => Some(Self::Memory),
+            1 => Some(Self::Durable),
             _ => None,
         }
     }
@@ -136,10 +136,8 @@ mod tests {
     fn older_version_is_rejected() {
         let older = FORMAT_VERSION - 1;
         let bytes = preamble::encode(MAGIC, older, &sample(), BYTES);
-        assert_eq!(
-            Identity::decode(&bytes),
-            Err(DecodeError::UnsupportedVersion(older))
-        );
+        let decoded = Identity::decode(&bytes);
+        assert_eq!(decoded, Err(DecodeError::UnsupportedVersion(older)));
     }
 
     #[test]
@@ -148,9 +146,7 @@ mod tests {
         bytes[8] = 9;
         bytes.extend_from_slice(&[1; 40]);
         preamble::write_checksum(&mut bytes);
-        assert_eq!(
-            Identity::decode(&bytes),
-            Err(DecodeError::UnsupportedVersion(9))
-        );
+        let decoded = Identity::decode(&bytes);
+        assert_eq!(decoded, Err(DecodeError::UnsupportedVersion(9)));
     }
 }

@@ -55,11 +55,8 @@ pub struct TornTail {
 
 impl fmt::Display for TornTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (file, offset, reason) = (self.file.display(), self.offset, &self.reason);
-        write!(
-            f,
-            "the log was truncated in {file} at byte {offset}: {reason}"
-        )
+        let (file, at, reason) = (self.file.display(), self.offset, &self.reason);
+        write!(f, "the log was truncated in {file} at byte {at}: {reason}")
     }
 }
 

@@ -147,7 +147,7 @@ impl ShardStore {
                 store.directory.remove(&name)?;
             } else if let Some(id) = id_of(&entry) {
                 let length = store.directory.length(&file_name(id))?;
-                match store.open_file(id) {
+                match open_file(&*store.directory, id) {
                     Ok((_, checksum)) => store.insert(ShardRef { id, checksum }, length),
                     Err(error) => store.mark_corrupt(id, &error),
                 }
@@ -232,12 +232,10 @@ impl ShardStore {
         let is_complete = last.is_some_and(|last| u64::from(last.page.0) + 1 == range.end());
         let entries = entries.filter(|_| is_complete && range.count <= SERVED_PAGES_MAX);
         let entries = entries.ok_or(ShardError::InvalidRange(shard.id, range))?;
+        let read = || read_pages(&*self.directory, file_name(shard.id), entries);
         let bytes = match entries.iter().all(|it| it.blob.codec == Codec::Zero) {
             true => Bytes::new(),
-            false => {
-                let read = read_pages(&*self.directory, file_name(shard.id), entries);
-                self.check(shard.id, read)?
-            }
+            false => self.check(shard.id, read())?,
         };
         Ok(Pages { range, bytes })
     }
@@ -256,7 +254,7 @@ impl ShardStore {
         proceed: &mut dyn FnMut() -> bool,
     ) -> Result<(), ShardError> {
         let mut is_stopped = false;
-        let verified = self.open_file(shard.id).and_then(|(file, _)| {
+        let verified = open_file(&*self.directory, shard.id).and_then(|(file, _)| {
             file.verify_tail()?;
             file.visit_index(|entries| {
                 for batch in entries.chunks(SERVED_PAGES_MAX as usize) {
@@ -314,11 +312,6 @@ impl ShardStore {
         state.intact.insert(shard.id, stored);
     }
 
-    /// Opens the file of shard `id`, and returns it with the shard's checksum.
-    fn open_file(&self, id: ShardId) -> Result<(CheckpointFile<'_>, u64), CheckpointFileError> {
-        open_file(&*self.directory, id)
-    }
-
     fn index(&self, shard: ShardRef) -> Result<Arc<Vec<Entry>>, ShardError> {
         let access = |loaded: Option<Arc<Vec<Entry>>>| {
             let mut state = self.state();
@@ -332,7 +325,7 @@ impl ShardStore {
         if let Some(index) = access(None)? {
             return Ok(index);
         }
-        let loaded = self.open_file(shard.id);
+        let loaded = open_file(&*self.directory, shard.id);
         let loaded = Arc::new(self.check(shard.id, loaded.and_then(|(file, _)| file.entries()))?);
         access(Some(Arc::clone(&loaded)))?;
         Ok(loaded)
@@ -431,10 +424,8 @@ impl ShardWriter {
                 return Err(ShardError::NoSpace(path));
             }
         }
-        let files = self
-            .files
-            .as_deref_mut()
-            .expect("the writer is not dropped");
+        let files = self.files.as_deref_mut();
+        let files = files.expect("the writer is not dropped");
         let blob = self.file.write_page(files, page, bytes)?;
         let crc = match blob.codec {
             Codec::Zero | Codec::Raw => blob.crc,
@@ -446,10 +437,8 @@ impl ShardWriter {
 
     fn try_finish(&mut self, checksum: u64) -> Result<ShardRef, ShardError> {
         let (id, store) = (self.id, &self.store);
-        let files = self
-            .files
-            .as_deref_mut()
-            .expect("the writer is not dropped");
+        let files = self.files.as_deref_mut();
+        let files = files.expect("the writer is not dropped");
         let state = [&checksum.to_le_bytes()[..], id.to_string().as_bytes()].concat();
         let written = self.file.complete(files, Stamp::default(), &state)?;
         let mut known = store.state();

@@ -176,10 +176,8 @@ impl<D: Disk> Wal<D> {
     /// Returns the maximum size in bytes of the next control record.
     pub(crate) fn control_capacity(&self) -> u64 {
         let remaining = self.end.bytes - self.end.offset;
-        let spare = self.spare.as_ref().map_or(0, |_| {
-            self.config.segment_bytes - SEGMENT_HEADER_BYTES as u64
-        });
-        remaining.max(spare)
+        let spare = self.config.segment_bytes - SEGMENT_HEADER_BYTES as u64;
+        remaining.max(if self.spare.is_some() { spare } else { 0 })
     }
 
     /// Returns the maximum size in bytes of the next commit record.
@@ -247,12 +245,11 @@ impl<D: Disk> Wal<D> {
                     self.retry_at = now + RETRY_INTERVAL;
                 }
             },
-            LogSpace::Available | LogSpace::DiskFull(_) => {
-                if self.should_prepare_segment(now) {
-                    disk.start_create(self.config.segment(self.end.index + 1));
-                    self.space = LogSpace::Preparing;
-                }
+            _ if self.should_prepare_segment(now) => {
+                disk.start_create(self.config.segment(self.end.index + 1));
+                self.space = LogSpace::Preparing;
             }
+            LogSpace::Available | LogSpace::DiskFull(_) => {}
         }
         &self.space
     }

@@ -250,11 +250,8 @@ fn missing_or_truncated_checkpoint_file_is_skipped() {
 
 #[test]
 fn restores_heap_from_real_directory() {
-    for (strategy, compression) in [
-        (CheckpointStrategy::Blocking, Compression::None),
-        (CheckpointStrategy::NonBlocking, Compression::Lz4),
-        (CheckpointStrategy::Log, Compression::Zstd),
-    ] {
+    let compressions = [Compression::None, Compression::Lz4, Compression::Zstd];
+    for (strategy, compression) in STRATEGIES.into_iter().zip(compressions) {
         let directory = tempfile::tempdir().unwrap();
         let open = || {
             let mut store_options = options(Memory, 1);

@@ -109,7 +109,7 @@ impl Model {
             Event::Sync => {
                 assert_eq!(store.sync().unwrap(), store.last().number);
                 self.durable = self.records.len();
-                self.acknowledge_all();
+                self.acknowledge_through(self.records.len());
             }
             Event::StartSync => {
                 store.start_sync().unwrap();
@@ -131,7 +131,7 @@ impl Model {
                 common::close_clean(store).unwrap();
                 self.records.push(control(stamp, Body::CleanShutdown));
                 self.durable = self.records.len();
-                self.acknowledge_all();
+                self.acknowledge_through(self.records.len());
                 self.boot += 1;
                 self.reopen(true);
             }
@@ -182,7 +182,7 @@ impl Model {
         store.append(&record).unwrap();
         self.records.push(record);
         if self.durability == Memory {
-            self.acknowledge_all();
+            self.acknowledge_through(self.records.len());
         }
     }
 
@@ -191,10 +191,6 @@ impl Model {
         self.machine
             .power_failure(granularity, |_, offset| mix(seed, offset).is_multiple_of(3));
         self.boot += 1;
-    }
-
-    fn acknowledge_all(&mut self) {
-        self.acknowledge_through(self.records.len());
     }
 
     /// Marks the commits among the first `count` records as acknowledged, and checks that no commit
@@ -221,10 +217,9 @@ impl Model {
     fn reopen(&mut self, expect_all: bool) {
         self.syncing.clear();
         let leader = self.open().unwrap();
-        let durable = if expect_all {
-            self.records.len()
-        } else {
-            self.durable
+        let durable = match expect_all {
+            true => self.records.len(),
+            false => self.durable,
         };
         // The replayed records must match the model, except for trailing term and generation
         // records that an interrupted recovery may have appended.

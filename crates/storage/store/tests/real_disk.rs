@@ -8,14 +8,11 @@ use plurix_store::{LogSpace, OpenError, Options, RealDisk, ReplayError, Store};
 use plurix_wire::Durability::{Durable, Memory};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
+use tempfile::tempdir;
 
 use crate::common::{
     self, Error, OpenStore, assert_matches, commit, fill, options, replay, try_open_leader,
 };
-
-fn directory() -> tempfile::TempDir {
-    tempfile::tempdir().expect("create a temporary directory")
-}
 
 /// Opens the store at `path` as leader, in memory mode.
 fn open(path: &Path) -> Result<OpenStore<RealDisk>, Error> {
@@ -44,7 +41,7 @@ fn append_commits(store: &mut Store<RealDisk>, count: usize) {
 #[test]
 fn appended_records_are_replayed_in_both_modes() {
     for durability in [Memory, Durable] {
-        let directory = directory();
+        let directory = tempdir().unwrap();
         let path = directory.path().join("a/b");
         let open = |boot| try_open_leader(RealDisk::new(&path), options(durability, boot)).unwrap();
         let mut store = open(1).store;
@@ -69,7 +66,7 @@ fn appended_records_are_replayed_in_both_modes() {
 #[test]
 fn background_sync_covers_retired_segments_and_wakes_caller() {
     for durability in [Memory, Durable] {
-        let directory = directory();
+        let directory = tempdir().unwrap();
         let (wake, woken) = std::sync::mpsc::channel();
         let disk = RealDisk::new(directory.path().join("s")).on_done(move || {
             // The receiver may be disconnected by the time the store is dropped.
@@ -93,7 +90,7 @@ fn background_sync_covers_retired_segments_and_wakes_caller() {
 
 #[test]
 fn large_commits_fit_the_default_segments() {
-    let directory = directory();
+    let directory = tempdir().unwrap();
     let options = Options {
         segment_bytes: 64 << 20,
         commit_bytes_max: 16 << 20,
@@ -105,7 +102,7 @@ fn large_commits_fit_the_default_segments() {
 
 #[test]
 fn second_open_reports_pid_of_lock_holder() {
-    let directory = directory();
+    let directory = tempdir().unwrap();
     let path = directory.path().join("s");
     let first = open(&path).unwrap();
     match open(&path).err() {
@@ -134,7 +131,7 @@ fn inherited(path: &Path) -> rustix::io::Result<OwnedFd> {
 /// Temporary-file cleaners try to take this lock and skip directories that are locked.
 #[test]
 fn directory_is_locked_while_store_is_open() {
-    let directory = directory();
+    let directory = tempdir().unwrap();
     let is_free = || {
         let opened = std::fs::File::open(directory.path()).unwrap();
         flock(opened, FlockOperation::NonBlockingLockExclusive).is_ok()
@@ -148,7 +145,7 @@ fn directory_is_locked_while_store_is_open() {
 
 #[test]
 fn lock_is_released_despite_inherited_descriptor() {
-    let directory = directory();
+    let directory = tempdir().unwrap();
     let path = directory.path().canonicalize().unwrap().join("s");
     let first = open(&path).unwrap();
     let Ok(_inherited) = inherited(&path.join("lock")) else {
@@ -161,7 +158,7 @@ fn lock_is_released_despite_inherited_descriptor() {
 
 #[test]
 fn open_rejects_regular_file() {
-    let directory = directory();
+    let directory = tempdir().unwrap();
     let path = directory.path().join("file");
     std::fs::write(&path, "text").unwrap();
     for path in [path.clone(), path.join("below")] {
@@ -172,7 +169,7 @@ fn open_rejects_regular_file() {
 
 #[test]
 fn open_removes_temp_files_left_by_crash() {
-    let directory = directory();
+    let directory = tempdir().unwrap();
     let path = directory.path().join("s");
     drop(open(&path).unwrap());
     let temp_file = path.join("log/0000000000000002.log.new");
@@ -185,7 +182,7 @@ fn open_removes_temp_files_left_by_crash() {
 
 #[test]
 fn truncated_segment_is_reported_and_not_mapped() {
-    let directory = directory();
+    let directory = tempdir().unwrap();
     let path = directory.path().join("s");
     fill(&mut open(&path).unwrap().store, 3, 10);
     let file = path.join("log/0000000000000001.log");
@@ -201,15 +198,13 @@ struct Tmpfs(tempfile::TempDir);
 impl Tmpfs {
     /// Mounts the tmpfs. Returns `None` if this process lacks permission.
     fn new(bytes: u64) -> Option<Self> {
-        let directory = directory();
+        let directory = tempdir().unwrap();
         let status = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"])
             .arg(directory.path())
             .stderr(std::process::Stdio::null())
             .status();
-        status
-            .is_ok_and(|status| status.success())
-            .then(|| Self(directory))
+        status.ok()?.success().then(|| Self(directory))
     }
 }
 
@@ -256,7 +251,7 @@ fn open_fails_without_space_for_first_segment() {
 
 #[test]
 fn new_file_replaces_a_link_instead_of_following_it() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = tempdir().unwrap();
     let [target, link] = ["target", "link"].map(|name| directory.path().join(name));
     std::fs::write(&target, "unchanged").unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();

@@ -83,17 +83,11 @@ fn shrinking_keeps_the_latest_checkpoint_despite_a_power_failure_at_any_step() {
         let store = open_store(&machine, Durable, 1);
         machine.kill_after(steps);
         let is_done = store.shrink().is_ok();
-        let files = machine
-            .names()
-            .into_iter()
-            .filter(|it| it.contains('/'))
-            .count();
+        let files = machine.names().iter().filter(|it| it.contains('/')).count();
         machine.power_failure(Granularity::Block, |_, at| mix(steps, at).is_multiple_of(2));
         let heap = reopen(&machine, Durable, 2).unwrap().heap;
-        assert!(
-            heap == taken[3].1 || (heap == newest && !is_done),
-            "{steps}"
-        );
+        let is_unchanged = heap == newest && !is_done;
+        assert!(heap == taken[3].1 || is_unchanged, "{steps}");
         // One checkpoint file and one segment remain.
         if is_done && files == 2 {
             break;
@@ -168,10 +162,8 @@ fn damage_never_revives_abandoned_history() {
         for boot in [1, 2] {
             let machine = clone_machine(&original);
             machine.remove(file);
-            let result = reopen(&machine, Memory, boot);
-            let Err(Error::Replay(ReplayError::RollbackTargetUnusable { reason })) =
-                result.map(drop)
-            else {
+            let result = reopen(&machine, Memory, boot).map(drop);
+            let Err(Error::Replay(ReplayError::RollbackTargetUnusable { reason })) = result else {
                 panic!("the absence of {file} was not detected");
             };
             assert!(reason.contains(file), "{reason}");

@@ -110,17 +110,13 @@ fn checksum_and_pages_do_not_depend_on_order_or_compression() {
             read(&store, shard, valid).unwrap();
         }
         for invalid in [range(39, 2), range(49, 1), range(59, 2), range(0, 0)] {
-            assert_matches!(
-                read(&store, shard, invalid),
-                Err(ShardError::InvalidRange(..))
-            );
+            let result = read(&store, shard, invalid);
+            assert_matches!(result, Err(ShardError::InvalidRange(..)));
         }
         let other = write(&store, 2, (0..40).chain(51..61)).unwrap();
         let other = ShardRef { id: id(1), ..other };
-        assert_matches!(
-            read(&store, other, ranges[0]),
-            Err(ShardError::NotStored(_))
-        );
+        let result = read(&store, other, ranges[0]);
+        assert_matches!(result, Err(ShardError::NotStored(_)));
         shards.push(shard);
     }
     assert!(shards.iter().all(|shard| *shard == shards[0]));
@@ -174,10 +170,8 @@ fn corrupt_shard_is_never_served_and_can_be_replaced() {
             bytes
         };
         // Padding has no checksum, so a flipped bit need not be noticed. It must be harmless then.
-        for at in (0..intact.len())
-            .step_by(101)
-            .chain(intact.len() - 64..intact.len())
-        {
+        let tail = intact.len() - 64..intact.len();
+        for at in (0..intact.len()).step_by(101).chain(tail) {
             fs::write(&file, flip(at)).unwrap();
             let store = open(dir.path(), compression);
             let is_verified = store.verify(shard, &mut || true).is_ok();

@@ -29,11 +29,10 @@ impl SmallDisk {
         machine.set_free_bytes(Some(DISK_BYTES));
         let mut leader = TestLeader::open(&machine, Memory, 3);
         leader.pages = 1;
-        let now = Duration::ZERO;
         Self {
             machine,
             leader,
-            now,
+            now: Duration::ZERO,
         }
     }
 

@@ -45,10 +45,8 @@ pub(super) fn compact(
         return Ok(0);
     };
     let live = read_lock(locations);
-    let mut chain: Vec<_> = manifest
-        .files_of(newest)
-        .map(|file| (file, live.live_in(file.id)))
-        .collect();
+    let records = manifest.files_of(newest);
+    let mut chain: Vec<_> = records.map(|file| (file, live.live_in(file.id))).collect();
     drop(live);
     let changed = writer.sorted_entries().iter();
     let changed: Vec<PageNumber> = changed.map(|entry| entry.page).collect();

@@ -48,10 +48,9 @@ pub(super) fn write_changed_pages(
         staged: StagedTeamCheckpoint::default(),
     };
     for index in from.segment..=to.segment {
-        let begin = if index == from.segment {
-            from.offset
-        } else {
-            SEGMENT_HEADER_BYTES as u64
+        let begin = match index == from.segment {
+            true => from.offset,
+            false => SEGMENT_HEADER_BYTES as u64,
         };
         let end = (index == to.segment).then_some(to.offset);
         pages.apply_segment(index, begin, end)?;
@@ -127,10 +126,9 @@ impl PageBuilder<'_> {
                     Decoded::End => return Err(damaged(offset, "a record is missing")),
                 }
             }
-            read_bytes = if offset > 0 {
-                CHUNK_BYTES
-            } else {
-                LONG_CHUNK_BYTES
+            read_bytes = match offset {
+                0 => LONG_CHUNK_BYTES,
+                _ => CHUNK_BYTES,
             };
             from += offset as u64;
             buffer = Vec::from(chunk);
@@ -145,15 +143,11 @@ impl PageBuilder<'_> {
             Body::RetainedCommit { .. } => return Ok(false),
             Body::TeamCheckpointChunk {
                 team,
-                chunk: piece,
+                chunk,
                 writes,
-            } => self.staged.add(*team, *piece, writes),
-            Body::TeamCheckpoint {
-                team,
-                chunks: pieces,
-                ..
-            } => {
-                let Some(pages) = self.staged.take(*team, *pieces) else {
+            } => self.staged.add(*team, *chunk, writes),
+            Body::TeamCheckpoint { team, chunks, .. } => {
+                let Some(pages) = self.staged.take(*team, *chunks) else {
                     return Ok(false);
                 };
                 for (page, bytes) in pages.iter() {

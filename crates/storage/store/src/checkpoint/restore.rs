@@ -9,13 +9,12 @@ use super::Checkpoints;
 use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::reader::CheckpointFile;
-use crate::directory;
 use crate::disk::{Directory, Disk, SegmentFile as _};
 use crate::error::{CheckpointFileError, OpenError, ReplayError, UnsupportedVersion};
 use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
 use crate::preamble::DecodeError;
 use crate::segment::{self, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, StartMarker};
-use crate::wal;
+use crate::{directory, wal};
 
 /// The state on top of which the WAL is replayed.
 #[derive(Debug, Clone, Default)]
@@ -88,9 +87,8 @@ pub(crate) fn load(
         let reason = match Manifest::decode(&bytes.unwrap_or_default()) {
             Ok(found) if found.cluster != cluster => "it belongs to another cluster",
             Ok(found) => {
-                newest = newest
-                    .filter(|it| it.sequence >= found.sequence)
-                    .or(Some(found));
+                let newer = newest.filter(|it| it.sequence >= found.sequence);
+                newest = newer.or(Some(found));
                 continue;
             }
             Err(DecodeError::Damaged(reason)) => reason,
@@ -107,9 +105,7 @@ pub(crate) fn load(
             reason: format!("{} is damaged: {reason}", file.display()),
         });
     }
-    if newest.is_none()
-        && let Some(damaged) = skipped.first()
-    {
+    if let (None, Some(damaged)) = (&newest, skipped.first()) {
         let reason = damaged.reason.clone();
         return Err(OpenError::ManifestDamaged { reason });
     }

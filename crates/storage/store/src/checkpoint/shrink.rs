@@ -3,8 +3,7 @@
 //! This is a [rollback](super::rollback) whose new file has all pages, and whose manifest retains
 //! no other checkpoint. It is crash-safe for the same reasons.
 
-use super::rollback::PreparedRollback;
-use super::{Checkpoints, create_segment, jobs, open};
+use super::{Checkpoints, PreparedRollback, create_segment, jobs, open};
 use crate::checkpoint_file::reader::read_page;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::Disk;

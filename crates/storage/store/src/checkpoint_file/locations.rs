@@ -31,13 +31,6 @@ pub(crate) struct LiveData {
     pub(crate) bytes: u64,
 }
 
-impl LiveData {
-    fn add(&mut self, pages: u64, bytes: u64) {
-        self.pages += pages;
-        self.bytes += bytes;
-    }
-}
-
 fn bytes_of(blob: Blob) -> u64 {
     u64::from(blob.length) + ENTRY_BYTES as u64
 }
@@ -64,7 +57,8 @@ impl Locations {
             }
         }
         let live = self.live.entry(file_id).or_default();
-        live.add(1, bytes_of(entry.blob));
+        live.pages += 1;
+        live.bytes += bytes_of(blob);
     }
 
     /// Like [`set`](Self::set), but only for pages that have no location yet. Updates the live
@@ -80,7 +74,9 @@ impl Locations {
             }
         }
         if added > 0 {
-            self.live.entry(file_id).or_default().add(added, bytes);
+            let live = self.live.entry(file_id).or_default();
+            live.pages += added;
+            live.bytes += bytes;
         }
     }
 

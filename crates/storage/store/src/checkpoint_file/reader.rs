@@ -155,7 +155,7 @@ impl<'a> CheckpointFile<'a> {
         self.visit_index(|entries| {
             for entries in entries.chunks(PROGRESS_INTERVAL_PAGES) {
                 for entry in entries {
-                    self.page(entry)?;
+                    self.file.page(entry)?;
                 }
                 done += entries.len() as u64;
                 progress(done);
@@ -190,11 +190,6 @@ impl<'a> CheckpointFile<'a> {
     /// Reads the encoded bytes of `entry`.
     pub(crate) fn blob(&self, entry: &Entry) -> Result<Vec<u8>, CheckpointFileError> {
         self.file.blob(entry)
-    }
-
-    /// Reads and decodes the page of `entry`.
-    pub(crate) fn page(&self, entry: &Entry) -> Result<Arc<PageBytes>, CheckpointFileError> {
-        self.file.page(entry)
     }
 
     /// Builds an error for corruption that concerns the file as a whole.

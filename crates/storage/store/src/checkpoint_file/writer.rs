@@ -87,10 +87,8 @@ impl CheckpointFileWriter {
     ) -> Result<Blob, FileError> {
         let mut blob = std::mem::take(&mut self.blob);
         let codec = compression::encode(bytes, self.compression, &mut blob);
-        let appended = match codec {
-            Codec::Raw => self.write_blob(files, page, codec, bytes),
-            _ => self.write_blob(files, page, codec, &blob),
-        };
+        let stored: &[u8] = if codec == Codec::Raw { bytes } else { &blob };
+        let appended = self.write_blob(files, page, codec, stored);
         self.blob = blob;
         appended
     }

@@ -106,13 +106,11 @@ impl RealFiles {
     fn wait_for_write(&mut self) -> io::Result<Vec<Block>> {
         self.in_flight -= 1;
         let (blocks, outcome) = self.writer.wait()?;
-        match outcome {
-            Ok(()) => Ok(blocks),
-            Err(error) => {
-                self.free_buffers.push(blocks);
-                Err(error)
-            }
+        if let Err(error) = outcome {
+            self.free_buffers.push(blocks);
+            return Err(error);
         }
+        Ok(blocks)
     }
 
     /// Waits for all outstanding writes and returns the first error.
@@ -179,11 +177,11 @@ impl Files for RealFiles {
             self.directory.make_directory(parent)?;
         }
         let temp = temp_path(&path);
-        let direct = (self.directory.writes_directly())
-            .then(|| private::create_with(&temp, OFlags::DIRECT).ok());
-        let file = direct
-            .flatten()
-            .map_or_else(|| private::create(&temp), Ok)?;
+        let is_direct = self.directory.writes_directly();
+        let file = match is_direct.then(|| private::create_with(&temp, OFlags::DIRECT)) {
+            Some(Ok(file)) => file,
+            _ => private::create(&temp)?,
+        };
         self.pending = Some(PendingFile {
             path,
             file: Arc::new(file),

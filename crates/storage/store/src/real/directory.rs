@@ -101,12 +101,10 @@ impl RealDirectory {
             return Ok(Arc::clone(file));
         }
         let path = self.path(name);
+        let open_direct = || private::open_with(&path, OFlags::DIRECT).ok();
         let file = Arc::new(OpenFile {
             buffered: private::open(&path)?,
-            direct: self
-                .is_for_shards
-                .then(|| private::open_with(&path, OFlags::DIRECT).ok())
-                .flatten(),
+            direct: self.is_for_shards.then(open_direct).flatten(),
         });
         if self.is_for_shards && open.len() >= OPEN_SHARDS_MAX {
             open.pop_first();

@@ -66,8 +66,6 @@ struct Workers {
     creator: Worker<NewSegment, io::Result<MappedSegment>>,
     syncer: Syncer,
     job_runner: Worker<Job, ()>,
-    /// Number of jobs whose completion has not been received yet.
-    pending_jobs: usize,
 }
 
 impl RealDisk {
@@ -133,10 +131,8 @@ impl Disk for RealDisk {
         }
         // Any other contents are a user's, who has named the wrong directory. Without the pid, as
         // on a full disk, the lock still works, but errors cannot name its holder.
-        let mut old = Vec::new();
-        (&file)
-            .take(PID_LINE_BYTES_MAX as u64 + 1)
-            .read_to_end(&mut old)?;
+        let (mut old, limit) = (Vec::new(), PID_LINE_BYTES_MAX as u64 + 1);
+        (&file).take(limit).read_to_end(&mut old)?;
         if old.len() <= PID_LINE_BYTES_MAX
             && old.iter().all(|it| matches!(it, b'0'..=b'9' | b'\n' | 0))
         {
@@ -157,7 +153,6 @@ impl Disk for RealDisk {
             creator: Worker::start("plurix-segments", create, || {})?,
             syncer: Syncer::start(Arc::clone(&self.directory), move || synced())?,
             job_runner: Worker::start("plurix-images", run_job, move || done())?,
-            pending_jobs: 0,
         });
         Ok(())
     }
@@ -222,28 +217,17 @@ impl Disk for RealDisk {
     }
 
     fn start_job(&mut self, job: Job) {
-        let workers = self.workers();
-        workers.pending_jobs += 1;
-        workers.job_runner.send(job);
+        self.workers().job_runner.send(job);
     }
 
     fn poll_jobs(&mut self) {
-        let workers = self.workers();
-        while workers.job_runner.poll().is_some_and(|done| done.is_ok()) {
-            workers.pending_jobs -= 1;
-        }
+        while let Some(Ok(())) = self.workers().job_runner.poll() {}
     }
 
     fn drain(&mut self) {
-        let workers = self.workers();
-        while workers.pending_jobs > 0 {
-            if workers.job_runner.wait().is_err() {
-                // The thread panicked, and the panic has already been reported.
-                workers.pending_jobs = 0;
-                return;
-            }
-            workers.pending_jobs -= 1;
-        }
+        let runner = &mut self.workers().job_runner;
+        // An error means that the thread panicked, which has already been reported.
+        while runner.pending > 0 && runner.wait().is_ok() {}
     }
 }
 
@@ -336,9 +320,8 @@ fn rewrite(directory: &dyn Directory, range: &UnsyncedRange) -> io::Result<()> {
     for span in [0..segment::SEAL_OFFSET as u64, records] {
         let mut offset = span.start;
         while offset < span.end {
-            let end = (offset + 1)
-                .next_multiple_of(BLOCK_BYTES as u64)
-                .min(span.end);
+            let block_end = (offset + 1).next_multiple_of(BLOCK_BYTES as u64);
+            let end = block_end.min(span.end);
             let block = &mut block[..(end - offset) as usize];
             file.read_exact_at(block, offset)?;
             file.write_all_at(block, offset)?;

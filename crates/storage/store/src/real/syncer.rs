@@ -31,8 +31,6 @@ enum Outcome {
 /// Handle to the sync thread, with the results that have not been collected yet.
 pub(crate) struct Syncer {
     worker: Worker<Job, Outcome>,
-    /// Number of jobs whose outcome has not been received.
-    running: usize,
     /// The first error from syncing a retired segment.
     failed: Option<io::Error>,
     synced: Option<io::Result<()>>,
@@ -47,25 +45,22 @@ impl Syncer {
         let work = move |job| work(&directory, job);
         Ok(Self {
             worker: Worker::start("plurix-syncs", work, done)?,
-            running: 0,
             failed: None,
             synced: None,
         })
     }
 
     pub(crate) fn retire(&mut self, file: MappedSegment) {
-        self.running += 1;
         self.worker.send(Job::Retire(file));
     }
 
     pub(crate) fn start_sync(&mut self, file: Arc<File>, earlier: Vec<UnsyncedRange>) {
-        self.running += 1;
         self.worker.send(Job::Sync { earlier, file });
     }
 
     /// Takes the result of the background sync, if it has completed.
     pub(crate) fn poll(&mut self) -> Option<io::Result<()>> {
-        while self.running > 0 && self.synced.is_none() {
+        while self.worker.pending > 0 && self.synced.is_none() {
             match self.worker.poll()? {
                 Ok(outcome) => self.handle_outcome(outcome),
                 Err(error) => return Some(Err(error)),
@@ -76,7 +71,7 @@ impl Syncer {
 
     /// Waits for all jobs.
     pub(crate) fn finish(&mut self) -> io::Result<()> {
-        while self.running > 0 {
+        while self.worker.pending > 0 {
             let outcome = self.worker.wait()?;
             self.handle_outcome(outcome);
         }
@@ -88,12 +83,8 @@ impl Syncer {
     }
 
     fn handle_outcome(&mut self, outcome: Outcome) {
-        self.running -= 1;
         match outcome {
-            Outcome::Retired(Ok(())) => {}
-            Outcome::Retired(Err(error)) => {
-                self.failed.get_or_insert(error);
-            }
+            Outcome::Retired(outcome) => self.failed = self.failed.take().or(outcome.err()),
             Outcome::Synced(outcome) => {
                 self.synced = Some(self.failed.take().map_or(outcome, Err));
             }

@@ -10,6 +10,8 @@ pub(crate) struct Worker<J, O> {
     jobs: Option<Sender<J>>,
     outcomes: Receiver<O>,
     thread: Option<JoinHandle<()>>,
+    /// Number of jobs whose outcome has not been received.
+    pub(super) pending: usize,
 }
 
 impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
@@ -36,27 +38,34 @@ impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
             jobs: Some(jobs),
             outcomes,
             thread: Some(thread),
+            pending: 0,
         })
     }
 
     /// Queues a job. If the thread has exited, `poll` and `wait` report the error.
-    pub(crate) fn send(&self, job: J) {
+    pub(crate) fn send(&mut self, job: J) {
+        self.pending += 1;
         let jobs = self.jobs.as_ref().expect("the sender exists until drop");
         let _ = jobs.send(job);
     }
 
     /// Returns the next outcome, if one is ready.
-    pub(crate) fn poll(&self) -> Option<io::Result<O>> {
+    pub(crate) fn poll(&mut self) -> Option<io::Result<O>> {
         match self.outcomes.try_recv() {
-            Ok(outcome) => Some(Ok(outcome)),
+            Ok(outcome) => {
+                self.pending -= 1;
+                Some(Ok(outcome))
+            }
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Disconnected) => Some(Err(worker_exited())),
         }
     }
 
     /// Waits for the next outcome.
-    pub(crate) fn wait(&self) -> io::Result<O> {
-        self.outcomes.recv().map_err(|_| worker_exited())
+    pub(crate) fn wait(&mut self) -> io::Result<O> {
+        let outcome = self.outcomes.recv().map_err(|_| worker_exited())?;
+        self.pending -= 1;
+        Ok(outcome)
     }
 }
 

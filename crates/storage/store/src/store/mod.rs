@@ -10,16 +10,13 @@ use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{ClusterId, CommitNumber, Durability, Generation, Term};
 
 use crate::checkpoint::{self, Checkpoints, RecoveryBase, Skipped};
-use crate::directory;
 use crate::disk::Disk;
 use crate::error::{AppendError, ApplyError, FileError, OpenError, ReplayError};
-use crate::hard_state;
 use crate::identity::{self, Identity};
 use crate::options::Options;
-use crate::repair;
 use crate::replay::{LogReader, Recovered, Stop};
-use crate::segment;
 use crate::wal::{LogSpace, Wal};
+use crate::{directory, hard_state, repair, segment};
 use space::SpaceMonitor;
 pub use space::{CheckpointEstimate, DiskPressure};
 
@@ -167,10 +164,8 @@ impl<D: Disk> Store<D> {
         let first = segments.first().copied().unwrap_or(u64::MAX);
         let (mut earlier, mut starts_new_log) = (None, false);
         let checkpoints = self.checkpoints().iter().rev();
-        for checkpoint in checkpoints.filter(|it| it.id < newest.id) {
-            if checkpoint.position.segment < first {
-                break;
-            }
+        let older = checkpoints.filter(|it| it.id < newest.id);
+        for checkpoint in older.take_while(|it| it.position.segment >= first) {
             earlier = Some(checkpoint.clone());
             starts_new_log = checkpoint.origin.starts_new_log();
             if starts_new_log {

@@ -11,17 +11,18 @@ use plurix_wire::message::shards::ShardRef;
 use plurix_wire::{CheckpointId, ClusterId, Generation, Term};
 
 use super::header::{DESCRIPTOR_VERSION, DescriptorHeader};
-use super::import::{Imported, clean_up, commit_import, imported_identity, prepare_directory};
-use super::shards::{ENTRY_BYTES, ShardEntry, import_shard, leftovers};
+use super::import::{Imported, clean_up, imported_identity, prepare_directory};
+use super::shards::{ENTRY_BYTES, FileRange, decode_entry, encode_entry};
 use crate::checkpoint_file::format::{self, BLOCK_BYTES};
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::directory::TEMP_SUFFIX;
-use crate::disk::Disk;
+use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointError, CheckpointFileError, ImportError, InspectError};
 use crate::inspect::{Inspector, Progress};
 use crate::manifest::{Checkpoint, Manifest, Origin};
 use crate::preamble::DecodeError;
 use crate::real::{RealDirectory, make_directory, rename, temp_path};
+use crate::{identity, shards};
 
 /// Callback that writes a copy of a checkpoint file to the given path.
 type Fetch<'a> = &'a mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>;
@@ -85,8 +86,7 @@ impl CheckpointDescriptor {
     /// Serializes the descriptor, to be stored with the copied files.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let entry = |&shard| ShardEntry { shard }.encode();
-        let entries = self.shards.iter().flat_map(entry).collect();
+        let entries = self.shards.iter().flat_map(encode_entry).collect();
         [entries, self.header.encode(), self.manifest.encode()].concat()
     }
 
@@ -94,8 +94,8 @@ impl CheckpointDescriptor {
     pub fn decode(mut bytes: &[u8], file: &Path) -> Result<Self, CheckpointFileError> {
         let mut decode = || -> Result<Self, DecodeError> {
             let mut shards = Vec::new();
-            while let Some(entry) = ShardEntry::decode(bytes)? {
-                shards.push(entry.shard);
+            while let Some(shard) = decode_entry(bytes)? {
+                shards.push(shard);
                 bytes = &bytes[ENTRY_BYTES..];
             }
             let short = DecodeError::Damaged("the file is too short");
@@ -178,16 +178,20 @@ fn damaged(file: &Path, reason: &str) -> CheckpointFileError {
     }
 }
 
-/// Calls `fetch` to write a temporary file, then syncs the file and renames it to `path`.
-pub(super) fn fetch_atomically(
-    path: &Path,
+/// Calls `fetch` to write a temporary file, then syncs the file and renames it to `name`.
+fn fetch_atomically(
+    directory: &dyn Directory,
+    name: &str,
     fetch: impl FnOnce(&Path) -> io::Result<()>,
-) -> io::Result<()> {
-    path.parent().map_or(Ok(()), make_directory)?;
-    let temp_path = temp_path(path);
-    fetch(&temp_path)?;
-    File::open(&temp_path)?.sync_all()?;
-    rename(&temp_path, path)
+) -> Result<(), CheckpointError> {
+    let path = directory.path(name);
+    let fetched = path.parent().map_or(Ok(()), make_directory).and_then(|()| {
+        let temp_path = temp_path(&path);
+        fetch(&temp_path)?;
+        File::open(&temp_path)?.sync_all()?;
+        rename(&temp_path, &path)
+    });
+    Ok(fetched.map_err(|error| directory.file_error("fetch", name, error))?)
 }
 
 /// Builds a store on `disk` from a descriptor and copies of its files. `fetch` must write each
@@ -218,9 +222,7 @@ pub fn import_files(
         let total = 2 * descriptor.checkpoint().pages.max(1);
         let mut done = 0;
         for (file, record) in descriptor.files().zip(&descriptor.manifest.files) {
-            let name = format::name(file.id);
-            let failed = |error| CheckpointError::from(directory.file_error("fetch", &name, error));
-            fetch_atomically(&directory.path(&name), |to| fetch(&file, to)).map_err(failed)?;
+            fetch_atomically(directory, &format::name(file.id), |to| fetch(&file, to))?;
             done += record.entries;
             progress(done.min(total), total);
             let opened = CheckpointFile::open(directory, header.cluster, record)?;
@@ -228,17 +230,27 @@ pub fn import_files(
             done += record.entries;
         }
         for &shard in &descriptor.shards {
-            import_shard(directory, shard, |to| fetch_shard(shard, to))?;
+            let name = shards::file_name(shard.id);
+            fetch_atomically(directory, &name, |to| fetch_shard(shard, to))?;
+            FileRange::open(&directory.path(&name))?.verify_shard(shard)?;
         }
         let mut manifest = descriptor.manifest.clone();
         let checkpoint = &mut manifest.checkpoints[0];
         (checkpoint.position, checkpoint.origin) = (position, Origin::Imported);
-        Ok(commit_import(directory, manifest, &identity, header.id)?)
+        let written = manifest.write_both(directory);
+        let written = written.and_then(|()| directory.replace(identity::NAME, &identity.encode()));
+        written.map_err(CheckpointError::from)?;
+        Ok(Imported {
+            cluster: header.cluster,
+            heap_bytes: header.heap_bytes,
+            checkpoint: manifest.checkpoints.remove(0),
+            source_id: header.id,
+        })
     };
     import().inspect_err(|_| {
         let names = descriptor.files().map(|file| format::name(file.id));
-        let names = names.flat_map(|name| [format!("{name}{TEMP_SUFFIX}"), name]);
-        let shards = descriptor.shards.iter().flat_map(leftovers);
-        clean_up(directory, names.chain(shards));
+        let names = names.chain(descriptor.shards.iter().map(|it| shards::file_name(it.id)));
+        let leftovers = names.flat_map(|name| [format!("{name}{TEMP_SUFFIX}"), name]);
+        clean_up(directory, leftovers);
     })
 }

@@ -10,8 +10,8 @@ use crate::checkpoint::create_segment;
 use crate::checkpoint_file::format;
 use crate::directory::{self, LOCK_FILE, is_launcher_file};
 use crate::disk::{Directory, Disk};
-use crate::error::{CheckpointError, ImportError, OpenError};
-use crate::identity::{self, BootId, Identity};
+use crate::error::{ImportError, OpenError};
+use crate::identity::{BootId, Identity};
 use crate::manifest::{self, Checkpoint, LogPosition, Manifest};
 use crate::options::Options;
 use crate::segment;
@@ -46,24 +46,6 @@ pub(super) fn prepare_directory(
     let config = options.segment_config(identity.cluster);
     let created = create_segment(disk, &Manifest::default(), &config);
     Ok(created.inspect_err(|_| clean_up(directory, []))?)
-}
-
-/// Completes an import by writing `manifest`, which lists one checkpoint, and then the identity
-/// file. `source_id` is the id of the checkpoint in the source store.
-pub(super) fn commit_import(
-    directory: &dyn Directory,
-    mut manifest: Manifest,
-    identity: &Identity,
-    source_id: CheckpointId,
-) -> Result<Imported, CheckpointError> {
-    manifest.write_both(directory)?;
-    directory.replace(identity::NAME, &identity.encode())?;
-    Ok(Imported {
-        cluster: identity.cluster,
-        heap_bytes: identity.heap_bytes,
-        checkpoint: manifest.checkpoints.remove(0),
-        source_id,
-    })
 }
 
 /// Removes the manifests, the first segment and `files` after a failed import.

@@ -13,18 +13,16 @@ use std::time::Duration;
 use plurix_wire::message::shards::{ShardId, ShardRef};
 use plurix_wire::{CheckpointId, Rank, TeamId};
 
-use super::file_copy::fetch_atomically;
 use super::header::DESCRIPTOR_VERSION;
 use crate::checkpoint_file::reader::CheckpointFile;
-use crate::directory::TEMP_SUFFIX;
 use crate::disk::Directory;
-use crate::error::{CheckpointError, CheckpointFileError, FileError, ImportError, InspectError};
+use crate::error::{CheckpointFileError, FileError, InspectError};
 use crate::fields::{Field, ids, layout};
 use crate::inspect::Inspector;
 use crate::preamble::{self, DecodeError};
 use crate::shards::{file_name, open_file};
 
-/// Size of an encoded [`ShardEntry`].
+/// Size of a shard's entry in a checkpoint descriptor.
 pub(super) const ENTRY_BYTES: usize = 64;
 const MAGIC: &[u8; 8] = b"PLURIXSE";
 
@@ -153,28 +151,20 @@ impl Directory for FileRange {
     }
 }
 
-/// Names a shard at the start of a checkpoint descriptor.
-pub(super) struct ShardEntry {
-    pub(super) shard: ShardRef,
-}
-
 ids!(TeamId Rank);
 layout!(ShardId { team, epoch, ordinal, rank [2] });
 layout!(ShardRef { id, checksum });
-layout!(ShardEntry { shard });
 
-impl ShardEntry {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        preamble::encode(MAGIC, DESCRIPTOR_VERSION, self, ENTRY_BYTES)
-    }
+/// Encodes the entry that names `shard` at the start of a checkpoint descriptor.
+pub(super) fn encode_entry(shard: &ShardRef) -> Vec<u8> {
+    preamble::encode(MAGIC, DESCRIPTOR_VERSION, shard, ENTRY_BYTES)
+}
 
-    /// Decodes the entry at the start of `bytes`. Returns `None` if they start with other data.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Option<Self>, DecodeError> {
-        let entry = bytes.get(..ENTRY_BYTES).filter(|it| it.starts_with(MAGIC));
-        let decode =
-            |entry| preamble::decode(entry, MAGIC, DESCRIPTOR_VERSION, "invalid shard entry");
-        entry.map(decode).transpose()
-    }
+/// Decodes the entry at the start of `bytes`. Returns `None` if they start with other data.
+pub(super) fn decode_entry(bytes: &[u8]) -> Result<Option<ShardRef>, DecodeError> {
+    let entry = bytes.get(..ENTRY_BYTES).filter(|it| it.starts_with(MAGIC));
+    let decode = |entry| preamble::decode(entry, MAGIC, DESCRIPTOR_VERSION, "invalid shard entry");
+    entry.map(decode).transpose()
 }
 
 impl Inspector {
@@ -192,23 +182,4 @@ impl Inspector {
         let required = source.required(&state);
         required.map_err(|reason| InspectError::InvalidState { id, reason })
     }
-}
-
-/// Calls `fetch` to write the file of `shard` to the data directory, and verifies the file.
-pub(super) fn import_shard(
-    directory: &dyn Directory,
-    shard: ShardRef,
-    fetch: impl FnOnce(&Path) -> io::Result<()>,
-) -> Result<(), ImportError> {
-    let name = file_name(shard.id);
-    let failed = |error| CheckpointError::from(directory.file_error("fetch", &name, error));
-    let path = directory.path(&name);
-    fetch_atomically(&path, fetch).map_err(failed)?;
-    Ok(FileRange::open(&path)?.verify_shard(shard)?)
-}
-
-/// Returns the names of the files that a failed [`import_shard`] may have left.
-pub(super) fn leftovers(shard: &ShardRef) -> [String; 2] {
-    let name = file_name(shard.id);
-    [format!("{name}{TEMP_SUFFIX}"), name]
 }

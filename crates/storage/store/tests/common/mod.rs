@@ -44,11 +44,8 @@ pub(crate) fn commit(last: Stamp, length: usize, fill: u8) -> Record {
 
 /// Builds the commit that follows `last` with the given `writes`.
 pub(crate) fn commit_of(last: Stamp, writes: WriteSet) -> Record {
-    let body = Body::Commit {
-        id: CommitId::new(Incarnation(7), CommitSequence(last.number.0)),
-        acknowledged: CommitSequence(0),
-        writes,
-    };
+    let id = CommitId::new(Incarnation(7), CommitSequence(last.number.0));
+    let body = Body::commit(id, CommitSequence(0), writes);
     let number = last.number.next();
     control(Stamp { number, ..last }, body)
 }

@@ -31,15 +31,11 @@ pub(crate) fn apply(heap: &mut Heap, staged: &mut StagedTeamCheckpoint, record: 
         }
         Body::TeamCheckpointChunk {
             team,
-            chunk: piece,
+            chunk,
             writes,
-        } => staged.add(*team, *piece, writes),
-        Body::TeamCheckpoint {
-            team,
-            chunks: pieces,
-            ..
-        } => {
-            let pages = staged.take(*team, *pieces).expect("all pages were staged");
+        } => staged.add(*team, *chunk, writes),
+        Body::TeamCheckpoint { team, chunks, .. } => {
+            let pages = staged.take(*team, *chunks).expect("all pages were staged");
             heap.extend(pages.iter().map(|(page, bytes)| (page.0, bytes)));
         }
         _ => {}
@@ -263,10 +259,8 @@ impl<D: Disk> TestLeader<D> {
     pub(crate) fn collect(&mut self) {
         let capacity = self.store.checkpoint_capacity().min(3);
         let take = capacity.min(self.frozen.len());
-        let pages = self.frozen.drain(..take);
-        let pages: Vec<_> = pages
-            .map(|(page, bytes)| (PageNumber(page), Arc::new(bytes)))
-            .collect();
+        let collected = |(page, bytes)| (PageNumber(page), Arc::new(bytes));
+        let pages: Vec<_> = self.frozen.drain(..take).map(collected).collect();
         if !pages.is_empty() {
             self.store.add_to_checkpoint(pages);
         }
