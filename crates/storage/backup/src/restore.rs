@@ -15,6 +15,9 @@ use crate::catalog::{self, file_object_name, find_shard};
 use crate::objects::Target;
 use crate::{Backup, BackupError, Location, Selection};
 
+/// Downloads an object to the given directory and checks it. The inner error is damage.
+type Verify<'a> = &'a dyn Fn(&Path) -> io::Result<Result<(), CheckpointFileError>>;
+
 /// Read access to the backups in one location.
 #[derive(Debug)]
 pub struct Backups(Target);
@@ -48,6 +51,12 @@ impl Backups {
         let total = backups.len() as u64;
         let files = catalog::list_files(&self.0)?;
         let mut verdicts = BTreeMap::new();
+        let mut verify_once = |name: &str, verify: Verify<'_>| -> Result<_, BackupError> {
+            if !verdicts.contains_key(name) {
+                verdicts.insert(name.to_owned(), self.verify_object(name, verify)?);
+            }
+            Ok(verdicts[name].clone())
+        };
         // Verify the latest backup first, because a running page server may soon expire the oldest.
         for (backup, done) in backups.iter_mut().rev().zip(1..) {
             let Some(description) = &backup.description else {
@@ -56,31 +65,20 @@ impl Backups {
             backup.problems.clear();
             for file in description.files() {
                 let name = file_object_name(backup.name.timeline, &file);
-                if !verdicts.contains_key(&name) {
-                    let verdict = self.verify_object(&name, |scratch| {
-                        description.verify_file(&file, scratch, &mut |_, to| self.get(&name, to))
-                    })?;
-                    verdicts.insert(name.clone(), verdict);
-                }
-                backup.problems.extend(verdicts[&name].clone());
+                backup.problems.extend(verify_once(&name, &|scratch| {
+                    description.verify_file(&file, scratch, &mut |_, to| self.get(&name, to))
+                })?);
             }
             for &shard in &description.shards {
-                let name = match find_shard(&files, backup.name.timeline, shard) {
-                    Ok(name) => name,
-                    Err(problem) => {
-                        backup.problems.push(problem);
-                        continue;
-                    }
-                };
-                if !verdicts.contains_key(&name) {
-                    let verdict = self.verify_object(&name, |scratch| {
+                let problem = match find_shard(&files, backup.name.timeline, shard) {
+                    Ok(name) => verify_once(&name, &|scratch| {
                         let path = scratch.join("shard");
                         self.get(&name, &path)?;
                         Ok(FileRange::open(&path).and_then(|file| file.verify_shard(shard)))
-                    })?;
-                    verdicts.insert(name.clone(), verdict);
-                }
-                backup.problems.extend(verdicts[&name].clone());
+                    })?,
+                    Err(problem) => Some(problem),
+                };
+                backup.problems.extend(problem);
             }
             progress(done, total);
         }
@@ -98,11 +96,7 @@ impl Backups {
 
     /// Calls `verify` to download the object `name` to a temporary directory and check it. Returns
     /// the problem found, if any.
-    fn verify_object(
-        &self,
-        name: &str,
-        verify: impl FnOnce(&Path) -> io::Result<Result<(), CheckpointFileError>>,
-    ) -> Result<Option<String>, BackupError> {
+    fn verify_object(&self, name: &str, verify: Verify<'_>) -> Result<Option<String>, BackupError> {
         let local = |source| BackupError::Local {
             path: std::env::temp_dir(),
             source,

@@ -95,10 +95,8 @@ impl Selection {
         };
         let others = matching.iter().copied();
         let others = others.filter(|other| other.timeline() != timeline);
-        let mut conflicting: BTreeSet<_> = others
-            .filter(is_conflicting)
-            .map(Backup::timeline)
-            .collect();
+        let conflicting = others.filter(is_conflicting).map(Backup::timeline);
+        let mut conflicting = BTreeSet::from_iter(conflicting);
         if !conflicting.is_empty() {
             conflicting.insert(timeline);
             let timelines = conflicting.into_iter().collect();
@@ -126,10 +124,8 @@ impl Selection {
             Some(TimelineChoice::Id(id)) => wanted += &format!(" in timeline {id:016x}"),
             None => {}
         }
-        BackupError::NoMatch {
-            wanted,
-            backups: backups.len(),
-        }
+        let backups = backups.len();
+        BackupError::NoMatch { wanted, backups }
     }
 }
 

@@ -111,8 +111,7 @@ impl Uploader {
     ) -> Result<(), BackupError> {
         let mut listing = self.list()?;
         notify(self.newest_complete(&listing));
-        let missing = self.retained.values();
-        let missing: BTreeSet<_> = missing.flat_map(|it| self.missing(it, &listing)).collect();
+        let missing = self.all_missing(&listing);
 
         // The page server prunes checkpoints concurrently, and the leader does not retain the
         // shards of a follower's checkpoints. A newer checkpoint solves both.
@@ -138,10 +137,7 @@ impl Uploader {
                 repaired => repaired?,
             }
         }
-        let still_missing = self.retained.values();
-        let still_missing = still_missing.flat_map(|it| self.missing(it, &listing));
-        let still_missing: BTreeSet<_> = still_missing.collect();
-        let repaired = missing.difference(&still_missing).count() as u64;
+        let repaired = missing.difference(&self.all_missing(&listing)).count() as u64;
         if repaired > 0 {
             notify(BackupEvent::Repaired(repaired));
         }
@@ -178,6 +174,12 @@ impl Uploader {
             missing.push(format!("{:?}", position(backup)));
         }
         missing
+    }
+
+    /// Identifies the [missing](Self::missing) objects of all retained backups.
+    fn all_missing(&self, listing: &Listing) -> BTreeSet<String> {
+        let backups = self.retained.values();
+        backups.flat_map(|it| self.missing(it, listing)).collect()
     }
 
     fn missing_shards(&self, backup: &CheckpointDescriptor, listing: &Listing) -> Vec<ShardRef> {
@@ -224,10 +226,10 @@ impl Uploader {
         shards.pin(&missing_shards)?;
         let id = backup.checkpoint().id;
         let checkpoints = local.checkpoints().iter();
-        let checkpoints = checkpoints.filter_map(|it| local.describe(Some(it.id)).ok());
-        let available: BTreeSet<_> = checkpoints
-            .flat_map(|it| it.files().collect::<Vec<_>>())
-            .collect();
+        let mut available = BTreeSet::new();
+        for description in checkpoints.filter_map(|it| local.describe(Some(it.id)).ok()) {
+            available.extend(description.files());
+        }
         // Open all files before uploading, so that they stay readable if the page server prunes
         // them.
         let mut opened = Vec::new();

@@ -82,11 +82,7 @@ impl ConnectedClient {
             let has_received = self.exchange().inspect_err(|_| self.disconnect());
             Some(CHECK_PERIOD * u32::from(!has_received.unwrap_or(true)))
         };
-        if is_busy {
-            Some(Duration::ZERO)
-        } else {
-            timeout
-        }
+        is_busy.then_some(Duration::ZERO).or(timeout)
     }
 
     /// Removes the oldest result.
@@ -114,10 +110,9 @@ impl ConnectedClient {
             }
             self.run_commands();
         }
-        self.connection
-            .as_mut()
-            .map(Connection::flush)
-            .transpose()?;
+        if let Some(connection) = &mut self.connection {
+            connection.flush()?;
+        }
         Ok(received)
     }
 
@@ -211,15 +206,12 @@ impl ConnectedClient {
         fds.push(readable(self.mailbox.waker()));
         fds.extend(connections().map(|it| PollFd::from_borrowed_fd(it.as_fd(), it.interest())));
         if timeout != Some(Duration::ZERO) && connections().all(Connection::prepare_sleep) {
+            let timeout = timeout.and_then(|it| Timespec::try_from(it).ok());
             // The result is irrelevant, because the caller checks all conditions again.
-            let _ = poll(
-                &mut fds,
-                timeout.and_then(|it| Timespec::try_from(it).ok()).as_ref(),
-            );
+            let _ = poll(&mut fds, timeout.as_ref());
         }
         connections().for_each(Connection::mark_awake);
-        fds[..others.len()]
-            .iter()
-            .any(|it| !it.revents().is_empty())
+        fds.truncate(others.len());
+        fds.iter().any(|it| !it.revents().is_empty())
     }
 }

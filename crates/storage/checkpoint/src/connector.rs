@@ -8,8 +8,9 @@ use plurix_protocol::Time;
 use plurix_protocol::team::CheckpointClientSettings;
 use plurix_protocol::team::liveness::{ConnectionAction, ConnectionMonitor};
 use plurix_wire::ClusterId;
+use plurix_wire::message::team_checkpoint::TeamCheckpointResponse::{Fatal, Latest, Pong, Retry};
 use plurix_wire::message::team_checkpoint::{
-    TeamCheckpoint, TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse,
+    TeamCheckpoint, TeamCheckpointError, TeamCheckpointRequest,
 };
 use plurix_wire::message::{IncarnationTag, ToLeader, ToStation};
 
@@ -86,13 +87,10 @@ impl CheckpointConnector {
                     .map_err(|source| ConnectError::HandshakeFailed { address, source })
             });
             match answer {
-                Ok(Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Latest {
-                    epoch,
-                    checkpoint,
-                }))) => {
+                Ok(Some(ToStation::TeamCheckpoint(Latest { epoch, checkpoint }))) => {
                     return Ok((epoch, checkpoint));
                 }
-                Ok(Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Fatal(reason)))) => {
+                Ok(Some(ToStation::TeamCheckpoint(Fatal(reason)))) => {
                     return Err(match reason {
                         TeamCheckpointError::ShardLost(_) => Error::Unavailable(reason),
                         _ => Error::Lost(reason),
@@ -123,9 +121,9 @@ impl CheckpointConnector {
         connection.queue(&request)?;
         while Instant::now() < *deadline {
             match connection.wait_until(Instant::now() + CHECK_PERIOD, Connection::next)? {
-                None | Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Pong)) => {}
+                None | Some(ToStation::TeamCheckpoint(Pong)) => {}
                 // The leader limits its own wait for the shard stores.
-                Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Retry)) => {
+                Some(ToStation::TeamCheckpoint(Retry)) => {
                     std::thread::sleep(retry_pause(start));
                     *deadline = Instant::now() + self.timeout.min(MAX_TIMEOUT);
                     connection.queue(&request)?;

@@ -174,11 +174,8 @@ mod tests {
     #[test]
     fn only_the_default_schedule_warns_when_it_exceeds_its_budget() {
         let warning = |it: Schedule, cost| it.excess_overhead(Duration::from_secs(cost));
-        assert!(
-            warning(Schedule::Auto, 300)
-                .unwrap()
-                .contains("30 min costs up to 20.0 %")
-        );
+        let text = warning(Schedule::Auto, 300).unwrap();
+        assert!(text.contains("30 min costs up to 20.0 %"));
         assert_eq!(warning(Schedule::Auto, 50), None);
         assert_eq!(warning(Schedule::Every(MIN_INTERVAL), 300), None);
     }

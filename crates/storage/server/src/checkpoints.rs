@@ -36,11 +36,8 @@ pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, InspectError> {
 /// page server is running there.
 pub fn shrink(dir: &Path, commit: u64) -> io::Result<()> {
     let found = inspect(dir).map_err(io::Error::other)?;
-    if found
-        .checkpoints()
-        .last()
-        .is_none_or(|it| it.stamp.number.0 < commit)
-    {
+    let latest = found.checkpoints().last();
+    if latest.is_none_or(|it| it.stamp.number.0 < commit) {
         return Ok(());
     }
     let options = Options::new(found.heap_bytes(), found.cluster(), boot_id()?);

@@ -55,9 +55,8 @@ impl PageServer {
             match self.run_iteration(&mut events)? {
                 LoopAction::Continue => {}
                 LoopAction::Shutdown(connection) => {
-                    return self
-                        .run_final_backup(Some(connection))?
-                        .shut_down(connection);
+                    let server = self.run_final_backup(Some(connection))?;
+                    return server.shut_down(connection);
                 }
                 LoopAction::Leave => return self.run_final_backup(None)?.leave(),
                 LoopAction::RollBack => self = self.roll_back()?,
@@ -220,8 +219,8 @@ impl PageServer {
             let mut next = LoopAction::Continue;
             for connection in self.peers.expire() {
                 let process_exited = false;
-                let action =
-                    self.handle_event(now, connection, PeerEventKind::Closed { process_exited })?;
+                let closed = PeerEventKind::Closed { process_exited };
+                let action = self.handle_event(now, connection, closed)?;
                 if !matches!(action, LoopAction::Continue) {
                     next = action;
                 }
@@ -385,9 +384,6 @@ impl PageServer {
 
 /// Returns the total size of the files in `directory`, in bytes.
 fn directory_size(directory: &std::path::Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    for entry in std::fs::read_dir(directory)? {
-        bytes += entry?.metadata()?.len();
-    }
-    Ok(bytes)
+    let entries = std::fs::read_dir(directory)?;
+    entries.map(|entry| Ok(entry?.metadata()?.len())).sum()
 }

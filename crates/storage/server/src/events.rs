@@ -170,11 +170,10 @@ impl fmt::Display for ServerEvent {
                 checkpoint.changed + checkpoint.compacted,
                 checkpoint.pages
             ),
-            Self::Preloaded { pages, elapsed } => write!(
-                f,
-                "preloaded {pages} pages in {:.1} s",
-                elapsed.as_secs_f64()
-            ),
+            Self::Preloaded { pages, elapsed } => {
+                let seconds = elapsed.as_secs_f64();
+                write!(f, "preloaded {pages} pages in {seconds:.1} s")
+            }
             Self::CommitsLost {
                 generation,
                 rollback_point,

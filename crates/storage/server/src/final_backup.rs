@@ -18,7 +18,7 @@ use plurix_wire::message::{ToLeader, ToStation};
 use crate::event_loop::LoopAction;
 use crate::peers::Peers;
 use crate::shards::{RemoteShards, ShardReader};
-use crate::{PageServer, ServerError, StopHandle, system_error};
+use crate::{PageServer, ServerError, StopHandle, spawn, system_error};
 
 /// Maximum time for which the final checkpoint may wait for other processes, such as a quorum. The
 /// time that the local disk takes is not limited.
@@ -78,9 +78,8 @@ impl PageServer {
             self.peers.send(connection, &ToStation::Stopping);
         }
         let (remote, (sender, checkpointed)) = (self.remote_shards(), channel());
-        let thread = thread::Builder::new().name("plurix-stop".to_owned());
-        let thread = thread.spawn(move || coordinate(&remote, &checkpointed, back_up));
-        let thread = thread.map_err(system_error("cannot start a thread"))?;
+        let run = move || coordinate(&remote, &checkpointed, back_up);
+        let thread = spawn("plurix-stop", run).map_err(system_error("cannot start a thread"))?;
         let mut checkpoint = Some(FinalCheckpoint {
             commit: self.core.leader().last_commit(),
             is_started: false,

@@ -44,12 +44,13 @@ mod temp_dir;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use plurix_memory::HeapMemory;
-use plurix_protocol::Time;
 use plurix_protocol::leader::{CheckpointSettings, ReplayError as HistoryError, Settings};
+use plurix_protocol::{Span, Time};
 use plurix_store::{
     AppendError, OpenError, RealDisk, Recovered, RecoveryBase, ReplayError, RestoreError, Store,
     UnreadablePage, boot_id,
@@ -193,6 +194,15 @@ pub enum ServerError {
 
 fn system_error(context: &'static str) -> impl FnOnce(io::Error) -> ServerError {
     move |source| ServerError::System { context, source }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Starts a thread called `name`.
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).spawn(run)
 }
 
 /// The state that a page server recovered at startup.
@@ -438,18 +448,18 @@ fn leader_settings(options: &ServerOptions, heap_bytes: u64) -> Settings {
     settings.station_checkpoints = options.station_checkpoints.unwrap_or_default();
     settings.snooping = options.snooping;
     settings.replicas = options.replicas.max(1);
-    settings.token_lease_max = options.token_lease_max.into_span();
+    settings.token_lease_max = span(options.token_lease_max);
     settings.backlog_bytes_max = options.backlog_bytes;
     settings.stations_max = options.stations_max;
-    settings.failure_timeout = options.failure_timeout.into_span();
+    settings.failure_timeout = span(options.failure_timeout);
     if !options.servers.is_empty() {
-        settings.election_timeout = options.election_timeout.into_span();
+        settings.election_timeout = span(options.election_timeout);
     }
-    settings.resume_timeout = options.failure_timeout.into_span();
-    settings.stream_delay = options.stream_delay.into_span();
+    settings.resume_timeout = span(options.failure_timeout);
+    settings.stream_delay = span(options.stream_delay);
     settings.checkpoint = options.checkpoint.map(|checkpoint| CheckpointSettings {
         strategy: checkpoint.strategy,
-        interval: checkpoint.interval.into_span(),
+        interval: span(checkpoint.interval),
         changed_bytes: checkpoint.changed_bytes,
     });
     let pages = options.cache_bytes / plurix_wire::PAGE_BYTES as u64;
@@ -457,14 +467,8 @@ fn leader_settings(options: &ServerOptions, heap_bytes: u64) -> Settings {
     settings
 }
 
-trait IntoSpan {
-    fn into_span(self) -> plurix_protocol::Span;
-}
-
-impl IntoSpan for Duration {
-    fn into_span(self) -> plurix_protocol::Span {
-        plurix_protocol::Span(u64::try_from(self.as_nanos()).unwrap_or(u64::MAX))
-    }
+fn span(duration: Duration) -> Span {
+    Span(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
 }
 
 /// A recovered core, with the results and timings of its recovery.
@@ -538,9 +542,7 @@ fn open_store(
     }
     // Stations must map the heap, so limit it to the address space that this process can reserve.
     let addresses = HeapMemory::reserve(ADDRESS_SPACE_FACTOR * DEFAULT_HEAP_BYTES);
-    let bytes = addresses.map_or(DEFAULT_HEAP_BYTES, |memory| {
-        memory.len() / ADDRESS_SPACE_FACTOR
-    });
+    let bytes = addresses.map_or(DEFAULT_HEAP_BYTES, |it| it.len() / ADDRESS_SPACE_FACTOR);
     let bytes = bytes.next_multiple_of(plurix_wire::PAGE_BYTES as u64);
     match open(bytes) {
         Err(OpenError::HeapSizeMismatch { existing, .. }) => Ok((open(existing)?, existing, false)),

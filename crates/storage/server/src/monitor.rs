@@ -8,7 +8,7 @@ use std::time::Duration;
 use plurix_wire::message::Status;
 use rustix::fd::OwnedFd;
 
-use super::wake;
+use super::{lock, wake};
 
 /// A handle for querying the status of a [`PageServer`](crate::PageServer) in this process.
 #[derive(Debug, Clone)]
@@ -45,8 +45,7 @@ impl Monitor {
     #[must_use]
     pub fn status(&self, timeout: Duration) -> Option<Arc<Status>> {
         let shared = &self.0;
-        let replies = shared.replies.lock();
-        let replies = replies.unwrap_or_else(PoisonError::into_inner);
+        let replies = lock(&shared.replies);
         let before = replies.count;
         wake(&shared.wake);
         let is_stale = |replies: &mut Replies| replies.count == before;
@@ -58,8 +57,7 @@ impl Monitor {
 
     /// Delivers `status` to all waiting threads.
     pub(super) fn publish(&self, status: Status) {
-        let replies = self.0.replies.lock();
-        let mut replies = replies.unwrap_or_else(PoisonError::into_inner);
+        let mut replies = lock(&self.0.replies);
         replies.count += 1;
         replies.latest = Some(Arc::new(status));
         self.0.replied.notify_all();

@@ -4,7 +4,7 @@
 //! A background thread receives the datagrams and adds their pages to the shard store's cache.
 
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use plurix_net::datagrams::{PacketCapture, PageDatagram, PageReceiver, digest};
 use plurix_wire::{ClusterId, PAGE_BYTES, Snooping, UdpAddress};
 
 use super::shards::{SnoopCache, SnoopedPage};
-use super::{ServerError, ServerOptions};
+use super::{ServerError, ServerOptions, lock, spawn};
 
 /// How often the thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,9 +67,8 @@ impl Snooper {
         let cache = Arc::default();
         let for_thread = (Arc::clone(&shared), Arc::clone(&cache));
         let capacity = options.snooped_bytes / PAGE_BYTES;
-        let thread = std::thread::Builder::new().name("plurix-snoop".to_owned());
-        let thread = thread
-            .spawn(move || listen(source, &for_thread.0, &for_thread.1, capacity))
+        let run = move || listen(source, &for_thread.0, &for_thread.1, capacity);
+        let thread = spawn("plurix-snoop", run)
             .map_err(failed("cannot start the snooping thread".to_owned()))?;
         Ok(Some(Self {
             shared,
@@ -113,10 +112,6 @@ impl Source {
             Self::Capture(capture) => capture.receive(),
         }
     }
-}
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The main loop of the snooping thread. `cache` holds at most `capacity` pages.

@@ -15,7 +15,7 @@ use crate::events::EventReporter;
 use crate::final_backup::{await_final_backups, ignore_stop};
 use crate::peers::{PeerEventKind, Peers};
 use crate::shards::{RemoteShards, ShardService};
-use crate::{ServerError, ServerEvent, ServerOptions, StopHandle, Wakers, system_error};
+use crate::{ServerError, ServerEvent, ServerOptions, StopHandle, Wakers, spawn, system_error};
 
 /// Delay between two attempts to reach the leader at startup.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -136,8 +136,8 @@ impl StoreServer {
                 ignore_stop(&self.stop, &mut self.peers);
                 if stopping.is_none() {
                     let remote = self.remote.clone();
-                    let thread = thread::Builder::new().name("plurix-stop".to_owned());
-                    let thread = thread.spawn(move || await_final_backups(&remote, Instant::now()));
+                    let wait = move || await_final_backups(&remote, Instant::now());
+                    let thread = spawn("plurix-stop", wait);
                     stopping = Some(thread.map_err(system_error("cannot start a thread"))?);
                 }
             }

@@ -59,9 +59,7 @@ impl TemporaryDir {
 
     fn create_in(parent: &Path, prefix: &str) -> io::Result<Self> {
         loop {
-            let mut random = [0; SUFFIX_DIGITS / 2];
-            getrandom::fill(&mut random).map_err(io::Error::other)?;
-            let random = u64::from_ne_bytes(random);
+            let random = getrandom::u64().map_err(io::Error::other)?;
             let path = parent.join(format!("{prefix}{random:016x}"));
             DirBuilder::new().mode(0o700).create(&path)?;
             // Retry if the directory has disappeared. Until it is locked, another process may

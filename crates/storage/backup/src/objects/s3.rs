@@ -128,8 +128,8 @@ impl Bucket {
 
     /// Uploads a large object with a multipart upload.
     fn put_multipart(&self, key: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
-        let credentials = self.credentials.as_ref();
-        let create = self.bucket.create_multipart_upload(credentials, key);
+        let (bucket, credentials) = (&self.bucket, self.credentials.as_ref());
+        let create = bucket.create_multipart_upload(credentials, key);
         let created = read_text(self.send(Request::Post(&[]), &create.sign(SIGNATURE_TTL))?)?;
         let created = CreateMultipartUpload::parse_response(&created).map_err(io::Error::other)?;
         let id = created.upload_id();
@@ -140,15 +140,13 @@ impl Bucket {
                 let part = read_part(bytes, remaining.min(part_bytes))?;
                 remaining -= part.len() as u64;
                 let number = etags.len() as u16 + 1;
-                let upload = self.bucket.upload_part(credentials, key, number, id);
+                let upload = bucket.upload_part(credentials, key, number, id);
                 let sent = self.send(Request::Put(&part), &upload.sign(SIGNATURE_TTL))?;
                 let tag = sent.headers().get("etag").and_then(|tag| tag.to_str().ok());
                 etags.push(tag.unwrap_or_default().to_owned());
             }
             let etags = etags.iter().map(String::as_str);
-            let complete = self
-                .bucket
-                .complete_multipart_upload(credentials, key, id, etags);
+            let complete = bucket.complete_multipart_upload(credentials, key, id, etags);
             let url = complete.sign(SIGNATURE_TTL);
             // S3 can report an error in the body of a 200 response.
             match read_text(self.send(Request::Post(complete.body().as_bytes()), &url)?)? {
@@ -157,7 +155,7 @@ impl Bucket {
             }
         };
         send().inspect_err(|_| {
-            let abort = self.bucket.abort_multipart_upload(credentials, key, id);
+            let abort = bucket.abort_multipart_upload(credentials, key, id);
             // Best effort: if the abort fails, the bucket's administrator must remove the parts.
             let _ = self.send_once(Request::Delete, &abort.sign(SIGNATURE_TTL));
         })
@@ -230,10 +228,8 @@ fn http_agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
         if let (true, Some(error)) = (found.certs.is_empty(), found.errors.into_iter().next()) {
             return Err(io::Error::other(error));
         }
-        let roots = found.certs.iter();
-        let roots: Vec<_> = roots
-            .map(|root| Certificate::from_der(root).to_owned())
-            .collect();
+        let roots = found.certs.iter().map(|root| Certificate::from_der(root));
+        let roots: Vec<_> = roots.map(|root| root.to_owned()).collect();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&roots))
@@ -264,10 +260,8 @@ fn check_status(response: Response<Body>) -> io::Result<Response<Body>> {
         _ => io::ErrorKind::Other,
     };
     let message = error_message(&body);
-    Err(io::Error::new(
-        kind,
-        format!("the object store returned {status}: {message}"),
-    ))
+    let message = format!("the object store returned {status}: {message}");
+    Err(io::Error::new(kind, message))
 }
 
 /// Extracts the `<Message>` element of an S3 error response.

@@ -1,8 +1,6 @@
 //! Exchanges the status of the latest checkpoint among the replicated page servers, for
 //! `plurix cluster members list`.
 
-use std::collections::BTreeMap;
-
 use plurix_protocol::replication::Replica;
 use plurix_store::Disk;
 use plurix_wire::ServerId;
@@ -11,22 +9,13 @@ use plurix_wire::message::replication::ToServer;
 
 use super::{Core, Output};
 
-/// The latest checkpoint of each other page server.
-#[derive(Debug, Default)]
-pub(super) struct PeerCheckpoints(BTreeMap<ServerId, CheckpointStatus>);
-
 impl<D: Disk> Core<D> {
     /// Returns the latest known checkpoint of `server`.
     pub(super) fn checkpoint_of(&self, server: ServerId) -> Option<CheckpointStatus> {
         match self.replica.as_ref().map(Replica::id) == Some(server) {
             true => self.store.checkpoints().last().map(|it| it.status()),
-            false => self.peer_checkpoints.0.get(&server).cloned(),
+            false => self.peer_checkpoints.get(&server).cloned(),
         }
-    }
-
-    /// Records the latest checkpoint that another server has reported.
-    pub(super) fn on_peer_checkpoint(&mut self, server: ServerId, checkpoint: CheckpointStatus) {
-        self.peer_checkpoints.0.insert(server, checkpoint);
     }
 
     /// Notifies the other servers that this one has completed a checkpoint.
@@ -36,9 +25,9 @@ impl<D: Disk> Core<D> {
         };
         let others = replica.servers().all.iter().map(|server| server.id);
         let others: Vec<_> = others.filter(|it| *it != replica.id()).collect();
-        others
-            .into_iter()
-            .for_each(|it| self.send_checkpoint_status(it));
+        for server in others {
+            self.send_checkpoint_status(server);
+        }
     }
 
     /// Sends the status of this server's latest checkpoint to `server`.

@@ -17,7 +17,7 @@
 mod checkpoint_status;
 mod replication;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use plurix_store::{
     DiskPressure, LogSpace, Recovered, Store, StoredPages,
 };
 use plurix_wire::message::replication::ToServer;
-use plurix_wire::message::{Status, ToLeader, ToStation};
+use plurix_wire::message::{CheckpointStatus, Status, ToLeader, ToStation};
 use plurix_wire::server_membership::Servers;
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
@@ -38,7 +38,6 @@ use plurix_wire::{
 };
 
 use crate::{ServerError, recovery};
-use checkpoint_status::PeerCheckpoints;
 pub use replication::ReplicaConfig;
 
 /// An action for the driver to perform, or a notification for it.
@@ -139,7 +138,8 @@ pub struct Core<D: Disk> {
     is_final_checkpoint: bool,
     /// The Raft state, if this page server is replicated.
     replica: Option<Replica>,
-    peer_checkpoints: PeerCheckpoints,
+    /// The latest checkpoint of each other page server.
+    peer_checkpoints: BTreeMap<ServerId, CheckpointStatus>,
     /// Number of WAL records that the running checkpoint covers.
     checkpoint_records: u64,
     /// Whether this replicated leader has appended records since it last synced its WAL.
@@ -173,7 +173,7 @@ impl<D: Disk> Core<D> {
             preload_cursor: None,
             is_final_checkpoint: false,
             replica: None,
-            peer_checkpoints: PeerCheckpoints::default(),
+            peer_checkpoints: BTreeMap::new(),
             checkpoint_records: 0,
             has_unsynced_records: false,
             retain_log: false,

@@ -69,9 +69,8 @@ impl<D: Disk> Core<D> {
             is_founder: config.is_founder,
             ..HardState::default()
         });
-        let limit = hard_state
-            .truncate_to
-            .map(|it| it.saturating_sub(checkpoint));
+        let truncate_to = hard_state.truncate_to;
+        let limit = truncate_to.map(|it| it.saturating_sub(checkpoint));
         let mut records = Vec::new();
         let (store, stored, leader) = (&mut core.store, &core.stored, &mut core.leader);
         let recovered = recovery::replay(store, stored, leader, limit, |record| {
@@ -125,7 +124,8 @@ impl<D: Disk> Core<D> {
     ) -> Result<(), ServerError> {
         let connected = match &event {
             replication::Event::Message(server, ToServer::Checkpointed(checkpoint)) => {
-                self.on_peer_checkpoint(*server, CheckpointStatus::clone(checkpoint));
+                let checkpoint = CheckpointStatus::clone(checkpoint);
+                self.peer_checkpoints.insert(*server, checkpoint);
                 return Ok(());
             }
             replication::Event::Connected { server, .. } => Some(*server),
@@ -136,9 +136,9 @@ impl<D: Disk> Core<D> {
         self.execute_commands(now)?;
         self.replica_mut().handle(now, event);
         self.execute_replica_commands(now)?;
-        connected
-            .into_iter()
-            .for_each(|it| self.send_checkpoint_status(it));
+        if let Some(server) = connected {
+            self.send_checkpoint_status(server);
+        }
         Ok(())
     }
 
@@ -187,14 +187,13 @@ impl<D: Disk> Core<D> {
                     self.execute_commands(now)?;
                     self.replica_mut().flush(now);
                 }
-                Command::Committed { number, .. } => {
-                    if self.is_leader() {
-                        if self.replica_mut().is_sole_voter() {
-                            self.sync_if_durable()?;
-                        }
-                        self.handle(now, Event::Logged(number));
+                Command::Committed { number, .. } if self.is_leader() => {
+                    if self.replica_mut().is_sole_voter() {
+                        self.sync_if_durable()?;
                     }
+                    self.handle(now, Event::Logged(number));
                 }
+                Command::Committed { .. } => {}
                 Command::Restart => self.outputs.push_back(Output::Restart),
                 Command::RequestSnapshot(from) => {
                     self.outputs.push_back(Output::FetchSnapshot(from))

@@ -125,10 +125,8 @@ impl Peer {
 
 /// Waits at most `limit` until one of the connections is ready. Returns `false` if polling failed.
 fn wait(closing: &[Peer], limit: Duration) -> bool {
-    let mut poll_fds: Vec<PollFd<'_>> = closing
-        .iter()
-        .map(|peer| PollFd::new(&peer.connection, peer.connection.interest()))
-        .collect();
+    let connections = closing.iter().map(|peer| &peer.connection);
+    let mut poll_fds = Vec::from_iter(connections.map(|it| PollFd::new(it, it.interest())));
     let limit = Timespec::try_from(limit).expect("the timeout is bounded");
     if !prepare_sleep(closing.iter()) {
         return true;

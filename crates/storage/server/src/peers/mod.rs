@@ -181,9 +181,8 @@ impl Peers {
         };
         if !options.servers.is_empty() {
             let period = (options.election_timeout / 8).min(Duration::from_millis(100));
-            peers
-                .start_watchdog(period)
-                .map_err(system_error("cannot start a thread"))?;
+            let started = peers.start_watchdog(period);
+            started.map_err(system_error("cannot start a thread"))?;
         }
         Ok(peers)
     }
@@ -285,10 +284,9 @@ impl Peers {
 
     /// Returns how many calls to [`poll`](Self::poll) take as long as polling one socket.
     pub(super) fn polls_per_socket_poll(&self) -> u32 {
-        if self.peers.len() == self.shm_peers {
-            SHM_POLLS_PER_SOCKET_POLL
-        } else {
-            1
+        match self.peers.len() == self.shm_peers {
+            true => SHM_POLLS_PER_SOCKET_POLL,
+            false => 1,
         }
     }
 
@@ -298,11 +296,8 @@ impl Peers {
         timeout: Duration,
         events: &mut Vec<PeerEvent>,
     ) -> Result<(), ServerError> {
-        let timeout = if self.ready.is_empty() && prepare_sleep(self.peers.values()) {
-            timeout
-        } else {
-            Duration::ZERO
-        };
+        let may_sleep = self.ready.is_empty() && prepare_sleep(self.peers.values());
+        let timeout = if may_sleep { timeout } else { Duration::ZERO };
         let result = self.poll_epoll(timeout, events);
         mark_awake(self.peers.values());
         self.poll_shm(events);

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::mem::take;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::Peers;
 use super::peer::{Peer, Stage};
+use crate::{lock, spawn};
 
 /// State shared between the event loop and the watchdog thread.
 #[derive(Default)]
@@ -43,8 +44,7 @@ impl Peers {
                 thread::sleep(period);
             }
         };
-        let thread = thread::Builder::new().name("plurix-watchdog".to_owned());
-        thread.spawn(watch).map(drop)
+        spawn("plurix-watchdog", watch).map(drop)
     }
 
     /// Runs `call`, which may block on the disk. Sets [`stalled`](Self::stalled) if it lasted a
@@ -87,8 +87,4 @@ impl WatchdogState {
             }
         }
     }
-}
-
-fn lock(state: &Mutex<WatchdogState>) -> MutexGuard<'_, WatchdogState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }

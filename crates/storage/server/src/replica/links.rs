@@ -25,7 +25,7 @@ use rustix::fd::OwnedFd;
 use tracing::{debug, info, warn};
 
 use crate::peers::Peers;
-use crate::{ServerError, ServerOptions, wake};
+use crate::{ServerError, ServerOptions, spawn, wake};
 
 /// Initial timeout of a connection attempt. It is short so that a link returns soon after a
 /// partition heals.
@@ -193,10 +193,8 @@ impl ReplicaLinks {
         if let Some(target) = self.targets.get_mut(&address) {
             (target.server, target.backoff) = (Some(id), BACKOFF_MIN);
         }
-        Some(Event::Connected {
-            server: id,
-            address,
-        })
+        let server = id;
+        Some(Event::Connected { server, address })
     }
 
     /// Whether this server or a connected one has the id `id` at another address than `address`.
@@ -254,10 +252,8 @@ impl ReplicaLinks {
         let linked = targets.filter_map(|(address, target)| {
             let server = target.server?;
             self.connection(server)?;
-            Some(Event::Connected {
-                server,
-                address: address.clone(),
-            })
+            let address = address.clone();
+            Some(Event::Connected { server, address })
         });
         linked.collect()
     }
@@ -329,8 +325,7 @@ impl ReplicaLinks {
             let _ = dialer.send((address, connected));
             wake(&wake_up);
         };
-        let thread = std::thread::Builder::new().name("plurix-dial".to_owned());
-        target.is_dialing = thread.spawn(attempt).is_ok();
+        target.is_dialing = spawn("plurix-dial", attempt).is_ok();
         target.retry_at = Instant::now() + target.backoff;
     }
 

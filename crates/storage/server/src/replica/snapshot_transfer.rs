@@ -12,7 +12,6 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +26,7 @@ use tracing::warn;
 use super::links::connect;
 use super::startup::random_server_id;
 use super::transfer_link::TransferLink;
-use crate::{ServerError, ServerOptions, checkpoints, system_error};
+use crate::{ServerError, ServerOptions, checkpoints, spawn, system_error};
 
 /// Maximum number of bytes of a checkpoint file in one message.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -37,14 +36,15 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// the records that follow it.
 const WAL_RETENTION: Duration = Duration::from_secs(10);
 
-/// Counts the outgoing snapshot transfers, during which the WAL must be retained.
-#[derive(Debug, Clone, Default)]
-pub(super) struct SnapshotTransfers(Arc<AtomicUsize>);
+/// Counts the outgoing snapshot transfers, during which the WAL must be retained. The thread of
+/// each transfer holds a clone of the `Arc`.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotTransfers(Arc<()>);
 
 impl SnapshotTransfers {
     /// Returns whether a receiver may still need the WAL from an older checkpoint onward.
     pub(super) fn any_in_flight(&self) -> bool {
-        self.0.load(Ordering::Acquire) > 0
+        Arc::strong_count(&self.0) > 1
     }
 
     /// Spawns a thread that sends the latest checkpoint in `dir` over `connection`.
@@ -55,9 +55,7 @@ impl SnapshotTransfers {
         cluster: ClusterId,
         heap_bytes: u64,
     ) {
-        let (count, dir) = (Arc::clone(&self.0), dir.to_owned());
-        count.fetch_add(1, Ordering::AcqRel);
-        let thread_count = Arc::clone(&count);
+        let (in_flight, dir) = (Arc::clone(&self.0), dir.to_owned());
         let work = move || {
             let sent = TransferLink::run(connection, PEER_TIMEOUT, |link| {
                 send(link, &dir, cluster, heap_bytes).inspect_err(|error| {
@@ -72,12 +70,10 @@ impl SnapshotTransfers {
                 warn!(target: "plurix::server", %error, "failed to send a snapshot");
             }
             std::thread::sleep(WAL_RETENTION);
-            thread_count.fetch_sub(1, Ordering::AcqRel);
+            drop(in_flight);
         };
-        let thread = std::thread::Builder::new().name("plurix-copy".to_owned());
-        if thread.spawn(work).is_err() {
-            count.fetch_sub(1, Ordering::AcqRel);
-        }
+        // A failure closes the connection, so the receiver tries again.
+        let _ = spawn("plurix-copy", work);
     }
 }
 

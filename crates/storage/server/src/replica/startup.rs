@@ -27,8 +27,8 @@ use super::snapshot_transfer::{FetchOutcome, fetch};
 use crate::core::{Core, ReplicaConfig};
 use crate::peers::{PeerEventKind, Peers};
 use crate::{
-    IntoSpan as _, OpenedHeap, PAGES_PER_ITERATION, ServerError, ServerOptions, StartupInfo,
-    Wakers, checkpoints, leader_settings, open_store, system_error,
+    OpenedHeap, PAGES_PER_ITERATION, ServerError, ServerOptions, StartupInfo, Wakers, checkpoints,
+    leader_settings, open_store, span, spawn, system_error,
 };
 
 /// Initial and maximum delay before the other servers are probed again.
@@ -232,10 +232,7 @@ impl Bootstrap {
                 // Ignore a send error: the receiver is dropped once another server has answered.
                 let _ = sender.send((server, result.map(|connected| connected.cluster)));
             };
-            let thread = std::thread::Builder::new().name("plurix-dial".to_owned());
-            thread
-                .spawn(probe)
-                .map_err(system_error("cannot start a thread"))?;
+            spawn("plurix-dial", probe).map_err(system_error("cannot start a thread"))?;
         }
         drop(sender);
         let (mut empty, mut answers) = (0, 0);
@@ -320,7 +317,7 @@ impl Bootstrap {
             address: self.own_address.clone(),
             servers: self.servers.clone(),
             is_founder: self.is_founder,
-            settings: ReplicaSettings::with_election_timeout(options.election_timeout.into_span()),
+            settings: ReplicaSettings::with_election_timeout(span(options.election_timeout)),
         };
         let settings = leader_settings(&options, heap_bytes);
         let (core, recovered) = Core::join(store, settings, PAGES_PER_ITERATION, now, config)?;

@@ -5,13 +5,15 @@
 //! failed.
 
 use std::io;
+use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use plurix_net::{Connection, NetError};
 use plurix_wire::message::replication::{SnapshotChunk, ToServer};
+
+use crate::lock;
 
 /// Number of heartbeats within one timeout.
 const HEARTBEATS: u32 = 10;
@@ -40,7 +42,7 @@ impl TransferLink {
                 while ended.recv_timeout(timeout / HEARTBEATS) == Err(RecvTimeoutError::Timeout) {
                     // Ignore a send error, because the transferring thread detects a broken
                     // connection.
-                    let _ = link.connection().send(&ToServer::Heartbeat);
+                    let _ = lock(&link.connection).send(&ToServer::Heartbeat);
                 }
             };
             let thread = thread::Builder::new().name("plurix-heartbeat".to_owned());
@@ -49,14 +51,10 @@ impl TransferLink {
         })
     }
 
-    fn connection(&self) -> MutexGuard<'_, Connection> {
-        let locked = self.connection.lock();
-        locked.unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends `message` and waits until the socket has accepted all of it.
     pub(super) fn send(&self, message: &ToServer) -> io::Result<()> {
-        if self.connection().send(message).map_err(io::Error::other)? {
+        let sent = lock(&self.connection).send(message);
+        if sent.map_err(io::Error::other)? {
             return Ok(());
         }
         self.wait(|connection| {
@@ -71,10 +69,9 @@ impl TransferLink {
     pub(super) fn receive(&self) -> io::Result<SnapshotChunk> {
         self.wait(|connection| {
             // Process messages that arrived before the peer closed the connection.
-            let received = if connection.has_frame() {
-                Ok(true)
-            } else {
-                connection.receive()
+            let received = match connection.has_frame() {
+                true => Ok(true),
+                false => connection.receive(),
             };
             while let Some(message) = connection.next()? {
                 if let ToServer::Snapshot(chunk) = message {
@@ -98,7 +95,7 @@ impl TransferLink {
         &self,
         mut poll: impl FnMut(&mut Connection) -> Result<Option<T>, NetError>,
     ) -> io::Result<T> {
-        let mut connection = self.connection();
+        let mut connection = lock(&self.connection);
         let started = Instant::now();
         let (mut last_received, mut heartbeat) = (started, started);
         loop {

@@ -58,17 +58,14 @@ impl ShardCopy {
         let writer = self.writer.as_mut().ok_or(unexpected)?;
         match response {
             StoreResponse::Ranges(ranges) => {
-                let reads = ranges
-                    .into_iter()
-                    .flat_map(|it| it.chunks(SERVED_PAGES_MAX));
+                let reads = ranges.iter().flat_map(|it| it.chunks(SERVED_PAGES_MAX));
                 let read = |range: PageRange| StoreRequest::Read(self.shard, range);
                 self.requests.extend(reads.map(read));
             }
             StoreResponse::Pages(pages) => {
-                let written = pages
-                    .iter()
-                    .try_for_each(|(at, page)| writer.write(at, page));
-                written.map_err(|error| error.to_string())?;
+                for (at, page) in pages.iter() {
+                    writer.write(at, page).map_err(|error| error.to_string())?;
+                }
             }
             StoreResponse::Failed(reason) => return Err(reason),
             _ => return Err(unexpected.to_owned()),

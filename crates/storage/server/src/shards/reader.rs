@@ -152,10 +152,8 @@ impl ShardReader {
             _ => failures.join("; "),
         };
         let reason = format!("{} has no intact copy; {others}", self.dir.display());
-        InspectError::ShardUnavailable {
-            id: shard.id,
-            reason,
-        }
+        let id = shard.id;
+        InspectError::ShardUnavailable { id, reason }
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::Client;
@@ -16,7 +16,7 @@ use rustix::net::{Shutdown, shutdown};
 use tracing::{debug, info, warn};
 
 use super::{Session, ShardCopy, SnoopCache};
-use crate::{ServerError, ServerOptions, system_error};
+use crate::{ServerError, ServerOptions, lock, spawn, system_error};
 
 /// Number of reports per failure timeout.
 const REPORTS_PER_TIMEOUT: u32 = 8;
@@ -100,9 +100,8 @@ impl ShardService {
         let failed = |error| system_error("cannot start a thread")(error);
         // The reporter is not joined, because it may be connecting to a host that does not answer.
         // It changes no files.
-        service
-            .spawn("plurix-report", Shared::report)
-            .map_err(failed)?;
+        let reporter = service.spawn("plurix-report", Shared::report);
+        reporter.map_err(failed)?;
         for (name, run) in [
             ("plurix-delete", Shared::delete as fn(&Shared)),
             ("plurix-copy", Shared::copy),
@@ -143,8 +142,8 @@ impl ShardService {
         name: &str,
         run: impl FnOnce(&Shared) + Send + 'static,
     ) -> std::io::Result<JoinHandle<()>> {
-        let (thread, shared) = (thread::Builder::new(), Arc::clone(&self.shared));
-        thread.name(name.to_owned()).spawn(move || run(&shared))
+        let shared = Arc::clone(&self.shared);
+        spawn(name, move || run(&shared))
     }
 }
 
@@ -382,8 +381,4 @@ impl Shared {
         let woken = (self.changed).wait_timeout_while(lock(&self.work), duration, is_running);
         is_running(&mut woken.unwrap_or_else(PoisonError::into_inner).0)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,6 @@
 //! Executes the requests of one connection on a shard store. The simulator drives the same code.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use plurix_store::{ShardError, ShardStore, ShardWriter};
 use plurix_wire::message::PageRange;
@@ -86,7 +86,7 @@ impl Session {
 
     /// Adds the snooped pages among `digests` to the upload, and reports the others as missing.
     fn write_snooped(&mut self, digests: &[PageDigests]) -> Result<StoreResponse, String> {
-        let snooped = self.snooped.lock().unwrap_or_else(PoisonError::into_inner);
+        let snooped = crate::lock(&self.snooped);
         let pages = digests.iter().flat_map(PageDigests::iter);
         let found = pages.map(|(page, digest)| (page, snooped.find(page, digest).cloned()));
         let found: Vec<_> = found.collect();
