@@ -75,7 +75,7 @@ impl<O> Deref for Validated<O> {
 
 /// Returns the options that the command line yields if none are given, so that each default is
 /// stated only once, in its `#[arg]` attribute.
-pub(crate) fn cli_defaults<T: clap::Args>() -> T {
+pub fn cli_defaults<T: clap::Args>() -> T {
     let matches = T::augment_args(clap::Command::new("app")).get_matches_from(["app"]);
     T::from_arg_matches(&matches).expect("every option has a default")
 }

@@ -22,14 +22,11 @@ pub fn run_local(app: &mut dyn App, stations: usize) -> Result<Report, AppError>
     app.setup(&mut coordinator)?;
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let workers: Vec<_> = cluster
-            .stations()
-            .iter_mut()
-            .map(|station| {
-                register_all(station);
-                scope.spawn(|| station.serve(|_| Ok(done.load(Ordering::Relaxed))))
-            })
-            .collect();
+        let mut workers = Vec::new();
+        for station in cluster.stations() {
+            register_all(station);
+            workers.push(scope.spawn(|| station.serve(|_| Ok(done.load(Ordering::Relaxed)))));
+        }
         let outcome = loop {
             match app.progress(&mut coordinator) {
                 Ok(progress) if !progress.is_finished() => {}
@@ -43,9 +40,8 @@ pub fn run_local(app: &mut dyn App, stations: usize) -> Result<Report, AppError>
         };
         done.store(true, Ordering::Relaxed);
         for worker in workers {
-            worker
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            let result = worker.join();
+            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
         outcome.map(drop)
     })?;

@@ -39,10 +39,8 @@ fn run_with_failure(app: &mut dyn App, stations: usize) -> Report {
         wait_for(app, &mut coordinator, 4);
         interrupt.interrupt();
         let error = victim.join().unwrap().unwrap_err();
-        assert!(matches!(
-            error.kind(),
-            ErrorKind::Interrupted | ErrorKind::OutcomeUnknown
-        ));
+        use ErrorKind::{Interrupted, OutcomeUnknown};
+        assert!(matches!(error.kind(), Interrupted | OutcomeUnknown));
         let successor = join();
         scope.spawn(move || work(successor).unwrap());
         wait_for(app, &mut coordinator, 1);
@@ -91,13 +89,11 @@ fn image_is_independent_of_stations_and_failures() {
     let directory = tempfile::tempdir().unwrap();
     let out = directory.path().join("picture.png");
     let mut files = Vec::new();
-    run_all_configurations(
-        || raytracer(out.clone()),
-        |report| {
-            assert_eq!(*report.fact("pixels"), 200 * 150);
-            files.push(std::fs::read(&out).unwrap());
-        },
-    );
+    let make = || raytracer(out.clone());
+    run_all_configurations(make, |report| {
+        assert_eq!(*report.fact("pixels"), 200 * 150);
+        files.push(std::fs::read(&out).unwrap());
+    });
     assert!(files.iter().all(|file| *file == files[0]));
 }
 
@@ -110,13 +106,11 @@ fn bank_preserves_total_balance() {
         seconds: None,
         amount_max: 600,
     };
-    run_all_configurations(
-        || BankApp::new(options.clone()).unwrap(),
-        |report| {
-            assert_eq!(*report.fact("transfers"), 5 * 1500);
-            assert_eq!(*report.fact("sum"), 20 * 1000);
-        },
-    );
+    let make = || BankApp::new(options.clone()).unwrap();
+    run_all_configurations(make, |report| {
+        assert_eq!(*report.fact("transfers"), 5 * 1500);
+        assert_eq!(*report.fact("sum"), 20 * 1000);
+    });
 }
 
 #[test]
@@ -148,12 +142,9 @@ fn pipeline(files: &[PathBuf]) -> Option<Vec<u8>> {
 /// Writes three input files: source code of this crate, words of many lengths, and an empty file.
 fn texts(directory: &Path) -> Vec<PathBuf> {
     let mut sources = Vec::new();
-    for file in [
-        "src/raytrace/app.rs",
-        "src/raytrace/render/mod.rs",
-        "src/wordcount/mod.rs",
-    ] {
-        sources.extend(std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap());
+    let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for name in ["raytrace/app", "raytrace/render/mod", "wordcount/mod"] {
+        sources.extend(std::fs::read(source_dir.join(format!("{name}.rs"))).unwrap());
     }
     let lengths: String = (0..4000usize)
         .map(|n| "x\u{e9}".repeat(n * n % 211) + "\t\n" + &n.to_string() + " ")
@@ -178,10 +169,8 @@ fn word_count_matches_shell_pipeline() {
         ..wordcount::Options::new(files.clone())
     };
     let mut outputs = Vec::new();
-    run_all_configurations(
-        || Wordcount::new(options.clone()).unwrap(),
-        |_| outputs.push(std::fs::read(&out).unwrap()),
-    );
+    let make = || Wordcount::new(options.clone()).unwrap();
+    run_all_configurations(make, |_| outputs.push(std::fs::read(&out).unwrap()));
     assert!(outputs.iter().all(|result| *result == outputs[0]));
     if let Some(expected) = pipeline(&files) {
         assert!(outputs[0] == expected, "differs from the shell pipeline");

@@ -26,10 +26,8 @@ const TEAMS: [(u32, u16); 4] = [(1, 1), (2, 1), (2, 2), (3, 1)];
 /// model.
 fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand + Sync) {
     let check_team = |model, (stations, workers): (u32, u16)| {
-        let arguments = TeamArguments {
-            model,
-            ..arguments(workers)
-        };
+        let mut arguments = TeamArguments::with_model(model);
+        arguments.workers = workers;
         let report = run(stations, app(arguments));
         let actual = report.fact("checksum");
         assert_eq!(actual, checksum, "{stations} x {workers}, {model}");
@@ -60,13 +58,6 @@ where
 fn run(stations: u32, app: AppCommand) -> Report {
     let mut app = app.into_app(Placement::new(stations)).unwrap();
     run_local(&mut *app, stations as usize).unwrap()
-}
-
-fn arguments(workers: u16) -> TeamArguments {
-    TeamArguments {
-        workers,
-        ..TeamArguments::default()
-    }
 }
 
 #[test]
@@ -187,7 +178,7 @@ fn team_image_matches_task_based_image() {
 fn no_verify_skips_serial_run() {
     let team = TeamArguments {
         no_verify: true,
-        ..arguments(1)
+        ..TeamArguments::default()
     };
     let program = JacobiOptions {
         side: 20,

@@ -253,8 +253,9 @@ impl BankApp {
     pub fn new(options: Options) -> Result<Self, AppError> {
         let params = BankOptions {
             accounts: options.accounts,
+            initial_balance: 1000,
             max_amount: options.amount_max,
-            ..BankOptions::default()
+            seed: 1,
         };
         Ok(Self {
             bank: Bank::new(params)?,

@@ -32,17 +32,6 @@ struct BankOptions {
     seed: u64,
 }
 
-impl Default for BankOptions {
-    fn default() -> Self {
-        Self {
-            accounts: 1000,
-            initial_balance: 1000,
-            max_amount: 100,
-            seed: 1,
-        }
-    }
-}
-
 /// A transfer between two accounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Transfer {
@@ -99,10 +88,8 @@ impl Transfer {
     fn apply(&self, from_balance: u64, to_balance: u64) -> Option<(u64, u64)> {
         let from_after = from_balance.checked_sub(self.amount)?;
         let to_after = to_balance.checked_add(self.amount);
-        Some((
-            from_after,
-            to_after.expect("balance exceeds the bank's total"),
-        ))
+        let to_after = to_after.expect("balance exceeds the bank's total");
+        Some((from_after, to_after))
     }
 }
 

@@ -22,7 +22,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report};
 use crate::particles::Outcome;
 use crate::team::SyntheticProgram;
 
@@ -47,12 +47,6 @@ pub struct BarnesOptions {
     /// Random seed for the initial conditions
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-}
-
-impl Default for BarnesOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// The Barnes-Hut program with validated options.

@@ -213,10 +213,9 @@ mod tests {
         assert!((tree[0].mass - positions.len() as f64).abs() < 1e-9);
         for (at, node) in tree.iter().enumerate().filter(|(_, node)| node.size > 0.0) {
             let within = &tree[at..node.skip as usize];
-            let distances = within
-                .iter()
-                .flat_map(|it| (0..3).map(|axis| (it.position[axis] - node.position[axis]).abs()));
-            assert!(distances.fold(0.0, f64::max) <= node.size);
+            let positions = within.iter().map(|it| it.position);
+            let distance = |it: Vector| (0..3).map(move |i| (it[i] - node.position[i]).abs());
+            assert!(positions.flat_map(distance).fold(0.0, f64::max) <= node.size);
         }
     }
 

@@ -17,7 +17,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 use kernel::Complex;
@@ -37,12 +37,6 @@ pub struct FftOptions {
     /// Random seed for the input
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-}
-
-impl Default for FftOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// Maximum of `--log-points`. The two matrices then occupy 32 GiB.

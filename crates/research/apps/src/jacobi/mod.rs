@@ -22,7 +22,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::team::{SyntheticProgram, checksum};
 
 pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
@@ -43,12 +43,6 @@ pub struct JacobiOptions {
     /// Number of iterations
     #[arg(long, value_name = "N", default_value_t = 200)]
     pub iterations: u64,
-}
-
-impl Default for JacobiOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// Maximum of `--side`. The two grids then occupy 16 GiB.
@@ -99,11 +93,12 @@ impl SyntheticProgram for Jacobi {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::app::cli_defaults;
     use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
     fn invalid_sizes_are_rejected() {
-        let valid = JacobiOptions::default();
+        let valid: JacobiOptions = cli_defaults();
         for side in [0, 2, MAX_SIDE + 1, u64::MAX] {
             check_rejected(JacobiOptions { side, ..valid }, "--side", side);
         }

@@ -29,9 +29,8 @@ impl BlockLayout {
     /// If `workers` is 0.
     pub(crate) fn new(blocks: usize, elements: usize, workers: usize) -> Self {
         let divides_evenly = |rows: &usize| workers.is_multiple_of(*rows) && rows * rows <= workers;
-        let rows = (1..=workers)
-            .rfind(divides_evenly)
-            .expect("there is at least one worker");
+        let rows = (1..=workers).rfind(divides_evenly);
+        let rows = rows.expect("there is at least one worker");
         let mut layout = Self {
             blocks,
             elements,

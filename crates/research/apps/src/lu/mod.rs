@@ -23,7 +23,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -45,12 +45,6 @@ pub struct LuOptions {
     /// Random seed for the matrix
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-}
-
-impl Default for LuOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// Maximum of `--side`. The matrix then occupies 8 GiB.
@@ -158,6 +152,7 @@ impl SyntheticProgram for Lu {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::app::cli_defaults;
     use crate::team::app::tests::{check_rejected, check_threads};
 
     pub(super) fn options(side: u64, block: u64, seed: u64) -> LuOptions {
@@ -166,7 +161,7 @@ mod tests {
 
     #[test]
     fn invalid_sizes_are_rejected() {
-        let valid = LuOptions::default();
+        let valid: LuOptions = cli_defaults();
         for side in [0, MAX_SIDE + 1, u64::MAX] {
             check_rejected(LuOptions { side, ..valid }, "--side", side);
         }

@@ -59,10 +59,8 @@ fn multiply_with<const TILE_ROWS: usize>(
     side: usize,
     product: &mut [f64],
 ) {
-    assert!(
-        side > 0 && b.len() == side * side,
-        "the matrix is not square"
-    );
+    let is_square = side > 0 && b.len() == side * side;
+    assert!(is_square, "the matrix is not square");
     assert!(
         a.len() == product.len() && a.len().is_multiple_of(side),
         "a and product must have the same number of complete rows"
@@ -229,9 +227,8 @@ mod tests {
     /// Generates a matrix whose sums depend on the order of addition.
     fn matrix(rows: usize, side: usize, seed: u64) -> Vec<f64> {
         let mut generator = crate::bank::SplitMix64::new(seed);
-        (0..rows * side)
-            .map(|_| generator.next_u64() as f64 / 3.0)
-            .collect()
+        let element = |_| generator.next_u64() as f64 / 3.0;
+        (0..rows * side).map(element).collect()
     }
 
     fn check(rows: usize, side: usize, seed: u64) {

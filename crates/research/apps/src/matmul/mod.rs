@@ -23,7 +23,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -44,12 +44,6 @@ pub struct MatmulOptions {
     /// Random seed for the input matrices
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-}
-
-impl Default for MatmulOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// Maximum of `--side`. The three matrices then occupy 24 GiB.

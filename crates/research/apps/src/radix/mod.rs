@@ -17,7 +17,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -42,12 +42,6 @@ pub struct RadixOptions {
     /// Random seed for the keys
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-}
-
-impl Default for RadixOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// The radix sort program with validated options.
@@ -99,11 +93,8 @@ impl Radix {
     /// Returns the contribution of the sorted `keys`, which start at index `first`, to the result.
     /// `before` is the preceding key.
     fn outcome(&self, first: usize, before: u32, keys: &[u32]) -> Outcome {
-        let predecessors = std::iter::once(&before).chain(keys);
-        let inversions = keys
-            .iter()
-            .zip(predecessors)
-            .filter(|(key, last)| key < last);
+        let pairs = keys.iter().zip(std::iter::once(&before).chain(keys));
+        let inversions = pairs.filter(|(key, predecessor)| key < predecessor);
         Outcome {
             checksum: checksum::of_words((first..).zip(keys.iter().map(|&key| key.into()))),
             inversions: inversions.count() as u64,
@@ -147,11 +138,12 @@ impl SyntheticProgram for Radix {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::app::cli_defaults;
     use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
     fn invalid_options_are_rejected() {
-        let valid = RadixOptions::default();
+        let valid: RadixOptions = cli_defaults();
         check_rejected(RadixOptions { count: 0, ..valid }, "--count", 0);
         check_rejected(RadixOptions { below: 0, ..valid }, "--below", 0);
         for radix in [0, 8, 17, 1000, 1 << 17] {

@@ -32,7 +32,6 @@ impl SceneBuilder {
         self.materials.push(material);
     }
 
-    /// Adds a sphere.
     pub(super) fn sphere(&mut self, center: Vec3, radius: f64) {
         let material = self.current_material();
         self.spheres.push(Sphere {
@@ -43,7 +42,6 @@ impl SceneBuilder {
         });
     }
 
-    /// Adds a triangle.
     pub(super) fn triangle(&mut self, corners: [Vec3; 3]) {
         let material = self.current_material();
         self.triangles.push(Triangle {

@@ -28,13 +28,10 @@ struct Item {
 /// Builds the BVH and sorts `spheres` and `triangles` into leaf order. Each may have at most
 /// [`ITEMS_MAX`] elements.
 pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) -> Vec<Node> {
-    let sphere_items = (0..)
-        .zip(&*spheres)
-        .map(|(i, s)| item(sphere_bounds(s), true, i));
-    let triangle_items = (0..)
-        .zip(&*triangles)
-        .map(|(i, t)| item(triangle_bounds(t), false, i));
-    let mut items: Vec<Item> = sphere_items.chain(triangle_items).collect();
+    let sphere = |(index, sphere)| item(sphere_bounds(sphere), true, index);
+    let triangle = |(index, triangle)| item(triangle_bounds(triangle), false, index);
+    let mut items: Vec<Item> = (0..).zip(&*spheres).map(sphere).collect();
+    items.extend((0..).zip(&*triangles).map(triangle));
     if items.is_empty() {
         return Vec::new();
     }
@@ -50,13 +47,11 @@ pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) ->
     nodes
 }
 
-/// Returns the bounding box of a sphere.
 fn sphere_bounds(sphere: &Sphere) -> Bounds {
     let radius = Vec3::splat(sphere.radius);
     (sphere.center - radius, sphere.center + radius)
 }
 
-/// Returns the bounding box of a triangle.
 fn triangle_bounds(triangle: &Triangle) -> Bounds {
     let [a, b, c] = triangle.corners;
     (a.min(b).min(c), a.max(b).max(c))
@@ -108,10 +103,8 @@ impl Tree<'_> {
     }
 
     fn fill_leaf(&mut self, leaf: usize, items: &[Item]) {
-        assert!(
-            items.len() <= MAX_LEAF_ITEMS,
-            "too many primitives in a leaf"
-        );
+        let fits = items.len() <= MAX_LEAF_ITEMS;
+        assert!(fits, "too many primitives in a leaf");
         for item in items {
             if item.is_sphere {
                 self.spheres.push(self.from.0[item.index as usize]);

@@ -20,17 +20,15 @@ pub(super) struct Lens {
 impl Lens {
     /// Creates the lens for a validated camera.
     pub(super) fn new(camera: &Camera) -> Self {
-        let forward = (camera.at - camera.from)
-            .normalize()
-            .expect("a validated camera has a view direction");
+        let forward = (camera.at - camera.from).normalize();
+        let forward = forward.expect("a validated camera has a view direction");
         // If the view direction is parallel to `up`, choose an arbitrary orientation.
         let right = camera.up.normalize().and_then(|up| {
             let right = forward.cross(up);
             (right.length() > 1e-9).then(|| right.normalize()).flatten()
         });
-        let right = right
-            .or(perpendicular(forward))
-            .expect("a unit vector has a perpendicular");
+        let right = right.or(perpendicular(forward));
+        let right = right.expect("a unit vector has a perpendicular");
         let half_angle = camera.angle_degrees * 0.5 * (std::f64::consts::PI / 180.0);
         let half_size = [camera.width, camera.height].map(|side| f64::from(side) * 0.5);
         Self {
@@ -49,9 +47,8 @@ impl Lens {
     pub(super) fn ray(&self, x: f64, y: f64) -> Ray {
         let horizontal = self.right * ((x - self.half_size[0]) * self.pixel_size);
         let vertical = self.down * ((y - self.half_size[1]) * self.pixel_size);
-        let direction = (self.forward + horizontal + vertical)
-            .normalize()
-            .unwrap_or(self.forward);
+        let direction = (self.forward + horizontal + vertical).normalize();
+        let direction = direction.unwrap_or(self.forward);
         let start = self.hither / direction.dot(self.forward);
         Ray::new(self.from + direction * start, direction)
     }

@@ -80,11 +80,8 @@ impl Canvas {
     /// If the number of pixels does not match the clipped tile.
     pub(super) fn put(&mut self, tile: Tile, pixels: &[Pixel]) {
         let tile = tile.clip(self.width, self.height);
-        assert_eq!(
-            pixels.len(),
-            tile.pixels(),
-            "pixel count does not match the tile"
-        );
+        let count = pixels.len();
+        assert_eq!(count, tile.pixels(), "pixel count does not match the tile");
         if pixels.is_empty() {
             return;
         }

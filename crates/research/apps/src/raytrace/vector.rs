@@ -30,12 +30,10 @@ impl Vec3 {
         vec3(value, value, value)
     }
 
-    /// The dot product.
     pub(super) fn dot(self, other: Self) -> f64 {
         self.x * other.x + self.y * other.y + self.z * other.z
     }
 
-    /// The cross product.
     pub(super) fn cross(self, other: Self) -> Self {
         vec3(
             self.y * other.z - self.z * other.y,
@@ -44,7 +42,6 @@ impl Vec3 {
         )
     }
 
-    /// The Euclidean length.
     pub(super) fn length(self) -> f64 {
         self.dot(self).sqrt()
     }
@@ -58,20 +55,16 @@ impl Vec3 {
 
     /// The element-wise minimum.
     pub(super) fn min(self, other: Self) -> Self {
-        vec3(
-            self.x.min(other.x),
-            self.y.min(other.y),
-            self.z.min(other.z),
-        )
+        self.zip_with(other, f64::min)
     }
 
     /// The element-wise maximum.
     pub(super) fn max(self, other: Self) -> Self {
-        vec3(
-            self.x.max(other.x),
-            self.y.max(other.y),
-            self.z.max(other.z),
-        )
+        self.zip_with(other, f64::max)
+    }
+
+    fn zip_with(self, other: Self, f: impl Fn(f64, f64) -> f64) -> Self {
+        vec3(f(self.x, other.x), f(self.y, other.y), f(self.z, other.z))
     }
 
     /// The element-wise product, used to modulate one color by another.
@@ -79,7 +72,6 @@ impl Vec3 {
         vec3(self.x * other.x, self.y * other.y, self.z * other.z)
     }
 
-    /// The coordinates as an array.
     pub(super) const fn to_array(self) -> [f64; 3] {
         [self.x, self.y, self.z]
     }

@@ -82,9 +82,8 @@ pub(crate) fn residual(
     let distances = rows.zip(points.chunks_exact(half)).map(|(neighbors, row)| {
         let points = &row[neighbors.start..][..neighbors.left.len()];
         let pairs = points.iter().zip(neighbors.means());
-        pairs
-            .map(|(point, mean)| (mean - point).abs())
-            .fold(0.0, f64::max)
+        let distances = pairs.map(|(point, mean)| (mean - point).abs());
+        distances.fold(0.0, f64::max)
     });
     distances.fold(0.0, f64::max)
 }
@@ -138,9 +137,8 @@ impl<'a> Neighbors<'a> {
     fn means(&self) -> impl Iterator<Item = f64> {
         let vertical = self.above.iter().zip(self.below);
         let horizontal = self.left.iter().zip(self.right);
-        vertical
-            .zip(horizontal)
-            .map(|((above, below), (left, right))| 0.25 * ((above + below) + (left + right)))
+        let neighbors = vertical.zip(horizontal);
+        neighbors.map(|((above, below), (left, right))| 0.25 * ((above + below) + (left + right)))
     }
 }
 

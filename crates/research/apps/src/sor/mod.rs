@@ -24,7 +24,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::team::{SyntheticProgram, checksum};
 
 pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
@@ -49,12 +49,6 @@ pub struct SorOptions {
     /// Relaxation factor; 1 gives Gauss-Seidel. Must be strictly between 0 and 2 for convergence
     #[arg(long, value_name = "X", default_value_t = 1.9)]
     pub omega: f64,
-}
-
-impl Default for SorOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// Maximum of `--side`. The grid then occupies 8 GiB.
@@ -107,10 +101,9 @@ impl Sor {
             for (row, points) in (first..).zip(grid.chunks_exact(half)) {
                 let begin = row * side + color.offset(row);
                 let points = &points[..color.count(row, side)];
-                let words = points
-                    .iter()
-                    .enumerate()
-                    .map(|(at, it)| (begin + 2 * at, it.to_bits()));
+                let words = (begin..)
+                    .step_by(2)
+                    .zip(points.iter().map(|it| it.to_bits()));
                 outcome.checksum = outcome.checksum.wrapping_add(checksum::of_words(words));
                 if row == side / 2 && Color::of(row, side / 2) == color {
                     outcome.center = points[side / 2 / 2];
@@ -137,6 +130,7 @@ impl SyntheticProgram for Sor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::app::cli_defaults;
     use crate::team::app::tests::{check_rejected, check_threads};
 
     fn run(side: u64, iterations: u64, omega: f64) -> Sor {
@@ -150,7 +144,7 @@ mod tests {
 
     #[test]
     fn invalid_options_are_rejected() {
-        let valid = SorOptions::default();
+        let valid: SorOptions = cli_defaults();
         for side in [0, 2, MAX_SIDE + 1, u64::MAX] {
             check_rejected(SorOptions { side, ..valid }, "--side", side);
         }

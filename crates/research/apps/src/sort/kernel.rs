@@ -19,10 +19,8 @@ pub(crate) fn sample(block: &[u64], samples: &mut [u64; SAMPLES]) -> usize {
 /// splitter belongs to the upper bucket.
 pub(crate) fn choose_splitters(samples: &mut [u64], workers: usize) -> Vec<u64> {
     samples.sort_unstable();
-    let splitter = |worker| samples.get(worker * samples.len() / workers).copied();
-    (1..workers)
-        .map(|worker| splitter(worker).unwrap_or(0))
-        .collect()
+    let splitter = |worker| *samples.get(worker * samples.len() / workers).unwrap_or(&0);
+    (1..workers).map(splitter).collect()
 }
 
 /// Copies `block` to `partitioned`, grouped into one bucket per worker. Sets `starts` to the offset

@@ -37,7 +37,7 @@ pub use digest::{Digest, Outcome};
 pub struct Sort {
     input: PathBuf,
     file: File,
-    keys: u64,
+    keys: usize,
     /// Total number of workers in the team.
     workers: usize,
 }
@@ -49,19 +49,9 @@ impl Sort {
         Ok(Self {
             input: input.to_owned(),
             file,
-            keys,
+            keys: keys as usize,
             workers,
         })
-    }
-
-    /// Returns the number of keys.
-    fn keys(&self) -> usize {
-        self.keys as usize
-    }
-
-    /// Fills `keys` from the file, starting at key index `first`.
-    fn read(&self, first: usize, keys: &mut [u64]) -> Result<(), AppError> {
-        file::read(&self.file, first, keys).map_err(AppError::file(&self.input))
     }
 }
 
@@ -104,7 +94,7 @@ mod tests {
         std::fs::write(&input, [0; 15]).unwrap();
         assert!(matches!(Sort::new(&input, 1), Err(AppError::Input(_))));
         std::fs::write(&input, [0; 16]).unwrap();
-        assert_eq!(Sort::new(&input, 1).unwrap().keys(), 2);
+        assert_eq!(Sort::new(&input, 1).unwrap().keys, 2);
     }
 
     #[test]
@@ -132,14 +122,8 @@ mod tests {
     #[test]
     fn result_is_independent_of_thread_count() {
         let mut generator = SplitMix64::new(11);
-        for (count, largest) in [
-            (0, 1),
-            (1, 9),
-            (4, 2),
-            (100, 1),
-            (1000, 10),
-            (20_011, u64::MAX),
-        ] {
+        let small = [(0, 1), (1, 9), (4, 2), (100, 1), (1000, 10)];
+        for (count, largest) in small.into_iter().chain([(20_011, u64::MAX)]) {
             let keys: Vec<u64> = (0..count).map(|_| generator.next_below(largest)).collect();
             let mut sorted = keys.clone();
             sorted.sort_unstable();

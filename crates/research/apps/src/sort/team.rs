@@ -6,9 +6,10 @@ use std::ops::Range;
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
 
-use super::Sort;
 use super::digest::{Digest, Outcome, PartitionSummary};
 use super::kernel::{self, SAMPLES};
+use super::{Sort, file};
+use crate::app::AppError;
 
 const KEYS_PER_CACHE_LINE: usize = 8;
 
@@ -36,7 +37,7 @@ impl Program for Sort {
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Regions> {
         Ok(Regions {
-            partitioned: setup.region(self.keys())?,
+            partitioned: setup.region(self.keys)?,
             starts: setup.region(self.workers * (self.workers + 1))?,
             digests: setup.region(self.workers)?,
         })
@@ -66,8 +67,8 @@ impl Sort {
     fn partition(&self, worker: &mut Worker<'_>, regions: &Regions) -> Result<()> {
         let range = self.block(worker);
         let mut block = vec![0; range.len()];
-        let read = self.read(range.start, &mut block);
-        read.map_err(|error| worker.abort(error))?;
+        let read = file::read(&self.file, range.start, &mut block);
+        read.map_err(|error| worker.abort(AppError::file(&self.input)(error)))?;
         let mut keys = [0; SAMPLES];
         let count = kernel::sample(&block, &mut keys) as u64;
         let all = worker.gather(Samples { keys, count })?;
@@ -85,13 +86,10 @@ impl Sort {
     /// Returns this worker's range of the input. It is aligned to cache lines to avoid false
     /// sharing.
     fn block(&self, worker: &Worker<'_>) -> Range<usize> {
-        let (keys, own) = (self.keys(), worker.chunk(self.keys()));
+        let own = worker.chunk(self.keys);
         let align = |index: usize| index / KEYS_PER_CACHE_LINE * KEYS_PER_CACHE_LINE;
-        let end = if own.end == keys {
-            keys
-        } else {
-            align(own.end)
-        };
+        let is_last = own.end == self.keys;
+        let end = if is_last { own.end } else { align(own.end) };
         align(own.start)..end
     }
 

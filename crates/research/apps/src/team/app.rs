@@ -75,18 +75,9 @@ pub trait SyntheticProgram: Program<Output: Plain + PartialEq> + Send + Sized + 
     /// Returns the total number of phases.
     fn phases(&self) -> u64;
 
-    /// Runs the program on `workers` threads of this process, in ordinary memory. This is the
-    /// reference for distributed runs.
-    ///
-    /// # Panics
-    /// If `workers` is 0.
-    fn run_on_threads(&self, workers: u16) -> Self::Output {
-        run_on_threads(workers, self).expect("validated options cannot fail")[0]
-    }
-
-    /// Computes the reference output on one thread.
+    /// Computes the reference output on one thread of this process, in ordinary memory.
     fn serial(&self) -> Self::Output {
-        self.run_on_threads(1)
+        run_on_threads(1, self).expect("validated options cannot fail")[0]
     }
 
     /// Builds the report for `output`, including the result of any cheap validity check.
@@ -234,13 +225,11 @@ impl<P: TeamProgram> Task for StationTask<P> {
             record::store_report(tx, P::NAME, number, report)
         });
         match result {
-            Ok(_) => {}
-            // The previous attempt at this task failed after the last barrier. The team has
-            // finished, and another station has stored the output.
-            Err(error) if is_team_finished(&error) => {}
-            Err(error) => return Err(error),
+            Err(error) if !is_team_finished(&error) => Err(error),
+            // If the team has already finished, the previous attempt at this task failed after the
+            // last barrier, and another station has stored the output.
+            _ => work.complete(|tx| record::mark_done(tx, P::NAME, number)),
         }
-        work.complete(|tx| record::mark_done(tx, P::NAME, number))
     }
 }
 
@@ -393,16 +382,16 @@ pub(crate) mod tests {
         let program = Validated::new(options).unwrap();
         let expected = program.serial();
         for workers in [1, 2, 3, 5, 8] {
-            let output = program.run_on_threads(workers);
+            let output = run_on_threads(workers, &program).unwrap()[0];
             assert_eq!(output, expected, "{options:?} by {workers}");
         }
     }
 
     /// Asserts that `options` is rejected because `option` is `value`, and that the defaults are
     /// valid.
-    pub(crate) fn check_rejected<O: Validate + Default>(options: O, option: &str, value: u64) {
+    pub(crate) fn check_rejected<O: Validate + clap::Args>(options: O, option: &str, value: u64) {
         let error = options.validate().unwrap_err();
         assert_eq!((error.option, error.value), (option, value.to_string()));
-        assert!(O::default().validate().is_ok());
+        assert!(crate::app::cli_defaults::<O>().validate().is_ok());
     }
 }

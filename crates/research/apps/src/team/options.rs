@@ -54,7 +54,7 @@ impl Default for TeamArguments {
 }
 
 /// The options of a program together with those of its team.
-#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub struct TeamAppArgs<O: clap::Args> {
     /// The program's own options.
     #[command(flatten)]
@@ -62,4 +62,10 @@ pub struct TeamAppArgs<O: clap::Args> {
     /// The team's configuration.
     #[command(flatten)]
     pub team: TeamArguments,
+}
+
+impl<O: clap::Args> Default for TeamAppArgs<O> {
+    fn default() -> Self {
+        cli_defaults()
+    }
 }

@@ -148,10 +148,8 @@ impl TeamRecord {
     /// Stores the first worker's output, and counts later outputs that differ from it.
     fn add_output<T: Plain>(&mut self, output: &T) {
         const {
-            assert!(
-                size_of::<T>() <= MAX_OUTPUT_BYTES,
-                "the output type does not fit in the record"
-            )
+            let fits = size_of::<T>() <= MAX_OUTPUT_BYTES;
+            assert!(fits, "the output type does not fit in the record")
         };
         let mut bytes = [0; MAX_OUTPUT_BYTES];
         bytes[..size_of::<T>()].copy_from_slice(output.as_bytes());
@@ -241,12 +239,9 @@ pub(super) fn reconfigure(
     let mut record = *tx.get(at)?;
     let size = record.total_workers().min(placement.stations.into());
     let mut reports = tx.get(record.reports)?.to_vec();
-    let has_task = |number: &u64| {
-        reports
-            .get(*number as usize)
-            .is_some_and(|it| it.is_done == 0)
-    };
-    let missing: Vec<u64> = (0..size).filter(|number| !has_task(number)).collect();
+    let is_running = |report: &StationReport| report.is_done == 0;
+    let has_task = |number: u64| reports.get(number as usize).is_some_and(is_running);
+    let missing: Vec<u64> = (0..size).filter(|number| !has_task(*number)).collect();
     reports.resize(reports.len().max(size as usize), StationReport::default());
     reports[..size as usize].fill(StationReport::default());
     tx.free(record.reports)?;

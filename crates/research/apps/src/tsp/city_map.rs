@@ -49,10 +49,8 @@ impl CityMap {
             by_distance: [[0; CITIES_MAX]; CITIES_MAX],
         };
         for city in 0..cities {
-            let mut others: Vec<_> = (0..cities)
-                .filter(|&other| other != city)
-                .map(|other| (distance(city, other), other))
-                .collect();
+            let others = (0..cities).filter(|&other| other != city);
+            let mut others: Vec<_> = others.map(|other| (distance(city, other), other)).collect();
             others.sort_unstable();
             map.nearest[city] = others[0].0;
             map.two_nearest[city] = others[0].0 + others[1].0;
@@ -64,12 +62,10 @@ impl CityMap {
         map
     }
 
-    /// Returns the number of cities.
     pub(crate) fn cities(&self) -> usize {
         self.cities as usize
     }
 
-    /// Returns the distance between two cities.
     pub(crate) fn distance(&self, from: usize, to: usize) -> u32 {
         self.distances[from][to]
     }

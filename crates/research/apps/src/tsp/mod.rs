@@ -22,7 +22,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report};
 use crate::team::{SyntheticProgram, checksum};
 use city_map::CityMap;
 use kernel::{BestTour, Tour};
@@ -45,12 +45,6 @@ pub struct TspOptions {
     /// Random seed for the city positions
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-}
-
-impl Default for TspOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// The traveling salesman program with validated options.

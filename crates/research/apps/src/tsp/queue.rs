@@ -62,10 +62,8 @@ impl<'a> Queue<'a> {
     /// # Panics
     /// If `tours` has fewer than [`State::queued`] elements.
     pub(crate) fn new(state: &'a mut State, tours: &'a mut [Tour]) -> Self {
-        assert!(
-            state.queued as usize <= tours.len(),
-            "slice is shorter than the queue"
-        );
+        let fits = state.queued as usize <= tours.len();
+        assert!(fits, "slice is shorter than the queue");
         Self { state, tours }
     }
 

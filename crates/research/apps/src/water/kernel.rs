@@ -73,9 +73,8 @@ pub(crate) struct PeriodicBox {
 impl PeriodicBox {
     /// Creates a box that holds `molecules` molecules at the density of water.
     pub(crate) fn new(molecules: u64) -> Self {
-        let rows = (1..)
-            .find(|rows| rows * rows * rows >= molecules)
-            .expect("the search range is unbounded");
+        let rows = (1..).find(|rows| rows * rows * rows >= molecules);
+        let rows = rows.expect("the search range is unbounded");
         // Compute the cube root by bisection, which gives the same bits on every platform.
         let volume = VOLUME * molecules as f64;
         let (mut low, mut high) = (0.0, volume.max(1.0));
@@ -122,11 +121,8 @@ impl PeriodicBox {
     #[inline]
     fn minimum_image(self, from: &[f64; 3], to: &[f64; 3]) -> [f64; 3] {
         let wrap = |delta: f64| delta - self.side * (delta / self.side).round();
-        [
-            wrap(to[0] - from[0]),
-            wrap(to[1] - from[1]),
-            wrap(to[2] - from[2]),
-        ]
+        let (x, y, z) = (to[0] - from[0], to[1] - from[1], to[2] - from[2]);
+        [wrap(x), wrap(y), wrap(z)]
     }
 
     /// Adds the forces between two molecules to both. Returns their potential energy in u Å²/ps².

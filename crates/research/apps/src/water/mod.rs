@@ -21,7 +21,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report};
 use crate::particles::Outcome;
 use crate::team::SyntheticProgram;
 
@@ -43,12 +43,6 @@ pub struct WaterOptions {
     /// Random seed for the initial velocities
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-}
-
-impl Default for WaterOptions {
-    fn default() -> Self {
-        cli_defaults()
-    }
 }
 
 /// The water program with validated options.

@@ -231,11 +231,7 @@ impl Wordcount {
                 index += 1;
             }
         }
-        station.transaction(|tx| {
-            tx.get_mut(record)?.is_loaded = 1;
-            Ok(())
-        })?;
-        Ok(())
+        Ok(station.transaction(|tx| tx.get_mut(record).map(|record| record.is_loaded = 1))?)
     }
 
     fn write(&self, counts: &Counts<'_>) -> Result<(), AppError> {

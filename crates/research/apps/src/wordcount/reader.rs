@@ -27,9 +27,8 @@ impl<R: BufRead> ChunkReader<R> {
     /// Returns the next chunk, or `None` at the end of the input.
     pub(super) fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut chunk = Vec::with_capacity(self.target);
-        (&mut self.source)
-            .take(self.target as u64)
-            .read_to_end(&mut chunk)?;
+        let mut limited = (&mut self.source).take(self.target as u64);
+        limited.read_to_end(&mut chunk)?;
         if chunk.is_empty() {
             return Ok(None);
         }

@@ -15,12 +15,9 @@ pub(super) struct Ray {
 
 impl Ray {
     pub(super) fn new(origin: Vec3, direction: Vec3) -> Self {
-        let invert = |d: f64| {
-            if d.abs() < 1e-200 {
-                1e200_f64.copysign(d)
-            } else {
-                1.0 / d
-            }
+        let invert = |d: f64| match d.abs() < 1e-200 {
+            true => 1e200_f64.copysign(d),
+            false => 1.0 / d,
         };
         let [x, y, z] = direction.to_array();
         let inverse = vec3(invert(x), invert(y), invert(z));
@@ -77,10 +74,8 @@ pub(super) fn is_occluded(view: &SceneView<'_>, ray: &Ray, limit: f64) -> bool {
 /// `limit`. `visit` returns the new limit.
 fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(Hit) -> f64) {
     let nodes = view.parts().nodes;
-    let Some(mut entry) = nodes
-        .first()
-        .and_then(|root| intersect_box(root, ray, limit))
-    else {
+    let enter = |node| intersect_box(node, ray, limit);
+    let Some(mut entry) = nodes.first().and_then(enter) else {
         return;
     };
     // The stack cannot overflow: validation bounds the depth, and each inner node pushes at most
@@ -96,10 +91,9 @@ fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnM
             limit = visit_leaf(view, node, ray, limit, &mut visit);
         } else {
             let (left, right) = (at + 1, node.right as usize);
-            match (
-                intersect_box(&nodes[left], ray, limit),
-                intersect_box(&nodes[right], ray, limit),
-            ) {
+            let to_left = intersect_box(&nodes[left], ray, limit);
+            let to_right = intersect_box(&nodes[right], ray, limit);
+            match (to_left, to_right) {
                 (Some(to_left), Some(to_right)) => {
                     let (mut near, mut far) = ((left, to_left), (right, to_right));
                     if to_left > to_right {

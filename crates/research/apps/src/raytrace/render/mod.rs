@@ -138,10 +138,7 @@ impl Tracer<'_> {
             return Vec3::default();
         };
         let (cosine, material) = (point.normal.dot(direction), point.material);
-        if cosine <= 0.0 {
-            return Vec3::default();
-        }
-        if material.diffuse == 0.0 && material.specular == 0.0 {
+        if cosine <= 0.0 || (material.diffuse == 0.0 && material.specular == 0.0) {
             return Vec3::default();
         }
         let shadow = point.secondary_ray(direction);

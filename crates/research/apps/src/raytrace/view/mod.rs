@@ -142,17 +142,13 @@ pub(super) fn check_camera(camera: &Camera) -> Result<(), SceneError> {
         check_point(camera.from)?;
         check_point(camera.at)?;
         let differ = (camera.at - camera.from).normalize().is_some();
-        require(
-            differ,
-            "the look-at point must differ from the eye position",
-        )?;
+        let rule = "the look-at point must differ from the eye position";
+        require(differ, rule)?;
         let has_up = camera.up.normalize().is_some();
         require(has_up, "the up vector must not be zero")?;
-        let valid = camera.angle_degrees > 0.0 && camera.angle_degrees < 180.0;
-        require(
-            valid,
-            "the angle of view must lie between 0 and 180 degrees",
-        )?;
+        let rule = "the angle of view must lie between 0 and 180 degrees";
+        let angle = camera.angle_degrees;
+        require(angle > 0.0 && angle < 180.0, rule)?;
         let valid = (0.0..=COORDINATE_MAX).contains(&camera.hither);
         require(valid, "the hither distance must be 0 to 1e12")
     })
@@ -196,9 +192,8 @@ fn check_tree(parts: &SceneParts<'_>) -> Result<(), SceneError> {
             continue;
         }
         if (node.first_sphere as usize, node.first_triangle as usize) != (spheres, triangles) {
-            return Err(invalid(
-                "the leaf's primitives are not contiguous with those of the previous leaf",
-            ));
+            let rule = "the leaf's primitives are not contiguous with those of the previous leaf";
+            return Err(invalid(rule));
         }
         spheres += usize::from(node.spheres);
         triangles += usize::from(node.triangles);

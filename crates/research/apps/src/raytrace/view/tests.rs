@@ -7,16 +7,6 @@ use zerocopy::IntoBytes;
 use super::super::{RenderOptions, Tile, balls, builder::SceneBuilder, render_tile};
 use super::*;
 
-/// Applies `change` to an empty scene, and returns the kind of object that is then invalid.
-fn invalid_item(change: impl FnOnce(&mut SceneBuilder)) -> &'static str {
-    let mut builder = SceneBuilder::default();
-    change(&mut builder);
-    match builder.build() {
-        Err(SceneError::Value { item, .. }) => item,
-        other => panic!("gave {other:?}"),
-    }
-}
-
 #[test]
 fn invalid_cameras_are_rejected() {
     let camera_changes: [fn(&mut Camera); 6] = [
@@ -28,19 +18,17 @@ fn invalid_cameras_are_rejected() {
         |it| it.hither = f64::NAN,
     ];
     for change in camera_changes {
-        assert_eq!(invalid_item(|b| change(&mut b.camera)), "camera");
+        let mut builder = SceneBuilder::default();
+        change(&mut builder.camera);
+        let error = builder.build().unwrap_err();
+        assert!(matches!(error, SceneError::Value { item: "camera", .. }));
     }
 }
 
 #[test]
 fn empty_and_oversized_images_are_rejected() {
-    for (width, height) in [
-        (0, 1),
-        (1, 0),
-        (u32::MAX, u32::MAX),
-        (SIDE_MAX + 1, 1),
-        (32768, 32768),
-    ] {
+    let oversized = [(u32::MAX, u32::MAX), (SIDE_MAX + 1, 1), (32768, 32768)];
+    for (width, height) in [(0, 1), (1, 0)].into_iter().chain(oversized) {
         let mut builder = SceneBuilder::default();
         (builder.camera.width, builder.camera.height) = (width, height);
         let error = builder.build().unwrap_err();
@@ -72,15 +60,12 @@ fn chain(length: usize, leans_left: bool) -> Vec<Node> {
         spheres: 0,
         triangles: 0,
     };
-    let mut nodes: Vec<Node> = (0..total)
-        .map(|i| match (leans_left, i < length) {
-            (true, true) => node(total - 1 - i),
-            (false, _) if i + 1 < total && i % 2 == 0 => node(i + 2),
-            _ => node(0),
-        })
-        .collect();
-    nodes[total - 1].right = 0;
-    nodes
+    let right = |i: usize| match leans_left {
+        true if i < length => total - 1 - i,
+        false if i + 1 < total && i.is_multiple_of(2) => i + 2,
+        _ => 0,
+    };
+    (0..total).map(right).map(node).collect()
 }
 
 #[test]
