@@ -1,45 +1,35 @@
-//! Direct I/O (`O_DIRECT`) baselines for sequential reads and writes, and page cache eviction.
+//! Direct I/O (`O_DIRECT`) baselines for sequential reads and writes, page cache eviction, and
+//! access to a page server's data directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Write as _};
-use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 use plurix_apps::bank::SplitMix64;
+use plurix_store::{Options, RealDisk, Store, boot_id};
+use plurix_wire::{ClusterId, Durability};
 use rustix::fs::{Advice, OFlags, fadvise};
 
+/// Description of the baseline that [`time_direct_write`] measures.
+pub(crate) const DIRECT_WRITE: &str = "O_DIRECT writes of 1 MiB + fdatasync, same size";
 /// Size of one read or write call.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Alignment of buffer addresses and lengths that `O_DIRECT` requires.
 const ALIGNMENT: usize = 4096;
 
-/// A buffer of [`CHUNK_BYTES`] that is aligned for direct I/O.
-struct AlignedBuffer {
-    memory: Vec<u8>,
-    aligned: Range<usize>,
-}
-
-impl AlignedBuffer {
-    /// Creates a buffer of pseudo-random bytes, which a disk cannot compress.
-    fn new() -> Self {
-        let mut memory = vec![0; CHUNK_BYTES + ALIGNMENT];
-        let mut random = SplitMix64::new(3);
-        memory
-            .chunks_exact_mut(8)
-            .for_each(|word| word.copy_from_slice(&random.next_u64().to_le_bytes()));
-        let begin = memory.as_ptr().align_offset(ALIGNMENT);
-        Self {
-            memory,
-            aligned: begin..begin + CHUNK_BYTES,
-        }
+/// Returns [`CHUNK_BYTES`] of `memory` that are aligned for direct I/O. They are pseudo-random, so
+/// that a disk cannot compress them.
+fn aligned_buffer(memory: &mut Vec<u8>) -> &mut [u8] {
+    let mut random = SplitMix64::new(3);
+    *memory = vec![0; CHUNK_BYTES + ALIGNMENT];
+    for word in memory.chunks_exact_mut(8) {
+        word.copy_from_slice(&random.next_u64().to_le_bytes());
     }
-
-    fn bytes(&mut self) -> &mut [u8] {
-        &mut self.memory[self.aligned.clone()]
-    }
+    let begin = memory.as_ptr().align_offset(ALIGNMENT);
+    &mut memory[begin..begin + CHUNK_BYTES]
 }
 
 fn open_direct(options: &mut OpenOptions, path: &Path) -> Result<File> {
@@ -53,13 +43,14 @@ fn open_direct(options: &mut OpenOptions, path: &Path) -> Result<File> {
 /// multiple of [`ALIGNMENT`].
 pub(crate) fn time_direct_write(directory: &Path, bytes: u64) -> Result<f64> {
     let path = &directory.join("raw");
-    let mut buffer = AlignedBuffer::new();
+    let mut memory = Vec::new();
+    let buffer = aligned_buffer(&mut memory);
     let started = Instant::now();
     let mut file = open_direct(OpenOptions::new().write(true).create_new(true), path)?;
     let mut remaining = bytes as usize;
     while remaining > 0 {
         let len = remaining.min(CHUNK_BYTES);
-        file.write_all(&buffer.bytes()[..len])?;
+        file.write_all(&buffer[..len])?;
         remaining -= len;
     }
     file.sync_data()?;
@@ -68,17 +59,25 @@ pub(crate) fn time_direct_write(directory: &Path, bytes: u64) -> Result<f64> {
     Ok(elapsed.as_secs_f64())
 }
 
-/// Reads a file with direct I/O and returns its length.
-pub(crate) fn read_direct(path: &Path) -> Result<u64> {
-    let mut buffer = AlignedBuffer::new();
-    let mut file = open_direct(OpenOptions::new().read(true), path)?;
+/// Reads the files at `paths` with direct I/O and returns their total length.
+pub(crate) fn read_direct(paths: &[PathBuf]) -> Result<u64> {
     let mut bytes = 0;
-    loop {
-        match file.read(buffer.bytes())? {
-            0 => return Ok(bytes),
-            read => bytes += read as u64,
+    for path in paths {
+        let mut memory = Vec::new();
+        let buffer = aligned_buffer(&mut memory);
+        let mut file = open_direct(OpenOptions::new().read(true), path)?;
+        while let read @ 1.. = file.read(buffer)? {
+            bytes += read as u64;
         }
     }
+    Ok(bytes)
+}
+
+/// Opens the store at `path`, and creates it if necessary.
+pub(crate) fn open_store(path: &Path, bytes: u64, mode: Durability) -> Result<Store<RealDisk>> {
+    let mut options = Options::new(bytes, ClusterId([1; 16]), boot_id()?);
+    options.durability = mode;
+    Ok(Store::create_or_open(RealDisk::new(path), options)?)
 }
 
 /// Lists the files in `directory`, recursively.
@@ -95,10 +94,12 @@ pub(crate) fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Evicts the file at `path` from the kernel's page cache.
-pub(crate) fn drop_from_page_cache(path: &Path) -> Result<()> {
-    let file = File::open(path)?;
-    // The kernel only evicts clean pages.
-    file.sync_all()?;
-    fadvise(&file, 0, None, Advice::DontNeed).context("cannot evict a file from the page cache")
+/// Evicts the files at `paths` from the kernel's page cache.
+pub(crate) fn drop_from_page_cache(paths: &[PathBuf]) -> Result<()> {
+    paths.iter().try_for_each(|path| {
+        let file = File::open(path)?;
+        // The kernel only evicts clean pages.
+        file.sync_all()?;
+        fadvise(&file, 0, None, Advice::DontNeed).context("cannot evict a file from the page cache")
+    })
 }

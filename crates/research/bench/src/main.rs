@@ -155,11 +155,9 @@ impl MeasureArgs {
 }
 
 fn print_summary(measurements: &[Measurement]) {
-    let missed: Vec<&str> = measurements
-        .iter()
-        .filter(|measurement| measurement.target_met == Some(false))
-        .map(|measurement| measurement.name.as_str())
-        .collect();
+    let is_missed = |it: &&Measurement| it.target_met == Some(false);
+    let missed = measurements.iter().filter(is_missed);
+    let missed: Vec<&str> = missed.map(|it| it.name.as_str()).collect();
     if missed.is_empty() {
         println!("all measured targets were met");
     } else {

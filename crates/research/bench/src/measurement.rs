@@ -33,8 +33,11 @@ impl Percentiles {
     }
 }
 
+/// One `(value, baseline)` pair per round.
+pub(crate) type Rounds = Vec<(f64, f64)>;
+
 /// Pairs each round's value with the baseline of the same round.
-pub(crate) fn pair_rounds(values: &[f64], baselines: &[f64]) -> Vec<(f64, f64)> {
+pub(crate) fn pair_rounds(values: &[f64], baselines: &[f64]) -> Rounds {
     std::iter::zip(values.to_vec(), baselines.to_vec()).collect()
 }
 
@@ -128,6 +131,7 @@ pub(crate) struct Measurement {
     /// 95% confidence interval for the median ratio.
     pub(crate) ratio_interval: Option<ConfidenceInterval>,
     pub(crate) target: Target,
+    /// Whether the median meets the target. `None` without a target, or if its baseline is missing.
     pub(crate) target_met: Option<bool>,
     pub(crate) notes: Vec<String>,
 }
@@ -180,8 +184,16 @@ impl Measurement {
 
     /// Sets the target and evaluates it.
     pub(crate) fn target(mut self, target: Target) -> Self {
+        let ratio = self.ratio.map(|ratio| ratio.median);
         self.target = target;
-        self.target_met = self.meets_target();
+        self.target_met = match target {
+            Target::ValueAtMost(max) => Some(self.value.median <= max),
+            Target::ValueAtLeast(min) => Some(self.value.median >= min),
+            Target::RatioAtMost(max) => ratio.map(|ratio| ratio <= max),
+            Target::RatioAtLeast(min) => ratio.map(|ratio| ratio >= min),
+            Target::ExcessAtMost(max) => self.excess.map(|excess| excess.median <= max),
+            Target::None => None,
+        };
         self
     }
 
@@ -189,20 +201,6 @@ impl Measurement {
     pub(crate) fn note(mut self, note: impl Into<String>) -> Self {
         self.notes.push(note.into());
         self
-    }
-
-    /// Returns whether the median meets the target, or `None` if there is no target or if the
-    /// target needs a baseline that is missing.
-    pub(crate) fn meets_target(&self) -> Option<bool> {
-        let ratio = self.ratio.map(|ratio| ratio.median);
-        match self.target {
-            Target::ValueAtMost(max) => Some(self.value.median <= max),
-            Target::ValueAtLeast(min) => Some(self.value.median >= min),
-            Target::RatioAtMost(max) => ratio.map(|ratio| ratio <= max),
-            Target::RatioAtLeast(min) => ratio.map(|ratio| ratio >= min),
-            Target::ExcessAtMost(max) => self.excess.map(|excess| excess.median <= max),
-            Target::None => None,
-        }
     }
 
     /// Formats the measurement as a row for the table that [`MARKDOWN_HEADER`] starts.
@@ -216,7 +214,7 @@ impl Measurement {
             format!("{value} {} ({})", self.unit, baseline.description)
         });
         let ratio = self.ratio.as_ref().map_or_else(String::new, format_range);
-        let target = match self.meets_target() {
+        let target = match self.target_met {
             Some(true) => self.target_text(),
             Some(false) => format!("{} (**missed**)", self.target_text()),
             None => String::new(),
@@ -227,14 +225,13 @@ impl Measurement {
     }
 
     fn target_text(&self) -> String {
+        let unit = self.unit;
         match self.target {
-            Target::ValueAtMost(max) => format!("≤ {} {}", format_number(max), self.unit),
-            Target::ValueAtLeast(min) => format!("≥ {} {}", format_number(min), self.unit),
+            Target::ValueAtMost(max) => format!("≤ {} {unit}", format_number(max)),
+            Target::ValueAtLeast(min) => format!("≥ {} {unit}", format_number(min)),
             Target::RatioAtMost(max) => format!("≤ {max} × baseline"),
             Target::RatioAtLeast(min) => format!("≥ {min} × baseline"),
-            Target::ExcessAtMost(max) => {
-                format!("≤ baseline + {} {}", format_number(max), self.unit)
-            }
+            Target::ExcessAtMost(max) => format!("≤ baseline + {} {unit}", format_number(max)),
             Target::None => "none".to_owned(),
         }
     }
@@ -242,7 +239,7 @@ impl Measurement {
 
 impl fmt::Display for Measurement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mark = match self.meets_target() {
+        let mark = match self.target_met {
             Some(true) => "met",
             Some(false) => "NOT MET",
             None => "-",
@@ -312,14 +309,14 @@ mod tests {
             .target(Target::RatioAtMost(1.5));
         let ratio = measurement.ratio.unwrap();
         assert_eq!((ratio.p10, ratio.p90), (1.5, 1.5));
-        assert_eq!(measurement.meets_target(), Some(true));
+        assert_eq!(measurement.target_met, Some(true));
     }
 
     #[test]
     fn ratio_target_without_baseline_is_undecided() {
         let measurement =
             Measurement::new("n", "w", "1/s", vec![1.0]).target(Target::RatioAtLeast(3.0));
-        assert_eq!(measurement.meets_target(), None);
+        assert_eq!(measurement.target_met, None);
     }
 
     #[test]
@@ -328,7 +325,7 @@ mod tests {
         let measurement = Measurement::with_baseline("n", "w", "ms", "f", &rounds)
             .target(Target::ExcessAtMost(1.0));
         assert_eq!(measurement.excess.map(|excess| excess.median), Some(1.0));
-        assert_eq!(measurement.meets_target(), Some(true));
+        assert_eq!(measurement.target_met, Some(true));
     }
 
     #[test]

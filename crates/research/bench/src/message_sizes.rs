@@ -8,10 +8,13 @@ use plurix_wire::message::{
     StreamItem, ToLeader, ToStation,
 };
 use plurix_wire::{
-    CacheLineMask, CommitNumber, CommitSequence, Generation, Incarnation, PAGE_BYTES, PageNumber,
+    CacheLineMask, CommitNumber, CommitSequence, Generation, Incarnation, PAGE_BYTES,
     StreamSequence, Term, WriteSetBuilder,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::benchmarks::commit::{CACHE_LINE, PAGES};
+use crate::benchmarks::heap_layout::page_number;
 
 /// The commit number and sequence number in the sample messages. The value affects the message
 /// sizes, because integers have a variable-length encoding.
@@ -24,14 +27,13 @@ pub(crate) struct MessageSizes {
     pub(crate) reply: usize,
 }
 
-/// Returns the sizes for a commit that reads one cache line and changes 8 bytes of another.
-pub(crate) fn commit(read: (PageNumber, u32), written: (PageNumber, u32)) -> Result<MessageSizes> {
+/// Returns the sizes for a commit of the `commit` benchmark, which reads one cache line and changes
+/// 8 bytes of another.
+pub(crate) fn commit() -> Result<MessageSizes> {
+    let (read, written) = (page_number(0), page_number(PAGES));
     let mut builder = WriteSetBuilder::new();
-    builder.push(written.0, written.1 as usize * 64, &[0xab; 8]);
-    let lines = |(page, line): (PageNumber, u32)| PageCacheLines {
-        page,
-        cache_lines: CacheLineMask(1 << line),
-    };
+    builder.push(written, CACHE_LINE as usize * 64, &[0xab; 8]);
+    let lines = |page| PageCacheLines::new(page, CacheLineMask(1 << CACHE_LINE));
     let request = Request::Commit(Commit {
         sent: None,
         sequence: CommitSequence(TYPICAL_SEQUENCE),
@@ -50,7 +52,8 @@ pub(crate) fn commit(read: (PageNumber, u32), written: (PageNumber, u32)) -> Res
 }
 
 /// Returns the sizes for a fetch of one page.
-pub(crate) fn miss(page: PageNumber) -> Result<MessageSizes> {
+pub(crate) fn miss() -> Result<MessageSizes> {
+    let page = page_number(0);
     let range = PageRange::new(page, 1);
     let snapshot = CommitNumber(TYPICAL_SEQUENCE);
     let served = FetchedPage {

@@ -84,10 +84,8 @@ pub(crate) fn generate(options: &Options) -> Result<()> {
         if !append_rows(&mut rows, benchmark, &scale, limit_s)? {
             failed.push(name);
         }
-        let rows = rows
-            .lines()
-            .map(|row| row.replacen(" | ", &format!("{origin} | "), 1));
-        page = merge_rows(&page, benchmark, rows.collect());
+        let with_origin = |row: &str| row.replacen(" | ", &format!("{origin} | "), 1);
+        page = merge_rows(&page, benchmark, rows.lines().map(with_origin).collect());
         eprintln!("{name}: {:.0} s", started.elapsed().as_secs_f64());
         // Write after each benchmark, so that an interrupted run keeps its results.
         let written = fs::write(&options.out, &page);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::machine::allowed_cpu;
 use crate::measurement::Target;
 use crate::message_sizes::MessageSizes;
-use crate::roles::Role;
+use crate::roles::{PageServerRole, Role};
 use crate::server_events::{CheckpointEvent, ReadyEvent};
 
 /// A child process with a line-based protocol on stdin and stdout. It is killed on drop.
@@ -79,7 +79,6 @@ impl Process {
         })
     }
 
-    /// Returns the process id.
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
@@ -315,15 +314,14 @@ impl Server {
     /// Starts a page server that stores its heap in `directory`, which no other server may use.
     pub(crate) fn start(directory: &Path, config: impl Into<ServerConfig>) -> Result<Self> {
         let config: ServerConfig = config.into();
-        let role = Role::PageServer {
+        let transport = config.transport;
+        let role = Role::PageServer(PageServerRole {
             dir: directory.join("heap"),
-            listen: config
-                .transport
-                .listen_address(directory, "page-server.sock"),
+            listen: transport.listen_address(directory, "page-server.sock"),
             config,
             peers: Vec::new(),
             address: None,
-        };
+        });
         let mut process = Process::spawn_role(&role, config.affinity)?;
         let ready: ReadyEvent = process.read_event()?;
         // Given a loopback address, stations prefer the server's Unix socket. `0.0.0.0` reaches the

@@ -2,7 +2,6 @@
 //! optimistic increments.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -11,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use plurix::net::Address;
 
+use crate::link_emulator::free_address;
 use crate::page::SKIPPED;
 
 /// Maximum time for the server to start listening.
@@ -31,9 +31,7 @@ impl Server {
 
     /// Starts a primary and a replica. Returns `None` if Redis is not installed.
     pub(crate) fn start_replicated(directory: &Path) -> Result<Option<[Self; 2]>> {
-        // Let the kernel choose a port that is currently free.
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        let port = port.to_string();
+        let port = free_address()?.port().to_string();
         let primary = Self::start_with(directory, "redis-1.sock", &["--port", &port])?;
         let Some(primary) = primary else {
             return Ok(None);
@@ -183,23 +181,19 @@ impl Client {
         Ok(match kind {
             "+" | ":" => Reply::Simple(rest.to_owned()),
             "-" => bail!("Redis: {rest}"),
-            "$" => Reply::Bulk(match usize::try_from(length()?) {
-                Err(_) => None,
-                Ok(bytes) => {
-                    // The payload is followed by CRLF.
-                    let mut bulk = vec![0; bytes + 2];
-                    self.stream.read_exact(&mut bulk)?;
-                    bulk.truncate(bytes);
-                    Some(bulk)
-                }
-            }),
-            "*" => Reply::Array(match usize::try_from(length()?) {
-                Err(_) => None,
-                Ok(count) => {
-                    let items = (0..count).map(|_| self.read_reply());
-                    Some(items.collect::<Result<_>>()?)
-                }
-            }),
+            "$" if length()? < 0 => Reply::Bulk(None),
+            "$" => {
+                // The payload is followed by CRLF.
+                let mut bulk = vec![0; length()? as usize + 2];
+                self.stream.read_exact(&mut bulk)?;
+                bulk.truncate(bulk.len() - 2);
+                Reply::Bulk(Some(bulk))
+            }
+            "*" if length()? < 0 => Reply::Array(None),
+            "*" => {
+                let items = (0..length()?).map(|_| self.read_reply());
+                Reply::Array(Some(items.collect::<Result<_>>()?))
+            }
             _ => bail!("malformed Redis reply '{line}'"),
         })
     }

@@ -3,13 +3,12 @@
 use std::io::{BufRead, Write};
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use plurix::{
     CheckpointOptions, Compression, Durability, Options, PageServer, ServerOptions, Station,
-    StopHandle, Transaction,
+    Transaction,
 };
 use plurix_apps::bank::SplitMix64;
 use plurix_wire::PAGE_BYTES;
@@ -33,15 +32,7 @@ pub(crate) const NEVER: Duration = Duration::from_secs(24 * 3600);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Role {
     /// A page server. Prints its address, and then each completed checkpoint.
-    PageServer {
-        dir: PathBuf,
-        listen: String,
-        config: ServerConfig,
-        /// Addresses of all page servers in a replicated cluster. Empty for a standalone server.
-        peers: Vec<String>,
-        /// The address at which the other page servers reach this one.
-        address: Option<String>,
-    },
+    PageServer(PageServerRole),
     /// An echo server for fixed-size messages. Prints its address.
     Echo {
         listen: String,
@@ -67,6 +58,17 @@ pub(crate) enum Role {
     CheckpointStation(team_checkpoint::CheckpointStation),
     /// A process that only prints its start time.
     Noop,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PageServerRole {
+    pub(crate) dir: PathBuf,
+    pub(crate) listen: String,
+    pub(crate) config: ServerConfig,
+    /// Addresses of all page servers in a replicated cluster. Empty for a standalone server.
+    pub(crate) peers: Vec<String>,
+    /// The address at which the other page servers reach this one.
+    pub(crate) address: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -114,13 +116,7 @@ impl Role {
         // Do not outlive the benchmark process, even if it crashes.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         match self {
-            Self::PageServer {
-                dir,
-                listen,
-                config,
-                peers,
-                address,
-            } => serve(dir, &listen, config, &peers, address.as_deref()),
+            Self::PageServer(role) => serve(role),
             Self::Echo {
                 listen,
                 sizes,
@@ -142,19 +138,13 @@ impl Role {
 }
 
 /// Runs a page server until stdin is closed.
-fn serve(
-    dir: PathBuf,
-    listen: &str,
-    config: ServerConfig,
-    peers: &[String],
-    address: Option<&str>,
-) -> Result<()> {
-    let started_at_ns = monotonic_ns();
-    let mut options = ServerOptions::new(dir, listen.parse()?);
-    for peer in peers {
+fn serve(role: PageServerRole) -> Result<()> {
+    let (started_at_ns, config) = (monotonic_ns(), role.config);
+    let mut options = ServerOptions::new(role.dir, role.listen.parse()?);
+    for peer in role.peers {
         options.servers.push(peer.parse()?);
     }
-    options.address = address.map(str::parse).transpose()?;
+    options.address = role.address.as_deref().map(str::parse).transpose()?;
     // Benchmarks pause servers and stations, which must not count as a failure.
     options.failure_timeout = config.failure_timeout.unwrap_or(DEFAULT_FAILURE_TIMEOUT);
     options.checkpoint = config.checkpoints.map(|checkpoints| {
@@ -183,16 +173,13 @@ fn serve(
             std::process::exit(1);
         }
     });
-    stop_on_stdin_eof(server.stop_handle());
-    Ok(server.run()?)
-}
-
-/// Shuts the server down cleanly when the parent process closes stdin.
-fn stop_on_stdin_eof(stop: Arc<StopHandle>) {
+    let stop = server.stop_handle();
+    // Shut the server down cleanly when the parent process closes stdin.
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         stop.stop();
     });
+    Ok(server.run()?)
 }
 
 impl CounterClient {

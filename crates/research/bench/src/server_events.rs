@@ -41,8 +41,6 @@ impl ReadyEvent {
 /// Reports that a checkpoint is durable.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct CheckpointEvent {
-    /// The commit number that the checkpoint reflects.
-    pub(crate) position: u64,
     pub(crate) started_at_ns: u64,
     pub(crate) completed_at_ns: u64,
     /// Total number of pages in the heap.
@@ -67,7 +65,6 @@ impl From<&Checkpoint> for CheckpointEvent {
     fn from(checkpoint: &Checkpoint) -> Self {
         let now_ns = monotonic_ns();
         Self {
-            position: checkpoint.stamp.number.0,
             started_at_ns: now_ns - checkpoint.duration_us * 1000,
             completed_at_ns: now_ns,
             pages: checkpoint.pages,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use plurix_wire::PAGE_BYTES;
+use serde::{Deserialize, Serialize};
 
 use crate::measurement::percentile;
 
@@ -39,9 +40,7 @@ pub(crate) struct Plan {
 }
 
 /// Preset for round counts and problem sizes.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scale {
     /// Minimal sizes for a smoke test. The results are not meaningful.

@@ -7,7 +7,7 @@ use anyhow::Result;
 use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 
-use super::heap_layout::{page_of, word_at};
+use super::heap_layout::word_at;
 use crate::echo::EchoBaseline;
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target, format_median};
@@ -16,10 +16,10 @@ use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
 use crate::timing::Plan;
 
 /// Number of pages in each of the ranges that transactions read and write.
-const PAGES: u64 = 64;
+pub(crate) const PAGES: u64 = 64;
 /// Index of the cache line that transactions access in each page. The middle of the page gives an
 /// average message size, because the bit masks of higher cache lines take more bytes to encode.
-const CACHE_LINE: u64 = 32;
+pub(crate) const CACHE_LINE: u64 = 32;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut measurements = Vec::new();
@@ -33,14 +33,6 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         measurements.push(measure(plan, transport, WaitMode::Blocking, same_cpu)?);
     }
     Ok(measurements)
-}
-
-/// Returns the sizes of this benchmark's commit request and reply.
-pub(super) fn message_sizes() -> Result<MessageSizes> {
-    message_sizes::commit(
-        (page_of(word_at(0, 0)), CACHE_LINE as u32),
-        (page_of(word_at(PAGES, 0)), CACHE_LINE as u32),
-    )
 }
 
 /// Starts a page server and, as the baseline, a paused echo server with the same settings.
@@ -67,7 +59,7 @@ fn measure(
 ) -> Result<Measurement> {
     let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
-    let sizes = message_sizes()?;
+    let sizes = message_sizes::commit()?;
     let (server, mut baseline) =
         start_servers(directory.path(), transport, wait_mode, sizes, affinity)?;
     let mut options = transport.station_options();
@@ -87,10 +79,9 @@ fn measure(
         WaitMode::Spinning => Target::RatioAtMost(1.5),
         WaitMode::Blocking => Target::RatioAtMost(1.15),
     });
-    let (suffix, cpu_note) = if same_cpu {
-        ("-same-cpu", ", same CPU")
-    } else {
-        ("", "")
+    let (suffix, cpu_note) = match same_cpu {
+        true => ("-same-cpu", ", same CPU"),
+        false => ("", ""),
     };
     let name = format!("commit-{}-{}{suffix}", transport.name(), wait_mode.name());
     let (transport_name, wait_name) = (transport.description(), wait_mode.name());

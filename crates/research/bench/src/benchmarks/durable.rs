@@ -19,11 +19,12 @@ use anyhow::Result;
 use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 
+use super::heap_layout;
 use super::postgres::Postgres;
-use super::{commit, heap_layout};
 use crate::echo::EchoBaseline;
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target, format_median, pair_rounds};
+use crate::message_sizes;
 use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
 use crate::threads::on_each_station;
 use crate::timing::{Latencies, Plan};
@@ -32,10 +33,8 @@ const STATIONS: u64 = 16;
 const COUNTERS: u64 = 10_000;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    Ok(vec![
-        single_station_latency(plan)?,
-        concurrent_throughput(plan)?,
-    ])
+    let latency = single_station_latency(plan)?;
+    Ok(vec![latency, concurrent_throughput(plan)?])
 }
 
 fn single_station_latency(plan: &Plan) -> Result<Measurement> {
@@ -48,29 +47,26 @@ fn single_station_latency(plan: &Plan) -> Result<Measurement> {
         ..ServerConfig::default()
     };
     let server = Server::start(directory.path(), config)?;
-    let sizes = commit::message_sizes()?;
+    let sizes = message_sizes::commit()?;
     let wait_mode = WaitMode::Spinning;
     let mut echo = EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
     echo.process.pause()?;
     let mut station = server.join()?;
     heap_layout::read_all(&mut station, 0, COUNTERS)?;
     let mut random = SplitMix64::new(1);
-    let (mut rounds, mut breakdown) = (Vec::new(), (Vec::new(), Vec::new()));
+    let (mut rounds, mut syncs, mut round_trips) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..plan.rounds {
         let operation = || increment(&mut station, &mut random);
         let (measured, round_trip) = echo.measure_round(&server.process, plan, operation)?;
         let (sync_us, round_trip) = (raw_sync_us(directory.path(), plan)?, round_trip.p50());
         rounds.push((measured.p50(), sync_us + round_trip));
-        breakdown.0.push(sync_us);
-        breakdown.1.push(round_trip);
+        syncs.push(sync_us);
+        round_trips.push(round_trip);
     }
     let description = "durable commit, one station, shared memory, p50";
     let baseline = "4 KiB overwrite + fdatasync + raw round trip, Unix socket, both spinning";
-    let note = format!(
-        "baseline: disk {} µs, round trip {} µs",
-        format_median(breakdown.0),
-        format_median(breakdown.1),
-    );
+    let [sync_us, round_trip_us] = [syncs, round_trips].map(format_median);
+    let note = format!("baseline: disk {sync_us} µs, round trip {round_trip_us} µs");
     let measurement =
         Measurement::with_baseline("durable-latency", description, "µs", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtMost(1.2)).note(note))
@@ -101,10 +97,8 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
     }
     let name = "durable-throughput";
     let description = "durable commits, 16 stations in one process, shared memory";
-    let disk = format!(
-        "raw 4 KiB overwrite + fdatasync on this disk: {} µs p50",
-        format_median(syncs)
-    );
+    let sync_us = format_median(syncs);
+    let disk = format!("raw 4 KiB overwrite + fdatasync on this disk: {sync_us} µs p50");
     let measurement = if postgres.is_none() {
         Measurement::new(name, description, "commits/s", measured)
     } else {
@@ -143,12 +137,9 @@ fn increment(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<(
 
 /// Returns the median latency of a 4 KiB overwrite plus `fdatasync`, in microseconds.
 pub(super) fn raw_sync_us(directory: &Path, plan: &Plan) -> Result<f64> {
-    let path = directory.join("raw");
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(path)?;
+    let mut options = OpenOptions::new();
+    options.create(true).truncate(false).write(true);
+    let file = options.open(directory.join("raw"))?;
     file.write_all_at(&vec![1; 1 << 20], 0)?;
     file.sync_all()?;
     let latencies = Latencies::measure(plan.warm_up() / 4, plan.round_trips / 8, || {

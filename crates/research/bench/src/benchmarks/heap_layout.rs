@@ -19,9 +19,9 @@ pub(crate) fn dense_word(index: u64) -> Ptr<u64> {
     Ptr::at(BASE + index * 8)
 }
 
-/// Returns the absolute number of the page that contains `ptr`.
-pub(crate) fn page_of(ptr: Ptr<u64>) -> PageNumber {
-    PageNumber::containing(ptr.offset())
+/// Returns the absolute number of `page`, which counts from [`BASE`].
+pub(crate) fn page_number(page: u64) -> PageNumber {
+    PageNumber::containing(word_at(page, 0).offset())
 }
 
 /// Returns `pages` pages starting at `first` as a slice of words.

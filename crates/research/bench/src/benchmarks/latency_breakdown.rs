@@ -16,7 +16,7 @@ use plurix_store::{Options, RealDisk, Store, boot_id};
 use plurix_wire::message::{CommitRejection, ToLeader, ToStation};
 use plurix_wire::{ClusterId, PAGE_BYTES, PageNumber, WriteSetBuilder, frame};
 
-use super::heap_layout::{page_of, word_at};
+use super::heap_layout::{page_number, word_at};
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Percentiles, format_median};
 use crate::timing::{Plan, monotonic_ns};
@@ -62,7 +62,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut page = FIRST_MISS_PAGE;
     let miss = measure_stages("miss", "page miss", MISS_STAGES, plan, || {
         page += 1;
-        harness.miss(page_of(word_at(page - 1, 0)))
+        harness.miss(page_number(page - 1))
     })?;
     Ok(vec![commit, miss])
 }
@@ -147,7 +147,7 @@ impl Harness {
         };
         harness.exchange()?;
         for page in 0..2 * DATA_PAGES {
-            harness.install(page_of(word_at(page, 0)))?;
+            harness.install(page_number(page))?;
         }
         Ok(harness)
     }
@@ -168,7 +168,7 @@ impl Harness {
     fn write_page(&mut self, page: u64) -> Result<bool> {
         let mut builder = WriteSetBuilder::new();
         let bytes = [page as u8 | 1; PAGE_BYTES];
-        builder.push(page_of(word_at(FIRST_MISS_PAGE + page, 0)), 0, &bytes);
+        builder.push(page_number(FIRST_MISS_PAGE + page), 0, &bytes);
         self.station.begin(&mut self.pages).context("not joined")?;
         self.station.commit(Vec::new(), builder.finish());
         self.exchange()?;
@@ -227,10 +227,8 @@ impl Harness {
         let mut times = [monotonic_ns(); 8];
         self.station.begin(&mut self.pages).context("not joined")?;
         let result = self.station.miss(page, &self.pages);
-        ensure!(
-            result == Miss::Pending,
-            "expected a miss on page {page}, got {result:?}"
-        );
+        let is_miss = result == Miss::Pending;
+        ensure!(is_miss, "expected a miss on page {page}, got {result:?}");
         self.send_request(&mut times)?;
         self.encode_replies()?;
         times[5] = monotonic_ns();

@@ -8,10 +8,10 @@ use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 
 use super::commit::start_servers;
-use super::heap_layout::{fill, page_of, word_at};
+use super::heap_layout::{fill, word_at};
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target, format_median};
-use crate::message_sizes::{self, MessageSizes};
+use crate::message_sizes;
 use crate::process::{Affinity, Transport, WaitMode};
 use crate::timing::Plan;
 
@@ -25,15 +25,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// Returns the sizes of a page fetch request and its reply.
-pub(super) fn message_sizes() -> Result<MessageSizes> {
-    message_sizes::miss(page_of(word_at(0, 0)))
-}
-
 fn measure(plan: &Plan, transport: Transport, wait_mode: WaitMode) -> Result<Measurement> {
     let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
-    let (sizes, affinity) = (message_sizes()?, Affinity::Cpu(1));
+    let (sizes, affinity) = (message_sizes::miss()?, Affinity::Cpu(1));
     let (server, mut baseline) =
         start_servers(directory.path(), transport, wait_mode, sizes, affinity)?;
     let pages_per_round = (plan.warm_up() + plan.round_trips) as u64;
@@ -57,10 +52,8 @@ fn measure(plan: &Plan, transport: Transport, wait_mode: WaitMode) -> Result<Mea
         p99s.push(measured.p99());
     }
     let misses = station.statistics().misses;
-    ensure!(
-        misses >= page,
-        "only {misses} misses in {page} transactions"
-    );
+    let all_missed = misses >= page;
+    ensure!(all_missed, "only {misses} misses in {page} transactions");
     let name = format!("miss-{}-{}", transport.name(), wait_mode.name());
     let (transport_name, wait_name) = (transport.description(), wait_mode.name());
     let description =

@@ -4,7 +4,7 @@ mod access;
 mod bank_workload;
 mod checkpoint;
 mod collections;
-mod commit;
+pub(crate) mod commit;
 mod counters;
 mod durable;
 pub(crate) mod heap_layout;

@@ -10,7 +10,7 @@ use plurix::collections::{HeapBTreeMap, HeapQueue, HeapVec};
 use plurix::{Cluster, Station, Transaction};
 use plurix_apps::bank::SplitMix64;
 
-use crate::measurement::Measurement;
+use crate::measurement::{Measurement, Rounds};
 use crate::timing::{Plan, cpu_ns_per_op, try_cpu_ns_per_op};
 
 pub(super) const READS_PER_TX: u64 = 1000;
@@ -31,23 +31,13 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 }
 
 /// Builds the result for the rounds of [`measure_reads`].
-fn read_result(
-    name: &str,
-    description: &str,
-    baseline: &str,
-    rounds: &[(f64, f64)],
-) -> Measurement {
+fn read_result(name: &str, description: &str, baseline: &str, rounds: &Rounds) -> Measurement {
     let description = format!("{description}, {READS_PER_TX} per transaction");
     Measurement::with_baseline(name, description, "ns", baseline, rounds)
 }
 
 /// Builds the result for the rounds of [`measure_writes`].
-fn write_result(
-    name: &str,
-    description: &str,
-    baseline: &str,
-    rounds: &[(f64, f64)],
-) -> Measurement {
+fn write_result(name: &str, description: &str, baseline: &str, rounds: &Rounds) -> Measurement {
     let description = format!("{description}, {WRITES_PER_TX} per transaction");
     Measurement::with_baseline(name, description, "1000/s", baseline, rounds)
 }
@@ -64,7 +54,7 @@ pub(super) fn measure_reads(
     station: &mut Station,
     mut heap_op: impl FnMut(&Transaction<'_>, u64) -> plurix::Result<u64>,
     mut std_op: impl FnMut(u64) -> u64,
-) -> Result<Vec<(f64, f64)>> {
+) -> Result<Rounds> {
     let count = plan.operations / READS_PER_TX * READS_PER_TX;
     let mut rounds = Vec::new();
     for round in 0..plan.rounds as u64 {
@@ -96,14 +86,12 @@ pub(super) fn measure_writes(
     station: &mut Station,
     mut heap_op: impl FnMut(&mut Transaction<'_>, u64) -> plurix::Result<()>,
     mut std_op: impl FnMut(u64),
-) -> Result<Vec<(f64, f64)>> {
+) -> Result<Rounds> {
     let count = (plan.operations / 32).next_multiple_of(WRITES_PER_TX);
     let mut rounds = Vec::new();
     for round in 0..plan.rounds as u64 {
         let start = round * count;
-        let baseline = cpu_ns_per_op(count, || {
-            (start..start + count).for_each(&mut std_op);
-        });
+        let baseline = cpu_ns_per_op(count, || (start..start + count).for_each(&mut std_op));
         let started = Instant::now();
         for first in (start..start + count).step_by(WRITES_PER_TX as usize) {
             station.transaction(|tx| {

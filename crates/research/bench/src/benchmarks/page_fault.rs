@@ -121,9 +121,7 @@ fn measure(plan: &Plan, view: View) -> Result<Vec<Measurement>> {
 fn trap_us(plan: &Plan) -> Result<f64> {
     let mut baseline = TrapBaseline::new()?;
     let count = plan.round_trips as u64;
-    let nanoseconds = cpu_ns_per_op(count, || {
-        (0..count).for_each(|_| baseline.trap());
-    });
+    let nanoseconds = cpu_ns_per_op(count, || (0..count).for_each(|_| baseline.trap()));
     Ok(nanoseconds / 1e3)
 }
 

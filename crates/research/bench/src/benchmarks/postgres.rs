@@ -57,11 +57,9 @@ impl Postgres {
         fs::write(path.join("script"), SCRIPT)?;
         let data = server.data_dir();
         server.run_tool("initdb", &format!("-D {data} -A trust --no-sync"), &[])?;
-        let options = format!(
-            "-k {} -c listen_addresses= -c synchronous_commit=on -c fsync=on",
-            path.display()
-        );
-        let start = format!("-D {data} -w -l {}/log start -o", path.display());
+        let dir = path.display();
+        let options = format!("-k {dir} -c listen_addresses= -c synchronous_commit=on -c fsync=on");
+        let start = format!("-D {data} -w -l {dir}/log start -o");
         server.run_tool("pg_ctl", &start, &[&options])?;
         server.create_table()?;
         Ok(Some(server))
@@ -79,11 +77,9 @@ impl Postgres {
         );
         let output = self.run_tool("pgbench", &run, &[])?;
         let text = String::from_utf8_lossy(&output.stdout);
-        let rate = text
-            .lines()
-            .find_map(|line| line.strip_prefix("tps = "))
-            .and_then(|rest| rest.split_whitespace().next())
-            .with_context(|| format!("no rate in the pgbench output: {text}"))?;
+        let line = text.lines().find_map(|line| line.strip_prefix("tps = "));
+        let rate = line.and_then(|rest| rest.split_whitespace().next());
+        let rate = rate.with_context(|| format!("no rate in the pgbench output: {text}"))?;
         Ok(rate.parse()?)
     }
 
@@ -152,10 +148,8 @@ fn find_bin_dir() -> Option<PathBuf> {
         let tools = ["initdb", "pg_ctl", "pgbench"];
         tools.iter().all(|name| bin.join(name).exists())
     };
-    let installed = versions.map(|version| version.path().join("bin"));
-    installed
-        .filter(has_tools)
-        .max_by_key(|bin| version_of(bin).unwrap_or(0))
+    let installed = versions.map(|it| it.path().join("bin")).filter(has_tools);
+    installed.max_by_key(|bin| version_of(bin).unwrap_or(0))
 }
 
 fn version_of(bin: &Path) -> Option<u32> {

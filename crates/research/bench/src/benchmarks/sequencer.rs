@@ -134,9 +134,8 @@ impl Sequencer {
 
     /// Handles one chunk of commits and returns the CPU time, excluding message construction.
     fn run_chunk(&mut self) -> Result<Duration> {
-        let mut batches: Vec<Vec<ToLeader>> = (0..COMMITS_PER_CHUNK)
-            .map(|index| self.build_commits(index))
-            .collect();
+        let chunk = 0..COMMITS_PER_CHUNK;
+        let mut batches: Vec<_> = chunk.map(|index| self.build_commits(index)).collect();
         let before = self.leader.last_commit().0;
         let appended = self.appended;
         let started = CpuTimer::start();
@@ -163,22 +162,21 @@ impl Sequencer {
         let mut snapshot = self.leader.last_commit();
         snapshot.0 += index * STATIONS;
         self.sequence = self.sequence.next();
-        (0..STATIONS)
-            .map(|station| {
-                let (reads, writes) = transaction(&mut self.random, station);
-                let commit = Commit {
-                    sent: None,
-                    sequence: self.sequence,
-                    acknowledged: CommitSequence(self.sequence.0 - 1),
-                    snapshot,
-                    follows: None,
-                    dirty: Vec::new(),
-                    reads,
-                    writes,
-                };
-                self.message(station, Request::Commit(commit))
-            })
-            .collect()
+        let build = |station| {
+            let (reads, writes) = transaction(&mut self.random, station);
+            let commit = Commit {
+                sent: None,
+                sequence: self.sequence,
+                acknowledged: CommitSequence(self.sequence.0 - 1),
+                snapshot,
+                follows: None,
+                dirty: Vec::new(),
+                reads,
+                writes,
+            };
+            self.message(station, Request::Commit(commit))
+        };
+        (0..STATIONS).map(build).collect()
     }
 
     fn drain(&mut self) {
@@ -209,21 +207,16 @@ impl Sequencer {
 fn transaction(random: &mut SplitMix64, station: u64) -> (Vec<PageCacheLines>, WriteSet) {
     let first = random.next_below(PAGES_PER_STATION / 4);
     let mut builder = WriteSetBuilder::new();
-    let reads = (0..4)
-        .map(|index| {
-            let page = station * PAGES_PER_STATION + first + index * PAGES_PER_STATION / 4;
-            let page = PageNumber(page as u32);
-            let line = random.next_below(CACHE_LINES);
-            if index % 2 == 1 {
-                builder.push(page, line as usize * 64, &random.next_u64().to_le_bytes());
-            }
-            PageCacheLines {
-                page,
-                cache_lines: CacheLineMask(1 << line),
-            }
-        })
-        .collect();
-    (reads, builder.finish())
+    let read = |index| {
+        let page = station * PAGES_PER_STATION + first + index * PAGES_PER_STATION / 4;
+        let page = PageNumber(page as u32);
+        let line = random.next_below(CACHE_LINES);
+        if index % 2 == 1 {
+            builder.push(page, line as usize * 64, &random.next_u64().to_le_bytes());
+        }
+        PageCacheLines::new(page, CacheLineMask(1 << line))
+    };
+    ((0..4).map(read).collect(), builder.finish())
 }
 
 /// Baseline with the minimum work of a sequencer: it checks and updates the last writer of each

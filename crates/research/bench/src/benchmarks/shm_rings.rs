@@ -7,16 +7,15 @@ use std::thread;
 use anyhow::{Context, Result};
 use plurix_sys::{Error, Rings};
 
-use super::{commit, miss};
 use crate::machine::{self, PinGuard};
 use crate::measurement::{Measurement, format_median};
-use crate::message_sizes::MessageSizes;
+use crate::message_sizes::{self, MessageSizes};
 use crate::timing::{Latencies, Plan};
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(vec![
-        measure(plan, "rings-commit", commit::message_sizes()?)?,
-        measure(plan, "rings-miss", miss::message_sizes()?)?,
+        measure(plan, "rings-commit", message_sizes::commit()?)?,
+        measure(plan, "rings-miss", message_sizes::miss()?)?,
     ])
 }
 

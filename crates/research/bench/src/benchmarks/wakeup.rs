@@ -18,8 +18,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let transports = [Transport::Shared, Transport::Unix];
-    let measurements = transports.map(|transport| measure(plan, transport));
-    measurements.into_iter().collect()
+    transports.map(|it| measure(plan, it)).into_iter().collect()
 }
 
 fn measure(plan: &Plan, transport: Transport) -> Result<Measurement> {
@@ -29,11 +28,9 @@ fn measure(plan: &Plan, transport: Transport) -> Result<Measurement> {
     let (mut first, mut second) = (join()?, join()?);
     let mut rounds = Vec::new();
     let (ping, pong) = (word_at(0, 0), word_at(1, 0));
-    let mut number = 0;
-    for _ in 0..plan.rounds {
-        let from = number + 1;
-        number += plan.round_trips as u64;
-        let to = number;
+    let count = plan.round_trips as u64;
+    for round in 0..plan.rounds as u64 {
+        let (from, to) = (round * count + 1, (round + 1) * count);
         let elapsed = std::thread::scope(|scope| {
             let responder = scope.spawn(|| {
                 (from..=to).try_for_each(|number| {

@@ -10,15 +10,16 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use plurix_apps::bank::SplitMix64;
 use plurix_protocol::leader::{Leader, Settings};
-use plurix_store::{Options, RealDisk, Store, boot_id};
+use plurix_store::{RealDisk, Store};
 use plurix_wire::message::Member;
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
-    ClusterId, CommitId, CommitSequence, Durability, Incarnation, PAGE_BYTES, PageNumber,
-    StationId, Term, WriteSet, WriteSetBuilder,
+    CommitId, CommitSequence, Durability, Incarnation, PAGE_BYTES, PageNumber, StationId, Term,
+    WriteSet, WriteSetBuilder,
 };
 
 use super::durable::raw_sync_us;
+use crate::disk::open_store;
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target};
 use crate::timing::{CpuTimer, Latencies, Plan};
@@ -72,14 +73,6 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     ])
 }
 
-fn open(path: &Path, durability: Durability) -> Result<Store<RealDisk>> {
-    let options = Options {
-        durability,
-        ..Options::new(HEAP_BYTES, ClusterId([1; 16]), boot_id()?)
-    };
-    Ok(Store::create_or_open(RealDisk::new(path), options)?)
-}
-
 /// Appends the commits of one station to a new WAL.
 struct Writer {
     store: Store<RealDisk>,
@@ -90,7 +83,7 @@ struct Writer {
 
 impl Writer {
     fn new(path: &Path, durability: Durability) -> Result<Self> {
-        let mut store = open(path, durability)?;
+        let mut store = open_store(path, HEAP_BYTES, durability)?;
         store.replay(|_| Ok::<_, Infallible>(()))?;
         let term = store.next_term();
         store.append(&Record::term_start(term, store.last()))?;
@@ -156,15 +149,14 @@ fn measure_syncs(directory: &Path, plan: &Plan) -> Result<Vec<(f64, f64)>> {
 fn write_sets() -> Vec<WriteSet> {
     let mut random = SplitMix64::new(11);
     let mut builder = WriteSetBuilder::new();
-    (0..DISTINCT_COMMITS)
-        .map(|_| {
-            let page = PageNumber(random.next_below(PAGES) as u32);
-            let at = random.next_below(PAGE_BYTES as u64 / 16) as usize * 8;
-            builder.push(page, at, &random.next_u64().to_le_bytes());
-            builder.push(page, at + PAGE_BYTES / 2, &random.next_u64().to_le_bytes());
-            builder.finish()
-        })
-        .collect()
+    let write_set = |_| {
+        let page = PageNumber(random.next_below(PAGES) as u32);
+        let at = random.next_below(PAGE_BYTES as u64 / 16) as usize * 8;
+        builder.push(page, at, &random.next_u64().to_le_bytes());
+        builder.push(page, at + PAGE_BYTES / 2, &random.next_u64().to_le_bytes());
+        builder.finish()
+    };
+    (0..DISTINCT_COMMITS).map(write_set).collect()
 }
 
 /// Returns the rate at which the WAL files can be read and checksummed, in bytes per second.
@@ -181,7 +173,7 @@ fn checksum_rate(path: &Path) -> Result<f64> {
 
 fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
     let mut heap = vec![1u8; HEAP_BYTES as usize];
-    let mut store = open(path, Durability::Memory)?;
+    let mut store = open_store(path, HEAP_BYTES, Durability::Memory)?;
     let started = CpuTimer::start();
     let recovered = store.replay(|record| {
         let Body::Commit { writes, .. } = &record.body else {
@@ -200,23 +192,19 @@ fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
     })?;
     let elapsed = started.elapsed();
     black_box(&heap);
-    ensure!(
-        recovered.last.number.0 == count,
-        "replay ended before the last commit"
-    );
+    let is_complete = recovered.last.number.0 == count;
+    ensure!(is_complete, "replay ended before the last commit");
     Ok(elapsed)
 }
 
 fn replay_into_leader(path: &Path, count: u64) -> Result<Duration> {
     let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
-    let mut store = open(path, Durability::Memory)?;
+    let mut store = open_store(path, HEAP_BYTES, Durability::Memory)?;
     let started = CpuTimer::start();
     store.replay(|record| leader.replay(record))?;
     let elapsed = started.elapsed();
-    ensure!(
-        leader.last_commit().0 == count,
-        "replay ended before the last commit"
-    );
+    let is_complete = leader.last_commit().0 == count;
+    ensure!(is_complete, "replay ended before the last commit");
     ensure!(leader.term() >= Term(1), "replay did not restore the term");
     Ok(elapsed)
 }

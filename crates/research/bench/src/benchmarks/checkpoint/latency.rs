@@ -111,10 +111,8 @@ impl WindowStats {
         // Samples are sorted by time and do not overlap.
         let first = samples.partition_point(|sample| sample.ended_at_ns < from);
         let end = samples.partition_point(|sample| sample.ended_at_ns - sample.latency_ns < to);
-        let mut latencies: Vec<f64> = samples[first..end]
-            .iter()
-            .map(|sample| sample.latency_ns as f64 / 1e3)
-            .collect();
+        let micros = |sample: &Sample| sample.latency_ns as f64 / 1e3;
+        let mut latencies: Vec<f64> = samples[first..end].iter().map(micros).collect();
         latencies.sort_by(f64::total_cmp);
         let max_us = *latencies.last().context("no transfer in the time window")?;
         Ok(Self {

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Result;
 use plurix_wire::CheckpointStrategy;
 
-use crate::measurement::{Measurement, Target};
+use crate::measurement::{Measurement, Rounds, Target};
 use crate::plurix_cli;
 use crate::timing::Plan;
 
@@ -40,9 +40,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let program = plurix_cli::find_executable()?;
     let mut measurements = Vec::new();
     for workload in WORKLOADS {
-        let strategies = STRATEGIES.map(|(strategy, _)| strategy);
-        let measure = |strategy| run_seconds(&program, &workload, strategy);
-        let rounds = plurix_cli::compare_strategies(plan.program_pairs, strategies, measure)?;
+        let rounds = compare_strategies(plan, &program, &workload)?;
         for ((strategy, target), rounds) in STRATEGIES.into_iter().zip(rounds) {
             let name = format!("checkpoint-overhead-{}-{strategy}", workload.name);
             let program = workload.description;
@@ -53,6 +51,22 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         }
     }
     Ok(measurements)
+}
+
+/// Times `workload` with each of the [`STRATEGIES`] and without checkpoints, rotating the order to
+/// avoid bias. Returns `(with, without)` pairs for each strategy.
+fn compare_strategies(plan: &Plan, program: &Path, workload: &Workload) -> Result<[Rounds; 2]> {
+    let [one, other] = STRATEGIES.map(|(strategy, _)| Some(strategy));
+    let mut rounds = [Vec::new(), Vec::new()];
+    for pair in 0..plan.program_pairs {
+        let mut seconds = [0.0; 3];
+        for index in (pair..pair + 3).map(|slot| slot % 3) {
+            seconds[index] = run_seconds(program, workload, [None, one, other][index])?;
+        }
+        rounds[0].push((seconds[1], seconds[0]));
+        rounds[1].push((seconds[2], seconds[0]));
+    }
+    Ok(rounds)
 }
 
 /// Runs the workload and returns its run time in seconds.

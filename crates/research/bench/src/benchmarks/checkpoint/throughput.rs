@@ -42,7 +42,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     }
     let (name, heap) = ("checkpoint-throughput", plan.heap_size_label());
     let description = format!("full checkpoint of {heap}, idle cluster");
-    let baseline = "O_DIRECT writes of 1 MiB + fdatasync, same size";
+    let baseline = disk::DIRECT_WRITE;
     let measurement = Measurement::with_baseline(name, description, "MB/s", baseline, &rounds);
     Ok(vec![measurement.target(Target::RatioAtLeast(0.7))])
 }

@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::Result;
+use rustix::process::Signal;
 
-use super::{Workload, disk_bytes};
-use crate::disk::time_direct_write;
+use super::{DATA, NATIVE_PAUSE, Workload, disk_bytes};
+use crate::disk::{DIRECT_WRITE, time_direct_write};
 use crate::measurement::{Measurement, Target};
 use crate::timing::Plan;
 
@@ -14,57 +14,37 @@ use crate::timing::Plan;
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let workload = Workload::compile_source(include_str!("workload.c"), "-DALWAYS_TIMED")?;
     let (mebibytes, seconds) = plan.scale.choose((32_u64, 0.3), (4096, 20.0), (4096, 40.0));
-    let (directory, setup) = (
-        workload.directory.path(),
-        format!("{mebibytes} MiB, all pages changing"),
-    );
+    let directory = workload.directory.path();
     let arguments = workload.lasting(&format!("{mebibytes} 100 1"), seconds)?;
-    let options = format!(
-        "--dir finished --checkpoint-interval {}ms",
-        seconds as u64 * 500 + 100
-    );
-    let pause = |options| workload.start(options, &arguments)?.finish();
-    let pauses = [(pause(Some(&options))?, pause(None)?.max(2.0))];
-    let left = [(
-        disk_bytes(&directory.join("finished")) as f64 / 1e6,
-        (mebibytes << 20) as f64 / 1e6,
-    )];
+    let interval_ms = seconds as u64 * 500 + 100;
+    let options = format!("--dir finished --checkpoint-interval {interval_ms}ms");
+    let pauses = [workload.pauses(&options, &arguments)?];
+    let left_mb = disk_bytes(&directory.join("finished")) as f64 / 1e6;
+    let left = [(left_mb, (mebibytes << 20) as f64 / 1e6)];
     let mut stops = Vec::new();
     for _ in 0..plan.scale.choose(1, 3, 5) {
         let options = Some("--dir stopped --checkpoint-interval 1h");
-        let mut run = workload.start(options, &format!("{mebibytes} 100 1 {}", u32::MAX))?;
-        run.next("ready").context("the workload did not start")?;
+        let mut run = workload.start_ready(options, &format!("{mebibytes} 100 1 {}", u32::MAX))?;
         let start = Instant::now();
-        kill_process(Pid::from_child(&run.child), Signal::TERM)?;
+        run.signal(Signal::TERM)?;
         run.messages.by_ref().for_each(drop);
-        ensure!(run.child.wait()?.code() == Some(85), "no final checkpoint");
+        run.wait_for_final_checkpoint()?;
         let time = start.elapsed().as_secs_f64();
         std::fs::remove_dir_all(directory.join("stopped"))?;
         stops.push((time, time_direct_write(directory, mebibytes << 20)?));
     }
     let result = |name, what, unit, baseline, rounds: &[(f64, f64)]| {
         let name = format!("native-large-{name}");
-        Measurement::with_baseline(name, format!("{what}, {setup}"), unit, baseline, rounds)
+        let description = format!("{what}, {mebibytes} MiB, all pages changing");
+        Measurement::with_baseline(name, description, unit, baseline, rounds)
     };
-    let direct = "O_DIRECT writes of 1 MiB + fdatasync, same size";
+    let pause = result("pause", "longest standstill", "ms", NATIVE_PAUSE, &pauses);
+    let until_exit = "from SIGTERM until the exit";
+    let stop = result("stop", until_exit, "s", DIRECT_WRITE, &stops);
+    let dir = result("dir", "size of `--dir` after the job", "MB", DATA, &left);
     Ok(vec![
-        result(
-            "pause",
-            "longest standstill",
-            "ms",
-            "native, at least 2 ms",
-            &pauses,
-        )
-        .target(Target::ValueAtMost(50.0)),
-        result("stop", "from SIGTERM until the exit", "s", direct, &stops)
-            .target(Target::RatioAtMost(1.1)),
-        result(
-            "dir",
-            "size of `--dir` after the job",
-            "MB",
-            "the program's data",
-            &left,
-        )
-        .target(Target::ValueAtMost(10.0)),
+        pause.target(Target::ValueAtMost(50.0)),
+        stop.target(Target::RatioAtMost(1.1)),
+        dir.target(Target::ValueAtMost(10.0)),
     ])
 }

@@ -16,9 +16,15 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::machine::proportional_bytes;
 use crate::measurement::{Measurement, Target, format_median};
 use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
+
+/// Description of the baseline that [`Workload::pauses`] measures.
+const NATIVE_PAUSE: &str = "native, at least 2 ms";
+/// Description of the baseline for memory and disk use.
+const DATA: &str = "the program's data";
 
 /// A compiled C program, usually `workload.c`, which documents its arguments and its messages.
 struct Workload {
@@ -47,18 +53,27 @@ impl Workload {
         let program = self.directory.path().join("workload");
         let mut command = Command::new(options.map_or(&program, |_| &self.plurix));
         if let Some(options) = options {
-            command
-                .arg("run")
-                .args(options.split_whitespace())
-                .arg(program);
+            command.arg("run").args(options.split_whitespace());
+            command.arg(program);
         }
-        command
-            .args(arguments.split(' '))
-            .current_dir(&self.directory);
-        command.stdin(Stdio::null()).stdout(Stdio::null());
+        command.args(arguments.split(' ')).stdin(Stdio::null());
+        command.current_dir(&self.directory).stdout(Stdio::null());
         let mut child = command.stderr(Stdio::piped()).spawn()?;
         let messages = BufReader::new(child.stderr.take().context("no pipe")?).lines();
         Ok(Run { child, messages })
+    }
+
+    /// Like [`start`](Self::start), but waits until the workload has filled its memory.
+    fn start_ready(&self, options: Option<&str>, arguments: &str) -> Result<Run> {
+        let mut run = self.start(options, arguments)?;
+        run.next("ready").context("the workload did not start")?;
+        Ok(run)
+    }
+
+    /// Returns the longest standstill under `plurix run` and natively, in milliseconds.
+    fn pauses(&self, options: &str, arguments: &str) -> Result<(f64, f64)> {
+        let pause = |options| self.start(options, arguments)?.finish();
+        Ok((pause(Some(options))?, pause(None)?.max(2.0)))
     }
 
     /// Returns the duration of a whole run in seconds.
@@ -79,10 +94,8 @@ impl Workload {
             run.finish()?;
             let work = start.elapsed().as_secs_f64();
             if work > seconds / 10.0 {
-                return Ok(format!(
-                    "{arguments} {}",
-                    (passes as f64 * seconds / work).ceil()
-                ));
+                let passes = (passes as f64 * seconds / work).ceil();
+                return Ok(format!("{arguments} {passes}"));
             }
             passes *= 4;
         }
@@ -97,10 +110,19 @@ struct Run {
 impl Run {
     /// Returns the numbers of the next message that starts with `word`.
     fn next(&mut self, word: &str) -> Option<Vec<f64>> {
-        let line = self
-            .messages
-            .find_map(|it| it.ok().filter(|it| it.starts_with(word)))?;
+        let matching = |line: std::io::Result<String>| line.ok().filter(|it| it.starts_with(word));
+        let line = self.messages.find_map(matching)?;
         Some(line.split(' ').filter_map(|it| it.parse().ok()).collect())
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.child), signal)?)
+    }
+
+    /// Waits for the exit with which `plurix run` reports that it has taken a final checkpoint.
+    fn wait_for_final_checkpoint(&mut self) -> Result<()> {
+        ensure!(self.child.wait()?.code() == Some(85), "no final checkpoint");
+        Ok(())
     }
 
     /// Waits for the end. Returns the longest standstill of the workload in milliseconds.
@@ -116,7 +138,7 @@ impl Drop for Run {
     fn drop(&mut self) {
         // The process may have exited.
         if matches!(self.child.try_wait(), Ok(None)) {
-            let _ = kill_process(Pid::from_child(&self.child), Signal::INT);
+            let _ = self.signal(Signal::INT);
             let _ = self.child.wait();
         }
     }
@@ -134,18 +156,11 @@ fn disk_bytes(path: &Path) -> u64 {
 fn process_tree(pid: u32) -> Vec<(u32, String)> {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
     let mut tree = vec![(pid, read(format!("/proc/{pid}/cmdline").into()))];
-    for thread in fs::read_dir(format!("/proc/{pid}/task"))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"));
+    for thread in threads.into_iter().flatten().flatten() {
         let children = read(thread.path().join("children"));
-        tree.extend(
-            children
-                .split(' ')
-                .filter_map(|it| it.parse().ok())
-                .flat_map(process_tree),
-        );
+        let children = children.split(' ').filter_map(|it| it.parse().ok());
+        tree.extend(children.flat_map(process_tree));
     }
     tree
 }
@@ -154,9 +169,8 @@ fn process_tree(pid: u32) -> Vec<(u32, String)> {
 pub(crate) fn startup(plan: &Plan) -> Result<Vec<Measurement>> {
     let workload = Workload::compile()?;
     let time = |options| Ok::<_, anyhow::Error>(workload.time(options, "1 100 1 0")? * 1e3);
-    let rounds: Result<Vec<_>> = (0..plan.rounds)
-        .map(|_| Ok((time(Some(""))?, time(None)?)))
-        .collect();
+    let round = |_| Ok((time(Some(""))?, time(None)?));
+    let rounds: Result<Vec<_>> = (0..plan.rounds).map(round).collect();
     let description = "start and exit of a small program";
     let result =
         Measurement::with_baseline("native-startup", description, "ms", "native", &rounds?);
@@ -170,10 +184,8 @@ pub(crate) fn speed(plan: &Plan) -> Result<Vec<Measurement>> {
     let arguments = workload.lasting(&format!("{mebibytes} 100 {threads}"), seconds)?;
     let (mut before, mut rounds) = (workload.time(None, &arguments)?, Vec::new());
     for _ in 0..plan.scale.choose(1, 1, 3) {
-        let (time, after) = (
-            workload.time(Some(""), &arguments)?,
-            workload.time(None, &arguments)?,
-        );
+        let time = workload.time(Some(""), &arguments)?;
+        let after = workload.time(None, &arguments)?;
         rounds.push((time, (before + after) / 2.0));
         before = after;
     }
@@ -190,46 +202,30 @@ pub(crate) fn checkpoints(plan: &Plan) -> Result<Vec<Measurement>> {
     let workload = Workload::compile()?;
     let (mebibytes, seconds) = plan.scale.choose((16, 0.3), (1024, 8.0), (1024, 20.0));
     let arguments = workload.lasting(&format!("{mebibytes} 5 1"), seconds)?;
-    let options = Some("--checkpoint-interval 2s");
-    let pause = |options| workload.start(options, &arguments)?.finish();
-    let rounds =
-        (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((pause(options)?, pause(None)?.max(2.0))));
-    let rounds: Result<Vec<_>> = rounds.collect();
+    let options = "--checkpoint-interval 2s";
+    let rounds = (0..plan.scale.choose(1, 3, 5)).map(|_| workload.pauses(options, &arguments));
+    let rounds = rounds.collect::<Result<Vec<_>>>()?;
     let setup = format!("{mebibytes} MiB, 5% changing, a checkpoint every 2 s");
     let description = format!("longest standstill that the program observes, {setup}");
-    let pause = Measurement::with_baseline(
-        "native-checkpoints-pause",
-        description,
-        "ms",
-        "native, at least 2 ms",
-        &rounds?,
-    );
+    let name = "native-checkpoints-pause";
+    let pause = Measurement::with_baseline(name, description, "ms", NATIVE_PAUSE, &rounds);
 
     // Sampling delays the program, so memory is measured in a separate run.
     let own = f64::from(mebibytes << 20) / 1e6;
-    let peak = peak_megabytes(&mut workload.start(options, &arguments)?)?;
+    let peak = peak_megabytes(&mut workload.start(Some(options), &arguments)?)?;
     let description = format!("peak PSS of all processes, {setup}");
-    let memory = Measurement::with_baseline(
-        "native-checkpoints-memory",
-        description,
-        "MB",
-        "the program's data",
-        &[(peak, own)],
-    );
+    let name = "native-checkpoints-memory";
+    let memory = Measurement::with_baseline(name, description, "MB", DATA, &[(peak, own)]);
     Ok(vec![
         pause.target(Target::ValueAtMost(20.0)),
         memory.target(Target::ExcessAtMost(0.15 * own + 100.0)),
     ])
 }
 
-fn pss_kibibytes((pid, _): (u32, String)) -> Option<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-    text.split_once("Pss:")?
-        .1
-        .split_whitespace()
-        .next()?
-        .parse::<u64>()
-        .ok()
+/// Returns the PSS of `pid` and its descendants. Skips processes that have exited meanwhile.
+fn tree_pss_bytes(pid: u32) -> u64 {
+    let tree = process_tree(pid).into_iter();
+    tree.filter_map(|it| proportional_bytes(it.0).ok()).sum()
 }
 
 fn peak_megabytes(run: &mut Run) -> Result<f64> {
@@ -238,12 +234,7 @@ fn peak_megabytes(run: &mut Run) -> Result<f64> {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
-                peak = peak.max(
-                    process_tree(pid)
-                        .into_iter()
-                        .filter_map(pss_kibibytes)
-                        .sum(),
-                );
+                peak = peak.max(tree_pss_bytes(pid));
                 std::thread::sleep(Duration::from_millis(20));
             }
         });
@@ -251,7 +242,7 @@ fn peak_megabytes(run: &mut Run) -> Result<f64> {
         is_done.store(true, Ordering::Relaxed);
         result
     })?;
-    Ok((peak << 10) as f64 / 1e6)
+    Ok(peak as f64 / 1e6)
 }
 
 /// Measures the time from killing the station until the program computes again.
@@ -261,14 +252,12 @@ pub(crate) fn recovery(plan: &Plan) -> Result<Vec<Measurement>> {
     let (mut rounds, mut passes) = (Vec::new(), Vec::new());
     for _ in 0..plan.scale.choose(1, 3, 7) {
         let arguments = format!("{mebibytes} 5 1 {}", u32::MAX);
-        let mut run = workload.start(Some("--checkpoint-interval 200ms"), &arguments)?;
-        run.next("ready").context("the workload did not start")?;
+        let mut run = workload.start_ready(Some("--checkpoint-interval 200ms"), &arguments)?;
         std::thread::sleep(Duration::from_secs(settle));
         let tree = process_tree(run.child.id());
         let station = tree.iter().find(|it| it.1.contains("\0station\0"));
-        let station = station
-            .and_then(|it| Pid::from_raw(it.0 as i32))
-            .context("no station")?;
+        let station = station.and_then(|it| Pid::from_raw(it.0 as i32));
+        let station = station.context("no station")?;
         let killed = UNIX_EPOCH.elapsed()?.as_secs_f64();
         kill_process(station, Signal::KILL)?;
         let mut since_kill = |word| {
@@ -278,10 +267,8 @@ pub(crate) fn recovery(plan: &Plan) -> Result<Vec<Measurement>> {
         let resumed = since_kill("restored")?;
         passes.push(since_kill("pass")?);
         drop(run);
-        rounds.push((
-            resumed,
-            workload.time(None, &format!("{mebibytes} 5 1 0"))? * 1e3,
-        ));
+        let native_s = workload.time(None, &format!("{mebibytes} 5 1 0"))?;
+        rounds.push((resumed, native_s * 1e3));
     }
     let description = format!(
         "from killing the station until the program computes again, {mebibytes} MiB; a pass over \

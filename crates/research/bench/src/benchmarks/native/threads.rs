@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 
 use super::Workload;
 use crate::echo::EchoBaseline;
-use crate::measurement::{Measurement, Target};
+use crate::measurement::{Measurement, Rounds, Target};
 use crate::message_sizes::MessageSizes;
 use crate::process::{Affinity, Transport, WaitMode};
 use crate::timing::Plan;
@@ -17,54 +17,32 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let result = run.next("result").context("the workload failed")?;
         run.finish().map(|_| result)
     };
-    let mut rounds: [Vec<(f64, f64)>; 4] = Default::default();
+    let mut rounds: [Rounds; 4] = Default::default();
     for _ in 0..plan.scale.choose(1, 3, 7) {
-        let (values, mut baselines) = (
-            measure(Some("--stations 2 --always-distribute"))?,
-            measure(None)?,
-        );
+        let values = measure(Some("--stations 2 --always-distribute"))?;
+        let mut baselines = measure(None)?;
         baselines[..2].fill(round_trip(&workload, plan)?);
         for (rounds, round) in rounds.iter_mut().zip(values.into_iter().zip(baselines)) {
             rounds.push(round);
         }
     }
     let raw = "raw round trip, Unix socket";
-    let kinds = [
-        (
-            "region",
-            "empty OpenMP region",
-            "µs",
-            raw,
-            Target::RatioAtMost(3.0),
-        ),
-        ("barrier", "OpenMP barrier", "µs", raw, Target::None),
-        (
-            "mutex",
-            "uncontended lock and unlock",
-            "ns",
-            "native",
-            Target::RatioAtMost(2.0),
-        ),
-        (
-            "stencil",
-            "sweep of a stencil over 128 MiB",
-            "ms",
-            "native",
-            Target::RatioAtMost(1.25),
-        ),
-    ];
-    let results =
-        kinds
-            .into_iter()
-            .zip(rounds)
-            .map(|((name, text, unit, baseline, target), rounds)| {
-                let (name, text) = (
-                    format!("native-threads-{name}"),
-                    format!("{text}, 2 stations"),
-                );
-                Measurement::with_baseline(name, text, unit, baseline, &rounds).target(target)
-            });
-    Ok(results.collect())
+    let result = |name, what, unit, baseline, rounds: Rounds| {
+        let name = format!("native-threads-{name}");
+        let description = format!("{what}, 2 stations");
+        Measurement::with_baseline(name, description, unit, baseline, &rounds)
+    };
+    let [region, barrier, mutex, stencil] = rounds;
+    let (locking, sweep) = (
+        "uncontended lock and unlock",
+        "sweep of a stencil over 128 MiB",
+    );
+    Ok(vec![
+        result("region", "empty OpenMP region", "µs", raw, region).target(Target::RatioAtMost(3.0)),
+        result("barrier", "OpenMP barrier", "µs", raw, barrier),
+        result("mutex", locking, "ns", "native", mutex).target(Target::RatioAtMost(2.0)),
+        result("stencil", sweep, "ms", "native", stencil).target(Target::RatioAtMost(1.25)),
+    ])
 }
 
 /// Returns the median time of a small request and its reply, in microseconds.
@@ -74,12 +52,7 @@ fn round_trip(workload: &Workload, plan: &Plan) -> Result<f64> {
         reply: 64,
     };
     let directory = tempfile::tempdir_in(&workload.directory)?;
-    let mut echo = EchoBaseline::start(
-        directory.path(),
-        Transport::Unix,
-        WaitMode::Spinning,
-        sizes,
-        Affinity::Any,
-    )?;
+    let (transport, wait_mode, cpu) = (Transport::Unix, WaitMode::Spinning, Affinity::Any);
+    let mut echo = EchoBaseline::start(directory.path(), transport, wait_mode, sizes, cpu)?;
     Ok(echo.measure_raw(plan)?.p50())
 }

@@ -105,11 +105,8 @@ fn compare(plan: &Plan, group: &str, workload: Workload) -> Result<Measurement> 
     };
     let time = |prefix| time(workload, size, prefix);
     // A short run varies by more than a tight target allows, so it needs many pairs.
-    let factor = if target < 1.05 && seconds < 10.0 {
-        9
-    } else {
-        1
-    };
+    let is_noisy = target < 1.05 && seconds < 10.0;
+    let factor = if is_noisy { 9 } else { 1 };
     let rounds = 0..plan.scale.choose(1, 3 * factor, 5 * factor);
     let rounds = rounds.map(|_| Ok((time("./plurix run")?, time("")?)));
     let rounds = rounds.collect::<Result<Vec<_>>>()?;

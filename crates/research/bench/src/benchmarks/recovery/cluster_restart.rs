@@ -8,8 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use plurix::Station;
-use plurix_store::{RealDisk, Store, boot_id};
-use plurix_wire::{CheckpointStrategy, ClusterId, Durability, PAGE_BYTES};
+use plurix_wire::{CheckpointStrategy, Durability, PAGE_BYTES};
 
 use crate::benchmarks::checkpoint;
 use crate::benchmarks::heap_layout::{CHUNK_PAGES, increment, page_slice, word_at};
@@ -54,10 +53,7 @@ struct Rounds {
 impl Rounds {
     fn round(&mut self, directory: &Path, heap: &Path, plan: &Plan) -> Result<()> {
         let baseline = process_start_ms()?;
-        let disk = measure_rate(|| {
-            let files = checkpoint_files(heap)?;
-            files.iter().map(|path| disk::read_direct(path)).sum()
-        })?;
+        let disk = measure_rate(|| disk::read_direct(&checkpoint_files(heap)?))?;
         let bytes = plan.heap_pages * PAGE_BYTES as u64;
         let rate = |elapsed_ns: u64| bytes as f64 * 1e3 / elapsed_ns as f64;
         evict_directory(heap)?;
@@ -184,11 +180,7 @@ fn scan(station: &mut Station, pages: u64) -> Result<()> {
 
 /// Reads all pages directly from the store and returns their total size in bytes.
 fn read_by_store(heap: &Path, heap_bytes: u64, pages: u64) -> Result<u64> {
-    let options = plurix_store::Options {
-        durability: Durability::Memory,
-        ..plurix_store::Options::new(heap_bytes, ClusterId([1; 16]), boot_id()?)
-    };
-    let mut store = Store::create_or_open(RealDisk::new(heap), options)?;
+    let mut store = disk::open_store(heap, heap_bytes, Durability::Memory)?;
     store.base();
     let stored = store.stored_pages();
     let mut found = 0;
@@ -212,8 +204,5 @@ fn checkpoint_files(heap: &Path) -> Result<Vec<PathBuf>> {
 
 /// Evicts all files in the heap's directory from the kernel's page cache.
 fn evict_directory(heap: &Path) -> Result<()> {
-    let files = disk::list_files(heap)?;
-    files
-        .iter()
-        .try_for_each(|path| disk::drop_from_page_cache(path))
+    disk::drop_from_page_cache(&disk::list_files(heap)?)
 }

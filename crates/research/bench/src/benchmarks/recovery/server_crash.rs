@@ -3,13 +3,13 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 
-use anyhow::{Context, Result};
-use plurix::Station;
+use anyhow::Result;
 use plurix_wire::CheckpointStrategy;
 
+use super::{STOP, commit_across_failures, wait_for_commits};
 use crate::benchmarks::bank_workload::Bank;
 use crate::benchmarks::checkpoint;
 use crate::measurement::{Measurement, Target, format_median};
@@ -22,8 +22,6 @@ const STATIONS: u64 = 2;
 const MAX_ROUNDS: usize = 7;
 /// Commits between the checkpoint and the first crash, per heap page (1 M for 1 GiB).
 const COMMITS_PER_PAGE: u64 = 4;
-/// Sentinel stored in the shared crash counter to make the worker threads exit.
-const STOP: u64 = u64::MAX;
 
 const CONFIG: CheckpointConfig = CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking);
 
@@ -35,21 +33,24 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     for _ in 0..STATIONS {
         stations.push(server.join()?);
     }
+    // The number of transfers started before the first crash, and that of crashes so far.
     let (started, crashes) = (AtomicU64::new(0), AtomicU64::new(0));
     let failovers = thread::scope(|scope| {
         let mut first_commits = Vec::new();
         for (seed, station) in (0..).zip(&mut stations) {
             let (sender, receiver) = channel();
             first_commits.push(receiver);
-            let bank = Bank::new(plan.heap_pages, seed);
-            let worker = Worker {
-                bank,
-                started: &started,
-                commits: plan.heap_pages * COMMITS_PER_PAGE,
-                crashes: &crashes,
-                sender,
-            };
-            scope.spawn(move || worker.run(station));
+            let mut bank = Bank::new(plan.heap_pages, seed);
+            let (started, crashes) = (&started, &crashes);
+            scope.spawn(move || {
+                while started.fetch_add(1, Ordering::Relaxed) < plan.heap_pages * COMMITS_PER_PAGE {
+                    bank.transfer(station)?;
+                }
+                // Signal that the initial transfers are done. Ignore a send error, which only
+                // occurs if the benchmark has already failed.
+                let _ = sender.send(monotonic_ns());
+                commit_across_failures(crashes, &sender, || bank.transfer(station))
+            });
         }
         let failovers = crash_and_restart(directory.path(), server, &crashes, &first_commits, plan);
         // Stop the worker threads even if `crash_and_restart` failed, because the scope waits for
@@ -58,43 +59,6 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         failovers
     })?;
     Ok(vec![measurement(plan, &failovers)])
-}
-
-/// A thread that runs bank transfers on one station.
-struct Worker<'a> {
-    bank: Bank,
-    /// Number of transfers that all workers have started before the first crash.
-    started: &'a AtomicU64,
-    /// Total number of transfers to run before the first crash.
-    commits: u64,
-    /// Number of page server crashes so far, or [`STOP`].
-    crashes: &'a AtomicU64,
-    sender: Sender<u64>,
-}
-
-impl Worker<'_> {
-    /// Runs the initial transfers and signals their completion. After each crash, sends the commit
-    /// time of the first transfer that started after the crash.
-    fn run(mut self, station: &mut Station) -> plurix::Result<()> {
-        while self.started.fetch_add(1, Ordering::Relaxed) < self.commits {
-            self.bank.transfer(station)?;
-        }
-        // Signal that the initial transfers are done. Ignore a send error, which only occurs if the
-        // benchmark has already failed.
-        let _ = self.sender.send(monotonic_ns());
-        let mut seen = 0;
-        loop {
-            let crashes = self.crashes.load(Ordering::Relaxed);
-            if crashes == STOP {
-                return Ok(());
-            }
-            self.bank.transfer(station)?;
-            if crashes != seen {
-                seen = crashes;
-                let _ = self.sender.send(monotonic_ns());
-            }
-        }
-    }
 }
 
 /// Timeline of one page server crash and restart.
@@ -114,14 +78,7 @@ fn crash_and_restart(
     first_commits: &[Receiver<u64>],
     plan: &Plan,
 ) -> Result<Vec<Failover>> {
-    let wait_for_commits = || -> Result<u64> {
-        let mut last = 0;
-        for receiver in first_commits {
-            last = last.max(receiver.recv().context("a station failed")?);
-        }
-        Ok(last)
-    };
-    wait_for_commits()?;
+    wait_for_commits(first_commits)?;
     let mut failovers = Vec::new();
     for _ in 0..plan.pairs.min(MAX_ROUNDS) {
         let killed_at_ns = monotonic_ns();
@@ -133,7 +90,7 @@ fn crash_and_restart(
             killed_at_ns,
             exited_at_ns,
             ready: server.ready.clone(),
-            committed_at_ns: wait_for_commits()?,
+            committed_at_ns: wait_for_commits(first_commits)?,
         });
     }
     // Stop the workers before the server, or they would block in a commit and miss the stop signal.
@@ -144,9 +101,8 @@ fn crash_and_restart(
 
 fn measurement(plan: &Plan, failovers: &[Failover]) -> Measurement {
     let median_of = |value: fn(&Failover) -> f64| format_median(failovers.iter().map(value));
-    let times = failovers
-        .iter()
-        .map(|failover| ms_between(failover.killed_at_ns, failover.committed_at_ns));
+    let time = |failover: &Failover| ms_between(failover.killed_at_ns, failover.committed_at_ns);
+    let times = failovers.iter().map(time);
     let description = format!(
         "from killing the page server until both stations commit again, {}, {} M WAL records \
          since the checkpoint",

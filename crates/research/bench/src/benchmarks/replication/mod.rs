@@ -6,7 +6,7 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
@@ -16,18 +16,17 @@ use plurix::{Options, RaftRole, Station};
 use plurix_apps::bank::SplitMix64;
 use plurix_wire::CheckpointStrategy;
 
-use super::commit::message_sizes;
 use super::counters::{COUNTERS, measure_groups, spawn_clients};
 use super::heap_layout::word_at;
+use super::recovery::{STOP, commit_across_failures, wait_for_commits};
 use crate::echo::EchoBaseline;
-use crate::link_emulator;
 use crate::measurement::{Measurement, Target, pair_rounds};
 use crate::process::{
     Affinity, CheckpointConfig, Process, Server, ServerConfig, Transport, WaitMode,
 };
-use crate::redis;
-use crate::roles::{CounterClient, Role};
+use crate::roles::{CounterClient, PageServerRole, Role};
 use crate::timing::{Latencies, Plan, monotonic_ns, ms_between};
+use crate::{link_emulator, message_sizes, redis};
 
 const SERVERS: usize = 3;
 /// One-way latency of the emulated link.
@@ -39,8 +38,6 @@ const CLIENTS: u64 = 16;
 const PAGES: u64 = 64;
 /// Limit on the number of failover rounds, because each one is slow.
 const MAX_FAILURES: usize = 11;
-/// Sentinel stored in the shared `failed_at` timestamp to make the station threads exit.
-const STOP: u64 = u64::MAX;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
@@ -89,7 +86,7 @@ impl Cluster {
         let endpoints: Vec<_> = (0..count).map(endpoints).collect::<Result<_>>()?;
         let (listen, addresses): (Vec<_>, Vec<_>) = endpoints.into_iter().unzip();
         let config = server_config();
-        let role = |index: usize| Role::PageServer {
+        let role = |index: usize| PageServerRole {
             dir: directory.join(name(index)),
             listen: listen[index].clone(),
             config,
@@ -99,7 +96,7 @@ impl Cluster {
             },
             address: Some(addresses[index].clone()),
         };
-        let roles: Vec<_> = (0..count).map(role).collect();
+        let roles: Vec<_> = (0..count).map(role).map(Role::PageServer).collect();
         let start = |role| Process::spawn_role(role, Affinity::Any);
         let mut servers: Vec<_> = roles.iter().map(start).collect::<Result<_>>()?;
         // A server only reports that it is ready after all servers have started.
@@ -139,7 +136,7 @@ fn write(station: &mut Station, random: &mut SplitMix64, base: u64) -> plurix::R
 
 /// Measures the commit latency of one station against two raw round trips of the same size.
 fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measurement> {
-    let sizes = message_sizes()?;
+    let sizes = message_sizes::commit()?;
     let wait_mode = WaitMode::Spinning;
     let mut baseline =
         EchoBaseline::start(directory, Transport::Unix, wait_mode, sizes, Affinity::Any)?;
@@ -163,7 +160,7 @@ fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measureme
 
 /// Measures the commit latency of one station over emulated links with added delay.
 fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
-    let sizes = message_sizes()?;
+    let sizes = message_sizes::commit()?;
     let mut baseline = EchoBaseline::start_remote(sizes, WAN_DELAY)?;
     let mut station = cluster.join()?;
     let mut random = SplitMix64::new(2);
@@ -217,32 +214,18 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
         let rounds = pair_rounds(rates, baseline_rates);
         Measurement::with_baseline(name, description, "commits/s", baseline, &rounds)
     };
-    let (workload, baseline) = (
-        "increments of 10 000 random counters",
-        "standalone page server",
-    );
-    let first = compare(
-        "replicated-counters",
-        workload,
-        waiting,
-        baseline,
-        standalone,
-    );
+    let workload = "increments of 10 000 random counters";
+    let (name, baseline) = ("replicated-counters", "standalone page server");
+    let first = compare(name, workload, waiting, baseline, standalone);
     let mut measurements = vec![first.target(Target::RatioAtLeast(0.5))];
     if let Some(redis) = rates.get(3) {
         // The comparisons with Redis have no performance target, because Redis does not use a
         // quorum: each increment waits for the only replica.
         let baseline = "Redis with a replica: WATCH, GET, MULTI+SET+EXEC, then WAIT 1";
-        for (name, workload, rates) in [
-            ("replicated-redis", workload, waiting),
-            (
-                "replicated-redis-async",
-                "asynchronous counter increments",
-                submitting,
-            ),
-        ] {
-            measurements.push(compare(name, workload, rates, baseline, redis));
-        }
+        let name = "replicated-redis";
+        measurements.push(compare(name, workload, waiting, baseline, redis));
+        let (name, workload) = ("replicated-redis-async", "asynchronous counter increments");
+        measurements.push(compare(name, workload, submitting, baseline, redis));
     }
     Ok(measurements)
 }
@@ -263,7 +246,12 @@ fn leader_failover(plan: &Plan, cluster: &mut Cluster) -> Result<Vec<Measurement
             let (sender, receiver) = channel();
             receivers.push(receiver);
             let (address, failed_at) = (&address, &failed_at);
-            scope.spawn(move || commit_loop(address, seed, failed_at, &sender));
+            scope.spawn(move || {
+                let mut station = Station::join(address, Options::default())?;
+                let mut random = SplitMix64::new(seed);
+                let commit = || write(&mut station, &mut random, PAGES * seed);
+                commit_across_failures(failed_at, &sender, commit)
+            });
         }
         let results = [LeaderFailure::Killed, LeaderFailure::Stopped]
             .into_iter()
@@ -273,31 +261,6 @@ fn leader_failover(plan: &Plan, cluster: &mut Cluster) -> Result<Vec<Measurement
         failed_at.store(STOP, Ordering::Release);
         results
     })
-}
-
-/// Commits in a loop. After each leader failure, sends the commit time of the first transaction
-/// that started after the failure.
-fn commit_loop(
-    address: &Address,
-    seed: u64,
-    failed_at: &AtomicU64,
-    sender: &Sender<u64>,
-) -> plurix::Result<()> {
-    let mut station = Station::join(address, Options::default())?;
-    let mut random = SplitMix64::new(seed);
-    let mut seen = 0;
-    loop {
-        let failure_time = failed_at.load(Ordering::Acquire);
-        if failure_time == STOP {
-            return Ok(());
-        }
-        write(&mut station, &mut random, PAGES * seed)?;
-        if failure_time != seen {
-            seen = failure_time;
-            // Ignore a send error, which only occurs if the benchmark has already failed.
-            let _ = sender.send(monotonic_ns());
-        }
-    }
 }
 
 fn measure_failover(
@@ -323,11 +286,7 @@ fn measure_failover(
             }
         }
         failed_at.store(failure_time, Ordering::Release);
-        let mut recovered_at = 0;
-        for receiver in receivers {
-            recovered_at = recovered_at.max(receiver.recv().context("a station failed")?);
-        }
-        times.push(ms_between(failure_time, recovered_at));
+        times.push(ms_between(failure_time, wait_for_commits(receivers)?));
         match &cluster.servers[index] {
             Some(stopped) => stopped.resume()?,
             None => cluster.servers[index] = Some(Process::spawn_ready(&cluster.roles[index])?),

@@ -10,15 +10,12 @@ use plurix_memory::HeapMemory;
 use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use super::raw_stream::RawStream;
+use super::raw_stream::stream_rate;
 use super::{CHUNK_PAGES, gb_per_second, scan, start_filled_server};
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target, format_median};
 use crate::process::Transport;
 use crate::timing::Plan;
-
-/// Frame size of the raw stream, which is about the size of a page server's batch.
-const FRAME_BYTES: usize = 64 << 10;
 
 pub(super) fn run(plan: &Plan, transport: Transport) -> Result<Measurement> {
     let _pinned = PinGuard::new(0)?;
@@ -29,11 +26,7 @@ pub(super) fn run(plan: &Plan, transport: Transport) -> Result<Measurement> {
     let (mut rounds, mut misses, mut adjusted_ratios) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..plan.throughput_rounds {
         server.process.pause()?;
-        let mut raw = RawStream::start(directory.path(), transport, FRAME_BYTES)?;
-        let started = Instant::now();
-        raw.receive(bytes)?;
-        let baseline = gb_per_second(bytes, started.elapsed());
-        drop(raw);
+        let baseline = stream_rate(directory.path(), transport, bytes)?;
         let installed = install_rate(pages)?;
         server.process.resume()?;
         let mut station = Station::join(&server.address, transport.station_options())?;

@@ -181,12 +181,11 @@ impl Microbenchmark {
             for page in 0..self.pages() {
                 let at = page * PAGE_BYTES;
                 let mut bytes = worker.write(region, at..at + PAGE_BYTES)?;
-                match self.kind {
-                    Kind::DenseDiff => bytes[shift..]
-                        .iter_mut()
-                        .step_by(2)
-                        .for_each(|byte| *byte = round as u8),
-                    _ => bytes[64 + shift] = round as u8,
+                if self.kind == Kind::DenseDiff {
+                    let alternating = bytes[shift..].iter_mut().step_by(2);
+                    alternating.for_each(|byte| *byte = round as u8);
+                } else {
+                    bytes[64 + shift] = round as u8;
                 }
             }
             let begin = Instant::now();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use plurix::Options;
 use plurix::net::Address;
-use plurix::team::{Report, TeamOptions};
+use plurix::team::TeamOptions;
 use plurix_wire::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
@@ -111,10 +111,9 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
     let server = Server::start(directory.path(), transport)?;
     // Do not pin a busy station: its worker must not starve the thread that serves its pages.
     let is_busy = kind == Kind::ReadFaultBusy;
-    let affinity = if is_busy {
-        Affinity::Any
-    } else {
-        Affinity::Cpu(1)
+    let affinity = match is_busy {
+        true => Affinity::Any,
+        false => Affinity::Cpu(1),
     };
     let _pinned = (!is_busy).then(|| machine::PinGuard::new(0)).transpose()?;
     let reply = match kind {
@@ -139,8 +138,22 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
             Kind::LocalLock => plan.round_trips / 10,
             _ => plan.round_trips,
         };
-        let report = run_team(&server, transport, kind, count, &name, affinity)?;
-        let mut times = report.outputs.into_iter().flatten().collect::<Vec<_>>();
+        let program = |is_measuring| Microbenchmark {
+            kind,
+            count,
+            is_measuring,
+        };
+        let responder = Role::TeamResponder(Responder {
+            join: server.address.to_string(),
+            program: program(false),
+            team: name.clone(),
+            transport,
+        });
+        let other = Process::spawn_role(&responder, affinity)?;
+        let (options, team) = (transport.station_options(), team_options(&name, transport));
+        let report = plurix::team::run(&server.address, options, &team, &program(true))?;
+        other.shutdown()?;
+        let mut times = report.outputs.concat();
         times.sort_by(f64::total_cmp);
         baseline.process.resume()?;
         let raw = baseline.measure_raw(plan)?;
@@ -154,31 +167,4 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
     let measurement = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
     let measurement = measurement.target(transport.filter_target(kind.target()));
     Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
-}
-
-/// Runs one two-station team, with this process as the measuring station.
-fn run_team(
-    server: &Server,
-    transport: Transport,
-    kind: Kind,
-    count: usize,
-    name: &str,
-    affinity: Affinity,
-) -> Result<Report<Vec<f64>>> {
-    let program = |is_measuring| Microbenchmark {
-        kind,
-        count,
-        is_measuring,
-    };
-    let responder = Role::TeamResponder(Responder {
-        join: server.address.to_string(),
-        program: program(false),
-        team: name.to_owned(),
-        transport,
-    });
-    let other = Process::spawn_role(&responder, affinity)?;
-    let (options, team) = (transport.station_options(), team_options(name, transport));
-    let report = plurix::team::run(&server.address, options, &team, &program(true))?;
-    other.shutdown()?;
-    Ok(report)
 }

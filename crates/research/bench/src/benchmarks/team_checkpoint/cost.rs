@@ -8,14 +8,12 @@ use anyhow::{Result, ensure};
 use plurix::team::CheckpointPolicy;
 
 use super::station::{Changes, SPARSE_PHASE_TIME};
-use super::{CheckpointCost, QUIET_TIME, Team, on_request, team_bytes};
-use crate::disk;
+use super::{QUIET_TIME, Team, on_request, team_bytes};
+use crate::disk::{self, DIRECT_WRITE};
 use crate::machine::proportional_bytes;
 use crate::measurement::{Measurement, Target, format_median};
 use crate::timing::{Plan, ms_between};
 
-/// Description of the baseline that [`direct_write_ms`] measures.
-const DIRECT_WRITE: &str = "O_DIRECT writes of 1 MiB + fdatasync, same size";
 /// Minimum number of checkpoints over which the slowdown and the peak memory are measured.
 const CHECKPOINTS: usize = 3;
 /// Time between two samples of the memory use.
@@ -58,20 +56,14 @@ fn slowdown(plan: &Plan, name: &str, bytes: u64) -> Result<Vec<Measurement>> {
     drop(team);
     let after_ms = without_checkpoints()?;
     let workload = format!("default settings, {}", describe(bytes));
-    let direct = Measurement::with_baseline(
-        name,
-        format!("time between two checkpoints, {workload}"),
-        "ms",
-        "the same minus the time that the checkpoint adds",
-        &intervals,
-    );
-    let separate = Measurement::with_baseline(
-        format!("{name}-runs"),
-        format!("mean phase over {CHECKPOINTS} checkpoints, {workload}"),
-        "ms",
-        "runs without checkpoints, before and after",
-        &[(phase_ms, f64::midpoint(before_ms, after_ms))],
-    );
+    let description = format!("time between two checkpoints, {workload}");
+    let baseline = "the same minus the time that the checkpoint adds";
+    let direct = Measurement::with_baseline(name, description, "ms", baseline, &intervals);
+    let name = format!("{name}-runs");
+    let description = format!("mean phase over {CHECKPOINTS} checkpoints, {workload}");
+    let baseline = "runs without checkpoints, before and after";
+    let rounds = [(phase_ms, f64::midpoint(before_ms, after_ms))];
+    let separate = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
     let separate = separate.note(format!("{before_ms:.2} ms before, {after_ms:.2} ms after"));
     let target = Target::RatioAtMost(1.03);
     Ok(vec![direct.target(target), separate.target(target)])
@@ -81,7 +73,12 @@ fn slowdown(plan: &Plan, name: &str, bytes: u64) -> Result<Vec<Measurement>> {
 pub(crate) fn default_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
     let bytes = team_bytes(plan, 4);
     let (mut added, mut safe) = (Vec::new(), Vec::new());
-    for cost in checkpoint_costs(plan, bytes, on_request())? {
+    let mut team = Team::start(bytes, Changes::All, Some(on_request()))?;
+    // The first checkpoint also opens connections and has no predecessor to delete.
+    team.checkpoint()?;
+    let costs: Result<Vec<_>> = (0..plan.pairs).map(|_| team.checkpoint()).collect();
+    drop(team);
+    for cost in costs? {
         let write_ms = direct_write_ms(tempfile::tempdir()?.path(), bytes)?;
         added.push((cost.added_ms, write_ms));
         safe.push((cost.safe_ms, write_ms));
@@ -92,27 +89,11 @@ pub(crate) fn default_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
             .target(Target::RatioAtMost(limit))
     };
     let until_safe = "from the barrier until the checkpoint is safe, while workers compute";
+    let added_time = "run time added by one checkpoint";
     Ok(vec![
-        measurement(
-            "team-checkpoint-added",
-            "run time added by one checkpoint",
-            &added,
-            1.2,
-        ),
+        measurement("team-checkpoint-added", added_time, &added, 1.2),
         measurement("team-checkpoint-safe", until_safe, &safe, 1.5),
     ])
-}
-
-/// Runs a team, and returns the cost of one checkpoint per round.
-fn checkpoint_costs(
-    plan: &Plan,
-    bytes: u64,
-    policy: CheckpointPolicy,
-) -> Result<Vec<CheckpointCost>> {
-    let mut team = Team::start(bytes, Changes::All, Some(policy))?;
-    // The first checkpoint also opens connections and has no predecessor to delete.
-    team.checkpoint()?;
-    (0..plan.pairs).map(|_| team.checkpoint()).collect()
 }
 
 /// Measures the peak memory of the stations and the page server together.
@@ -139,19 +120,15 @@ pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
         "the measured {peak} bytes cannot include all of the team's memory"
     );
     let (peak_mb, data_mb) = (peak as f64 / 1e6, bytes as f64 / 1e6);
-    let measurement = Measurement::with_baseline(
-        "team-checkpoint-memory",
-        format!(
-            "peak PSS of all processes in {CHECKPOINTS} checkpoints, 64 MiB buffers, {}",
-            describe(bytes)
-        ),
-        "MB",
-        "the team's data",
-        &[(peak_mb, data_mb)],
+    let workload = describe(bytes);
+    let description = format!(
+        "peak PSS of all processes in {CHECKPOINTS} checkpoints, 64 MiB buffers, {workload}"
     );
-    Ok(vec![
-        measurement.target(Target::ValueAtMost(1.15 * data_mb + 300.0)),
-    ])
+    let (name, baseline) = ("team-checkpoint-memory", "the team's data");
+    let result =
+        Measurement::with_baseline(name, description, "MB", baseline, &[(peak_mb, data_mb)]);
+    let target = Target::ValueAtMost(1.15 * data_mb + 300.0);
+    Ok(vec![result.target(target)])
 }
 
 /// Measures the run time that a small checkpoint adds if one is due at every barrier.
@@ -185,14 +162,10 @@ pub(crate) fn every_barrier(plan: &Plan) -> Result<Vec<Measurement>> {
     );
     let name = "team-checkpoint-every-barrier";
     let baseline = "O_DIRECT write + fdatasync of the changed pages";
-    let measurement = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
-    let note = format!(
-        "{}% of the barriers took a checkpoint",
-        format_median(shares)
-    );
-    Ok(vec![
-        measurement.target(Target::ValueAtMost(2.0)).note(note),
-    ])
+    let result = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
+    let share = format_median(shares);
+    let note = format!("{share}% of the barriers took a checkpoint");
+    Ok(vec![result.target(Target::ValueAtMost(2.0)).note(note)])
 }
 
 fn direct_write_ms(directory: &Path, bytes: u64) -> Result<f64> {

@@ -41,33 +41,26 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         }
     };
     let bytes = team_bytes(plan, 1);
-    let measure = |servers| checkpoint_times(&lan.hosts, servers, bytes, plan.pairs);
+    let measure = |servers: &[usize]| checkpoint_times(&lan.hosts, servers, bytes, plan.pairs);
     let distributed = measure(&[0, 1, 2, 3])?;
     let description = format!(
         "blocking checkpoint of {} MiB, 4 hosts with 200 Mbit/s links and a page server each, 2 \
          replicas, one disk",
         bytes >> 20
     );
+    let compare = |name, baseline, host| {
+        let rounds = pair_rounds(&distributed, &measure(&[host])?);
+        let measurement = Measurement::with_baseline(name, &description, "ms", baseline, &rounds);
+        anyhow::Ok(measurement.target(Target::RatioAtMost(0.333)))
+    };
     // Each link carries a quarter of the data. The link of the central page server carries all of
     // it, or three quarters if that server shares a host with a station.
-    let baselines = [
-        (
-            "team-checkpoint-hosts",
-            "one page server, on one of the hosts",
-            &[0],
-        ),
-        (
-            "team-checkpoint-hosts-dedicated",
-            "one page server, on a fifth host",
-            &[STATIONS],
-        ),
-    ];
-    let measurements = baselines.into_iter().map(|(name, baseline, servers)| {
-        let rounds = pair_rounds(&distributed, &measure(servers)?);
-        let measurement = Measurement::with_baseline(name, &description, "ms", baseline, &rounds);
-        Ok(measurement.target(Target::RatioAtMost(0.333)))
-    });
-    measurements.collect()
+    let shared = "one page server, on one of the hosts";
+    let dedicated = "one page server, on a fifth host";
+    Ok(vec![
+        compare("team-checkpoint-hosts", shared, 0)?,
+        compare("team-checkpoint-hosts-dedicated", dedicated, STATIONS)?,
+    ])
 }
 
 /// Runs a team with a page server on each host in `servers`, of which the first is the leader.
@@ -87,13 +80,8 @@ fn checkpoint_times(
     let (leader, mut processes) = (address(servers[0]), Vec::new());
     for &host in servers {
         let mut command = hosts[host].command(&plurix);
-        command.args([
-            "page-server",
-            "--json",
-            "--insecure-plain",
-            "--listen",
-            &address(host),
-        ]);
+        command.args(["page-server", "--json", "--insecure-plain"]);
+        command.arg("--listen").arg(address(host));
         command.arg("--secret-file").arg(&secret_file);
         command.arg("--dir").arg(data_directory(host));
         if host != servers[0] {
@@ -121,16 +109,11 @@ fn checkpoint_times(
         Process::spawn(command)
     };
     let mut timeline = Timeline::new(spawn_station(0)?);
-    let _others = (1..STATIONS)
-        .map(spawn_station)
-        .collect::<Result<Vec<_>>>()?;
+    let _others: Vec<_> = (1..STATIONS).map(spawn_station).collect::<Result<_>>()?;
     timeline.read_until(|it| it.checkpoints.len() == WARM_UP_CHECKPOINTS + rounds)?;
     for &host in servers {
-        let shards = data_directory(host).join(SHARDS_DIRECTORY);
-        ensure!(
-            !disk::list_files(&shards)?.is_empty(),
-            "host {host} has stored no shards"
-        );
+        let shards = disk::list_files(&data_directory(host).join(SHARDS_DIRECTORY))?;
+        ensure!(!shards.is_empty(), "host {host} has stored no shards");
     }
     let measured = timeline.checkpoints.iter().skip(WARM_UP_CHECKPOINTS);
     Ok(measured.map(|it| timeline.safe_ms(*it)).collect())

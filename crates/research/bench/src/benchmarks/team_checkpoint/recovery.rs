@@ -26,8 +26,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let restored_phase = team.timeline.checkpoints[0].next_phase;
     let (mut resumed_ms, mut full_speed_ms) = (Vec::new(), Vec::new());
     for _ in 0..plan.pairs {
-        let files = shard_files(team.directory.path())?;
-        (files.iter()).try_for_each(|path| disk::drop_from_page_cache(path))?;
+        disk::drop_from_page_cache(&shard_files(team.directory.path())?)?;
         let timeline = &mut team.timeline;
         timeline.run_for(QUIET_TIME)?;
         let last = timeline.phases.len() - 1;
@@ -35,11 +34,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let killed_ns = monotonic_ns();
         team.other.kill()?;
         team.other = Process::spawn_role(&team.other_role, Affinity::Any)?;
-        timeline.read_until(|it| {
-            it.phases[last + 1..]
-                .iter()
-                .any(|it| it.number == restored_phase)
-        })?;
+        let is_restored = |phase: &PhaseTimes| phase.number == restored_phase;
+        timeline.read_until(|it| it.phases[last + 1..].iter().any(is_restored))?;
         let resumed = timeline.phases.len() - 1;
         let is_fast =
             |pair: &[PhaseTimes]| ms_between(pair[0].start_ns, pair[1].start_ns) <= limit_ms;
@@ -62,28 +58,19 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let files = shard_files(directory.path())?;
     let read_ms = |_| -> Result<f64> {
         let started = Instant::now();
-        let read: Result<u64> = files.iter().map(|path| disk::read_direct(path)).sum();
-        ensure!(
-            read? / bytes == 1,
-            "the shard files are not one whole checkpoint"
-        );
+        let is_whole = disk::read_direct(&files)? / bytes == 1;
+        ensure!(is_whole, "the shard files are not one whole checkpoint");
         Ok(started.elapsed().as_secs_f64() * 1e3)
     };
     let read_ms: Vec<_> = (0..plan.pairs).map(read_ms).collect::<Result<_>>()?;
-    let measurement = Measurement::with_baseline(
-        "team-recovery",
-        format!(
-            "from killing a station until a phase starts at full speed, {}",
-            describe(bytes)
-        ),
-        "ms",
-        "O_DIRECT reads of the shard files, 1 MiB each",
-        &pair_rounds(&full_speed_ms, &read_ms),
-    );
+    let workload = describe(bytes);
+    let description =
+        format!("from killing a station until a phase starts at full speed, {workload}");
+    let baseline = "O_DIRECT reads of the shard files, 1 MiB each";
+    let rounds = pair_rounds(&full_speed_ms, &read_ms);
+    let result = Measurement::with_baseline("team-recovery", description, "ms", baseline, &rounds);
     let note = format!("the workers resumed after {} ms", format_median(resumed_ms));
-    Ok(vec![
-        measurement.target(Target::RatioAtMost(1.5)).note(note),
-    ])
+    Ok(vec![result.target(Target::RatioAtMost(1.5)).note(note)])
 }
 
 /// Lists the shard files of the page server that was started in `directory`.

@@ -53,10 +53,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
     let keys = directory.path().join("keys");
     sort::generate(&keys, key_count(plan.scale), 1)?;
-    let problems = problems(plan.scale, &keys)?.into_iter().enumerate();
-    problems
-        .map(|(index, problem)| measure(plan, &keys, index, &problem))
-        .collect()
+    let measure = |(index, problem)| measure(plan, &keys, index, &problem);
+    let problems = problems(plan.scale, &keys)?.into_iter();
+    problems.enumerate().map(measure).collect()
 }
 
 fn measure(plan: &Plan, keys: &Path, index: usize, problem: &Problem) -> Result<Measurement> {

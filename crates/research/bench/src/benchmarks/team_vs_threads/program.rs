@@ -7,6 +7,7 @@ use anyhow::Result;
 use plurix::net::Address;
 use plurix::team::{TeamOptions, run_on_threads};
 use plurix::{Options, Plain};
+use plurix_apps::app::cli_defaults;
 use plurix_apps::barnes::{Barnes, BarnesOptions};
 use plurix_apps::fft::{Fft, FftOptions};
 use plurix_apps::jacobi::{Jacobi, JacobiOptions};
@@ -72,7 +73,7 @@ pub(super) fn problems(scale: Scale, keys: &Path) -> Result<Vec<Problem>> {
     let sor = Sor::new(SorOptions {
         side,
         iterations,
-        ..SorOptions::default()
+        ..cli_defaults()
     })?;
     add("sor", format!("SOR, {grid}"), 0.8, Box::new(sor));
 
@@ -94,7 +95,7 @@ pub(super) fn problems(scale: Scale, keys: &Path) -> Result<Vec<Problem>> {
 
     let radix = Radix::new(RadixOptions {
         count,
-        ..RadixOptions::default()
+        ..cli_defaults()
     })?;
     let description = format!("radix sort, {count} keys");
     add("radix", description, 0.5, Box::new(radix));
