@@ -10,6 +10,9 @@ use crate::statistics::{Estimate, geometric_mean};
 /// Extracts one measurement from a run.
 pub(crate) type Metric = fn(&Outcome) -> f64;
 
+/// Extracts a measurement that not all runs have.
+pub(crate) type PartialMetric = fn(&Outcome) -> Option<f64>;
+
 /// The running time, in seconds.
 pub(crate) const TIME: Metric = |it| it.work_s;
 
@@ -43,9 +46,8 @@ impl<'o> Study<'o> {
         let is_valid =
             |it: &&Outcome| it.study == name && it.network == network && it.error.is_none();
         let is_timed = |run: &&Outcome| {
-            let mut own = cells
-                .iter()
-                .filter(|it| it.configuration == run.configuration);
+            let is_own = |cell: &&Cell| cell.configuration == run.configuration;
+            let mut own = cells.iter().filter(is_own);
             !run.is_oversubscribed || own.any(|it| it.verdict != Verdict::Oversubscribed)
         };
         let (all, oversubscribed) = outcomes.iter().filter(is_valid).partition(is_timed);
@@ -104,11 +106,8 @@ impl<'o> Runs<'_, 'o> {
 
     /// Returns whether the cells of all selected runs are conclusive.
     pub(crate) fn is_conclusive(&self) -> bool {
-        let is_selected = |cell: &&Cell| {
-            self.selected
-                .iter()
-                .any(|it| it.configuration == cell.configuration)
-        };
+        let names = self.values(|it| &it.configuration);
+        let is_selected = |cell: &&Cell| names.contains(&&cell.configuration);
         let mut cells = self.study.cells.iter().filter(is_selected);
         cells.all(|cell| cell.verdict == Verdict::Conclusive)
     }
@@ -201,7 +200,7 @@ impl<'o> Runs<'_, 'o> {
     }
 
     /// Like [`metric`](Self::metric), for a value that not all runs have.
-    pub(crate) fn measured(&self, value: fn(&Outcome) -> Option<f64>) -> Option<Estimate> {
+    pub(crate) fn measured(&self, value: PartialMetric) -> Option<Estimate> {
         let values = self.selected.iter();
         by_round(values.filter_map(|it| Some((it.round, value(it)?))), mean)
     }
@@ -301,19 +300,9 @@ impl Pairs<'_> {
         by_round(ratios, geometric_mean)
     }
 
-    /// Estimates the difference in `metric` between the runs and their references. Several pairs in
-    /// one round are averaged.
-    pub(crate) fn difference(&self, metric: Metric) -> Option<Estimate> {
-        let pairs = self.0.iter();
-        let differences = pairs.map(|[one, other]| (one.round, metric(one) - metric(other)));
-        by_round(differences, mean)
-    }
-
-    /// Like [`difference`](Self::difference), for a value that not all runs have.
-    pub(crate) fn measured_difference(
-        &self,
-        value: fn(&Outcome) -> Option<f64>,
-    ) -> Option<Estimate> {
+    /// Estimates the difference in `value` between the runs and their references. Several pairs in
+    /// one round are averaged, and pairs without the value are skipped.
+    pub(crate) fn difference(&self, value: PartialMetric) -> Option<Estimate> {
         let difference =
             |[one, other]: &[&Outcome; 2]| Some((one.round, value(one)? - value(other)?));
         by_round(self.0.iter().filter_map(difference), mean)
@@ -375,18 +364,11 @@ mod tests {
             outcomes.push(outcome(round, "two", "log", 5.5 * slowdown));
         }
         // Failed runs, oversubscribed runs and runs of other studies are ignored.
-        let wrong = outcome(3, "one", "log", 0.1);
-        let error = Some("killed".to_owned());
-        outcomes.push(Outcome {
-            error,
-            ..wrong.clone()
-        });
-        outcomes.push(Outcome {
-            is_oversubscribed: true,
-            ..wrong.clone()
-        });
-        let study = "other".to_owned();
-        outcomes.push(Outcome { study, ..wrong });
+        let mut ignored = vec![outcome(3, "one", "log", 0.1); 3];
+        ignored[0].error = Some("killed".to_owned());
+        ignored[1].is_oversubscribed = true;
+        ignored[2].study = "other".to_owned();
+        outcomes.extend(ignored);
         let study = Study::new(("", ""), &outcomes, &[]);
         let logs = study.checkpointed().strategy("log");
         let is_exactly = |it: Option<Estimate>, value: f64| {

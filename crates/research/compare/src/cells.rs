@@ -164,11 +164,9 @@ impl Plan {
     /// Summarizes each configuration that has been run.
     #[must_use]
     pub fn cells(&self, outcomes: &[Outcome]) -> Vec<Cell> {
+        let cell = |configuration| Cell::new(configuration, outcomes);
         let all = self.round(0);
-        let mut cells: Vec<_> = all
-            .iter()
-            .filter_map(|it| Cell::new(it, outcomes))
-            .collect();
+        let mut cells: Vec<_> = all.iter().filter_map(cell).collect();
         cells.sort_by(|a, b| (&a.study, &a.configuration).cmp(&(&b.study, &b.configuration)));
         cells
     }
@@ -192,12 +190,11 @@ impl Plan {
         if round >= self.repetitions.saturating_mul(REPETITIONS_FACTOR_MAX) {
             return Vec::new();
         }
-        let cells = all
-            .iter()
-            .filter_map(|it| Some((it, Cell::new(it, &earlier)?)));
-        let mut open: Vec<_> = cells
-            .filter(|it| it.1.verdict == Verdict::Inconclusive)
-            .collect();
+        let if_open = |configuration| {
+            let cell = Cell::new(configuration, &earlier)?;
+            (cell.verdict == Verdict::Inconclusive).then_some((configuration, cell))
+        };
+        let mut open: Vec<_> = all.iter().filter_map(if_open).collect();
         // Begin with the cells that are closest to being conclusive.
         let distance =
             |it: &(&Configuration, Cell)| it.1.error.unwrap_or(f64::MAX) / it.0.precision;
@@ -222,6 +219,7 @@ impl Plan {
 
 #[cfg(test)]
 mod tests {
+    use super::Verdict::{Conclusive, Inconclusive, Oversubscribed, TooShort};
     use super::*;
 
     const PLAN: &str = r#"
@@ -245,11 +243,8 @@ mod tests {
             }
             outcomes.extend(due.iter().map(|it| {
                 let is_noisy = it.program.name == "noisy" && it.checkpoints.is_some();
-                let work_s = if is_noisy && round % period == 0 {
-                    2.0
-                } else {
-                    1.0
-                };
+                let is_slow = is_noisy && round % period == 0;
+                let work_s = if is_slow { 2.0 } else { 1.0 };
                 Outcome {
                     work_s,
                     wall_s: work_s,
@@ -262,13 +257,8 @@ mod tests {
         outcomes
     }
 
-    fn summary(
-        plan: &Plan,
-        outcomes: &[Outcome],
-        program: &str,
-        stations: u32,
-    ) -> (usize, Verdict) {
-        let mut cells = plan.cells(outcomes).into_iter();
+    fn summary(plan: &Plan, runs: &[Outcome], program: &str, stations: u32) -> (usize, Verdict) {
+        let mut cells = plan.cells(runs).into_iter();
         let is_it =
             |it: &Cell| (&*it.program, it.stations, &*it.interval) == (program, stations, "1s");
         cells.find(is_it).map(|it| (it.runs, it.verdict)).unwrap()
@@ -278,39 +268,25 @@ mod tests {
     fn only_inconclusive_cells_are_repeated() {
         let plan: Plan = PLAN.parse().unwrap();
         let outcomes = run(&plan, 100);
-        assert_eq!(
-            summary(&plan, &outcomes, "steady", 2),
-            (6, Verdict::Conclusive)
-        );
+        assert_eq!(summary(&plan, &outcomes, "steady", 2), (6, Conclusive));
         // With nine runs, the confidence interval no longer includes the one outlier.
-        assert_eq!(
-            summary(&plan, &outcomes, "noisy", 2),
-            (9, Verdict::Conclusive)
-        );
-        assert_eq!(
-            summary(&plan, &outcomes, "noisy", 4),
-            (6, Verdict::Oversubscribed)
-        );
+        assert_eq!(summary(&plan, &outcomes, "noisy", 2), (9, Conclusive));
+        assert_eq!(summary(&plan, &outcomes, "noisy", 4), (6, Oversubscribed));
     }
 
     #[test]
     fn cell_stays_inconclusive_when_the_time_is_used_up() {
         let plan: Plan = PLAN.replace("1.0", "0.2").parse().unwrap();
         let outcomes = run(&plan, 2);
-        assert_eq!(
-            summary(&plan, &outcomes, "noisy", 2),
-            (10, Verdict::Inconclusive)
-        );
+        assert_eq!(summary(&plan, &outcomes, "noisy", 2), (10, Inconclusive));
     }
 
     #[test]
     fn study_of_shared_cpus_times_oversubscribed_runs() {
         let mut plan: Plan = PLAN.parse().unwrap();
         plan.studies[0].shares_cpus = true;
-        assert_eq!(
-            summary(&plan, &run(&plan, 100), "steady", 4),
-            (6, Verdict::Conclusive)
-        );
+        let outcomes = run(&plan, 100);
+        assert_eq!(summary(&plan, &outcomes, "steady", 4), (6, Conclusive));
     }
 
     #[test]
@@ -318,10 +294,7 @@ mod tests {
         let plan: Plan = PLAN.parse().unwrap();
         let mut outcomes = run(&plan, 100);
         outcomes.iter_mut().for_each(|it| it.checkpoints_taken = 0);
-        assert_eq!(
-            summary(&plan, &outcomes, "steady", 2),
-            (6, Verdict::TooShort)
-        );
+        assert_eq!(summary(&plan, &outcomes, "steady", 2), (6, TooShort));
     }
 
     #[test]
@@ -329,9 +302,6 @@ mod tests {
         let mut plan: Plan = PLAN.parse().unwrap();
         plan.studies[0].min_seconds = Some(10.0);
         let outcomes = run(&plan, 100);
-        assert_eq!(
-            summary(&plan, &outcomes, "steady", 2),
-            (6, Verdict::TooShort)
-        );
+        assert_eq!(summary(&plan, &outcomes, "steady", 2), (6, TooShort));
     }
 }

@@ -174,9 +174,7 @@ impl Configuration {
     /// Returns a name that is unique within the plan.
     #[must_use]
     pub fn name(&self) -> String {
-        let Program {
-            name, arguments, ..
-        } = &self.program;
+        let (name, arguments) = (&self.program.name, &self.program.arguments);
         let mut parts = vec![
             format!("{name} {arguments}").trim_end().to_owned(),
             self.model.clone(),

@@ -266,11 +266,8 @@ impl Journal {
     /// # Errors
     /// Returns a [`JournalError`] if the file cannot be read, is malformed or is in use.
     pub fn open(path: &Path) -> Result<Self, JournalError> {
-        let mut file = OpenOptions::new()
-            .read(true)
-            .append(true)
-            .create(true)
-            .open(path)?;
+        let mut options = OpenOptions::new();
+        let mut file = options.read(true).append(true).create(true).open(path)?;
         file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => JournalError::Locked,
             TryLockError::Error(error) => error.into(),
@@ -331,11 +328,8 @@ impl Journal {
     #[must_use]
     pub fn checksum(&self, program: &Program, stations: u32) -> Option<&str> {
         let applies = |it: &&Outcome| program.path.is_none() || it.stations == stations;
-        let mut verified = self
-            .outcomes
-            .iter()
-            .filter(|it| it.error.is_none())
-            .filter(applies);
+        let verified = self.outcomes.iter().filter(|it| it.error.is_none());
+        let mut verified = verified.filter(applies);
         let first =
             verified.find(|it| it.program == program.name && it.arguments == program.arguments)?;
         Some(first.checksum.as_str()).filter(|checksum| !checksum.is_empty())

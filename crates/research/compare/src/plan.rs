@@ -299,13 +299,12 @@ impl Study {
 
     /// Returns a program, model or checkpoint strategy that no configuration uses.
     fn unused_setting(&self) -> Option<&String> {
-        let cases = self
-            .programs
-            .iter()
-            .flat_map(|it| repeat(it).zip(&self.models));
-        let all: Vec<_> = cases
-            .flat_map(|(program, model)| self.configurations(program, model))
-            .collect();
+        let mut all = Vec::new();
+        for program in &self.programs {
+            for model in &self.models {
+                all.extend(self.configurations(program, model));
+            }
+        }
         let is_used = |name: &str| {
             all.iter().any(|it| {
                 it.program.name == name || it.model == name || it.strategy() == Some(name)
@@ -385,10 +384,8 @@ impl FromStr for Plan {
         for study in &plan.studies {
             for program in &study.programs {
                 if *seen.entry((&study.name, &program.name)).or_insert(program) != program {
-                    return Err(PlanError::AmbiguousProgram(
-                        study.name.clone(),
-                        program.name.clone(),
-                    ));
+                    let (study, program) = (study.name.clone(), program.name.clone());
+                    return Err(PlanError::AmbiguousProgram(study, program));
                 }
             }
         }
@@ -429,14 +426,10 @@ mod tests {
         let mut plan: Plan = paper().parse().expect("the plan is valid");
         assert!(plan.clone().use_hosts(1).is_err());
         plan.use_hosts(4).unwrap();
-        let (real, other): (Vec<_>, _) = plan
-            .round(0)
-            .into_iter()
-            .partition(|it| it.network == HOSTS);
-        assert!(
-            real.iter()
-                .all(|it| it.stations <= 4 && it.faults == Faults::None)
-        );
+        let all = plan.round(0).into_iter();
+        let (real, other): (Vec<_>, _) = all.partition(|it| it.network == HOSTS);
+        assert!(real.iter().all(|it| it.stations <= 4));
+        assert!(real.iter().all(|it| it.faults == Faults::None));
         assert!(real.iter().any(|it| it.stations == 4));
         assert!(other.iter().any(|it| it.study == "snooping"));
     }

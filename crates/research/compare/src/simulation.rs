@@ -92,10 +92,8 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
                 (&it.program, it.model.as_str()) == (&case.program, speed.model.name())
                     && it.stations == u32::from(case.stations)
             };
-            let (counted, timed) = (
-                study.counted().filter(is_same),
-                study.baseline().filter(is_same),
-            );
+            let counted = study.counted().filter(is_same);
+            let timed = study.baseline().filter(is_same);
             let time = timed.metric(|it| it.team_s).filter(|_| network != HOSTS);
             let bytes = counted.measured(|it| Some(it.bytes_sent? as f64))?;
             let messages = counted.measured(|it| Some(it.messages? as f64))?;
@@ -116,12 +114,8 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
         }));
     }
     all.sort_by_key(|it| {
-        (
-            it.program.clone(),
-            it.model.name(),
-            it.network.clone(),
-            it.stations,
-        )
+        let (program, network) = (it.program.clone(), it.network.clone());
+        (program, it.model.name(), network, it.stations)
     });
     all
 }
@@ -129,9 +123,7 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
 /// Returns whether a prediction is within the validated range: all comparisons of its program and
 /// model have succeeded, and one of them had at least as many stations.
 pub(crate) fn is_validated(all: &[Validation], case: &Simulation, model: Model) -> bool {
-    let own = || {
-        all.iter()
-            .filter(|it| it.program == case.program && it.model == model)
-    };
+    let is_own = |it: &&Validation| it.program == case.program && it.model == model;
+    let own = || all.iter().filter(is_own);
     own().all(Validation::is_valid) && own().any(|it| it.stations >= case.stations)
 }

@@ -83,11 +83,7 @@ pub fn geometric_mean(values: impl IntoIterator<Item = f64>) -> f64 {
         sum += value.ln();
         count += 1.0;
     }
-    if count == 0.0 {
-        1.0
-    } else {
-        f64::exp(sum / count)
-    }
+    f64::exp(sum / f64::max(count, 1.0))
 }
 
 /// Returns Young's optimal checkpoint interval, given the `cost` of one checkpoint and the mean
@@ -140,19 +136,15 @@ mod tests {
     fn estimate_is_robust_to_an_outlier() {
         let values = [3.0, 1.0, 2.0, 5.0, 4.0, 6.0, 7.0, 8.0, 9.0, 1000.0];
         let estimate = Estimate::of(values).expect("the sample is not empty");
-        assert_eq!(
-            (estimate.median, estimate.low, estimate.high),
-            (5.5, 2.0, 9.0)
-        );
+        let (median, low, high) = (estimate.median, estimate.low, estimate.high);
+        assert_eq!((median, low, high), (5.5, 2.0, 9.0));
         assert!(Estimate::of([]).is_none());
         let one = Estimate::of([4.0]).expect("the sample is not empty");
         assert_eq!((one.low, one.high, one.confidence), (4.0, 4.0, 0.0));
         assert_eq!(one.significant_cmp(5.0), None);
         let against = [1.5, 2.0, 9.5].map(|value| estimate.significant_cmp(value));
-        assert_eq!(
-            against,
-            [Some(Ordering::Greater), None, Some(Ordering::Less)]
-        );
+        let expected = [Some(Ordering::Greater), None, Some(Ordering::Less)];
+        assert_eq!(against, expected);
     }
 
     /// The expected values were computed by hand, for a 5-minute checkpoint and one failure per

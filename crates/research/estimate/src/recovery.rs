@@ -63,9 +63,8 @@ pub fn estimate(
     let period = (end / u64::from(settings.checkpoints.max(1))).max(1);
     let stations = workers.len() as u64;
     let failures = u64::from(settings.failures);
-    let mut failure_times: Vec<_> = (1..=failures)
-        .map(|index| end / 2 + low_discrepancy(index, end / 2))
-        .collect();
+    let failure_time = |index| end / 2 + low_discrepancy(index, end / 2);
+    let mut failure_times: Vec<_> = (1..=failures).map(failure_time).collect();
     failure_times.sort_unstable_by(|a, b| b.cmp(a));
     let due = |station| match strategy {
         Strategy::Coordinated => period,

@@ -93,9 +93,8 @@ impl Trace {
 
     /// Parses the output of [`encode`](Self::encode).
     pub fn decode(encoded: &[u8]) -> Result<Self, InvalidTrace> {
-        Self::parse(encoded)
-            .filter(Self::is_valid)
-            .ok_or(InvalidTrace)
+        let trace = Self::parse(encoded).filter(Self::is_valid);
+        trace.ok_or(InvalidTrace)
     }
 
     fn parse(encoded: &[u8]) -> Option<Self> {
@@ -125,17 +124,18 @@ impl Trace {
         if self.workers.iter().flatten().map(work).sum::<u128>() > MAX_WORK_MICROS {
             return false;
         }
+        let fits = |offset: u64, bytes| {
+            offset
+                .checked_add(bytes)
+                .is_some_and(|end| end <= self.bytes)
+        };
+        let is_aligned = |it: u64| !self.is_page_granular || it.is_multiple_of(PAGE_BYTES as u64);
         let is_in_bounds = |event: &Event| match *event {
             Event::Read(offset, bytes) | Event::Write(offset, bytes) => {
-                let is_aligned =
-                    |it: u64| !self.is_page_granular || it.is_multiple_of(PAGE_BYTES as u64);
-                let end = offset.checked_add(bytes);
-                end.is_some_and(|end| end <= self.bytes) && is_aligned(offset) && is_aligned(bytes)
+                fits(offset, bytes) && is_aligned(offset) && is_aligned(bytes)
             }
             Event::RacyAccess(offset) => offset.is_multiple_of(8) && offset < self.bytes,
-            Event::Prefetch(offset, bytes) | Event::Region(offset, bytes, _) => offset
-                .checked_add(bytes)
-                .is_some_and(|end| end <= self.bytes),
+            Event::Prefetch(offset, bytes) | Event::Region(offset, bytes, _) => fits(offset, bytes),
             Event::Changed { page, .. } => u64::from(page) < self.bytes / PAGE_BYTES as u64,
             _ => true,
         };

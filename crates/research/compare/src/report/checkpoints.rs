@@ -2,7 +2,7 @@
 
 use super::html::{Page, cell, ms, number, percent, row, timed_cell};
 use super::plot::{Curve, Group, Plot};
-use crate::analysis::{Metric, Runs, Study};
+use crate::analysis::{PartialMetric, Runs, Study};
 use crate::statistics::Estimate;
 
 pub(super) fn write(page: &mut Page, study: &Study<'_>) {
@@ -10,9 +10,8 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     if runs.is_empty() {
         return;
     }
-    page.heading(&format!(
-        "Failure-free overhead of checkpoints on {stations} stations"
-    ));
+    let heading = format!("Failure-free overhead of checkpoints on {stations} stations");
+    page.heading(&heading);
     page.paragraph(
         "Running time with checkpoints, relative to the same run without them in the same round \
          (geometric mean over the programs). Blocking checkpoints pause all workers until the data \
@@ -41,25 +40,26 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     page.paragraph(&format!(
         "Overhead by program, with a checkpoint every {interval}:"
     ));
-    write_by_program(page, &frequent, |runs| {
-        timed_cell(runs, runs.overhead(), percent)
-    });
+    write_overhead_by_program(page, &frequent);
     write_memory_usage(page, &frequent, interval);
 }
 
 /// Returns one table cell for each of `intervals`, with the overhead of the runs at that interval.
 pub(super) fn overhead_cells(runs: &Runs<'_, '_>, intervals: &[(&str, f64)]) -> Vec<String> {
-    let groups = intervals.iter().map(|it| runs.interval(it.0));
-    groups
-        .map(|it| timed_cell(&it, it.overhead(), percent))
-        .collect()
+    let cell = |(interval, _): &(&str, f64)| overhead_cell(&runs.interval(interval));
+    intervals.iter().map(cell).collect()
+}
+
+fn overhead_cell(runs: &Runs<'_, '_>) -> String {
+    timed_cell(runs, runs.overhead(), percent)
 }
 
 /// Writes a table with one row for each model and strategy, and one column for each program.
-fn write_by_program(page: &mut Page, runs: &Runs<'_, '_>, cell: impl Fn(&Runs<'_, '_>) -> String) {
+fn write_overhead_by_program(page: &mut Page, runs: &Runs<'_, '_>) {
     let programs = runs.programs();
     let rows = rows(runs, |runs| {
-        programs.iter().map(|it| cell(&runs.program(it))).collect()
+        let cell = |program: &&str| overhead_cell(&runs.program(program));
+        programs.iter().map(cell).collect()
     });
     page.table(&[&["model", "checkpoints"], &programs[..]].concat(), rows);
 }
@@ -133,8 +133,8 @@ fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
          over the programs, in MB). Without checkpoints, the write-ahead log of a transactional \
          heap grows without bound, and counts as resident memory while it is mapped."
     ));
-    let station: Metric = |it| it.station_memory_bytes.unwrap_or(0) as f64 / 1e6;
-    let server: Metric = |it| it.server_memory_bytes.unwrap_or(0) as f64 / 1e6;
+    let station: PartialMetric = |it| Some(it.station_memory_bytes.unwrap_or(0) as f64 / 1e6);
+    let server: PartialMetric = |it| Some(it.server_memory_bytes.unwrap_or(0) as f64 / 1e6);
     let increase = |runs: &Runs<'_, '_>, metric| runs.paired_with_baseline().difference(metric);
     let strategies = runs.strategies();
     let plot = |title, metric| {

@@ -19,15 +19,13 @@ fn rows(
     cells: impl Fn(&Runs<'_, '_>) -> Vec<String>,
 ) -> Vec<Vec<String>> {
     let cases = runs.values(|it| (&*it.program, &*it.model, it.stations, &*it.interval));
-    let rows = cases
-        .into_iter()
-        .map(|(program, model, stations, interval)| {
-            let runs = runs.program(program).model(model);
-            let cells = cells(&runs.stations(stations).interval(interval));
-            let stations = stations.to_string();
-            row(&[program, model, study.network, &stations, interval], cells)
-        });
-    rows.collect()
+    let case_row = |(program, model, stations, interval)| {
+        let runs = runs.program(program).model(model);
+        let cells = cells(&runs.stations(stations).interval(interval));
+        let stations = stations.to_string();
+        row(&[program, model, study.network, &stations, interval], cells)
+    };
+    cases.into_iter().map(case_row).collect()
 }
 
 fn table(page: &mut Page, columns: &[&str], rows: Vec<Vec<String>>) {
@@ -55,15 +53,12 @@ pub(super) fn write_snooping(page: &mut Page, studies: &[Study<'_>]) {
              upload, but stations must hash every page that they exchange. On a switch, the \
              snooped pages also load the page server's link; on a shared link, they are free.",
         );
-        table(
-            page,
-            &[
-                "pages snooped, %",
-                "time relative to nonblocking",
-                "verdict",
-            ],
-            rows,
-        );
+        let columns = [
+            "pages snooped, %",
+            "time relative to nonblocking",
+            "verdict",
+        ];
+        table(page, &columns, rows);
     }
 }
 
@@ -88,15 +83,15 @@ pub(super) fn write_logging(page: &mut Page, studies: &[Study<'_>]) {
     let cells = |runs: &Runs<'_, '_>| {
         let failure_free = runs.without_failures();
         let pairs = runs.paired_with(|it| it.strategy = REFERENCE);
-        let saved_s = pairs.measured_difference(|it| Some(-it.recovery_ms()? / 1e3));
+        let saved_s = pairs.difference(|it| Some(-it.recovery_ms()? / 1e3));
         let share = failure_free.metric(|it| 100.0 * it.logging_s / it.work_s);
         let slowdown = slowdown(&failure_free);
-        let cells = [
+        vec![
             cell(share, number),
             cell(slowdown, percent),
             cell(saved_s, ms),
-        ];
-        [&cells[..], &[break_even(saved_s, slowdown)]].concat()
+            break_even(saved_s, slowdown),
+        ]
     };
     let of = |it: &Study<'_>| rows(it, &it.with_single_failure().strategy("logging"), cells);
     let rows: Vec<_> = studies.iter().flat_map(of).collect();

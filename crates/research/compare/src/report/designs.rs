@@ -30,25 +30,20 @@ const MEASURES: [(&str, &str, bool, Measure); 5] = [
 
 /// Estimates the speed-up of `runs` over a single station.
 fn speed_up(runs: &Runs<'_, '_>) -> Option<Estimate> {
-    let pairs = runs
-        .filter(|it| it.stations > 1)
-        .paired_with(|it| it.stations = 1);
+    let teams = runs.filter(|it| it.stations > 1);
+    let pairs = teams.paired_with(|it| it.stations = 1);
     pairs.ratio(|it| 1.0 / it.work_s)
 }
 
 /// Returns the table cells of one configuration. Oversubscribed runs have counts but no times.
 fn cells(runs: &Runs<'_, '_>) -> Vec<String> {
     let timed = runs.filter(|it| !it.is_oversubscribed);
-    let times = MEASURES[..TIME_MEASURES]
-        .iter()
-        .map(|(.., measure)| match timed.is_empty() {
-            true => "oversubscribed".to_owned(),
-            false => timed_cell(&timed, measure(&timed), number),
-        });
-    let counts = MEASURES[TIME_MEASURES..].iter();
-    times
-        .chain(counts.map(|(.., measure)| cell(measure(runs), number)))
-        .collect()
+    let measure_cell = |(index, (.., measure)): (usize, &(_, _, _, Measure))| match index {
+        TIME_MEASURES.. => cell(measure(runs), number),
+        _ if timed.is_empty() => "oversubscribed".to_owned(),
+        _ => timed_cell(&timed, measure(&timed), number),
+    };
+    MEASURES.iter().enumerate().map(measure_cell).collect()
 }
 
 pub(super) fn write(page: &mut Page, study: &Study<'_>) {
@@ -63,20 +58,14 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     let models = runs.models();
     page.figure(MEASURES.map(|(title, axis, is_logarithmic, measure)| {
         let group = |program: &str| -> Group {
-            let estimates = models
-                .iter()
-                .map(|it| measure(&runs.program(program).model(it)));
-            (program.to_owned(), estimates.collect())
+            let estimate = |model: &&str| measure(&runs.program(program).model(model));
+            (program.to_owned(), models.iter().map(estimate).collect())
         };
         let groups: Vec<Group> = runs.programs().into_iter().map(group).collect();
-        let series = &models;
-        Plot {
-            title,
-            axis,
-            is_logarithmic,
-            series,
+        match is_logarithmic {
+            true => Plot::logarithmic(title, axis, &models).dots(&groups),
+            false => Plot::linear(title, axis, &models).dots(&groups),
         }
-        .dots(&groups)
     }));
     let names = MEASURES.map(|(title, unit, ..)| format!("{title}, {unit}"));
     let mut header = vec!["program", "model", "stations"];
@@ -88,10 +77,8 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
             // Single-station runs are only the reference for the speed-up, so they get no row
             // unless the study has no larger teams.
             for count in runs.values(|it| it.stations) {
-                let row = row(
-                    &[program, model, &count.to_string()],
-                    cells(&runs.stations(count)),
-                );
+                let cells = cells(&runs.stations(count));
+                let row = row(&[program, model, &count.to_string()], cells);
                 rows.extend((count > 1 || stations == 1).then_some(row));
             }
         }
@@ -170,21 +157,15 @@ pub(super) fn write_recommendations(
     let rows = runs.programs().into_iter().filter_map(|program| {
         let runs = runs.program(program);
         let (best, others) = ranking(&runs)?;
-        let (slower, comparable): (Vec<_>, Vec<_>) = others
-            .into_iter()
-            .partition(|(_, it)| it.significant_cmp(1.0).is_some());
+        let is_slower = |(_, it): &(_, Estimate)| it.significant_cmp(1.0).is_some();
+        let (slower, comparable): (Vec<_>, Vec<_>) = others.into_iter().partition(is_slower);
         let describe = |models: Vec<(&str, Estimate)>| {
             let describe = |(model, it): &(_, Estimate)| format!("{model} {:.1}\u{a0}×", it.median);
             models.iter().map(describe).collect::<Vec<_>>().join(", ")
         };
         let cheapest = checkpoints.and_then(|study| {
-            let runs = study
-                .checkpointed()
-                .largest()
-                .0
-                .program(program)
-                .model(best);
-            let (runs, interval) = runs.most_frequent();
+            let (runs, _) = study.checkpointed().largest();
+            let (runs, interval) = runs.program(program).model(best).most_frequent();
             let (strategy, cost) = *runs.ranked_strategies().first()?;
             let cost = percent(cost.median);
             Some(format!("{strategy}\n{cost} every {interval}"))

@@ -1,5 +1,7 @@
 //! The cost of a single failure, and the optimal checkpoint interval under periodic failures.
 
+use std::iter::once;
+
 use super::checkpoints::{curve, groups, overhead_cells, rows};
 use super::html::{Page, cell, inline_estimate, ms, number, percent, row, timed_cell};
 use super::plot::Plot;
@@ -42,9 +44,8 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
     );
     let strategies = runs.strategies();
     page.figure(runs.programs().into_iter().map(|program| {
-        let groups = groups(&runs.program(program), |it| {
-            it.measured(Outcome::recovery_ms)
-        });
+        let runs = runs.program(program);
+        let groups = groups(&runs, |it| it.measured(Outcome::recovery_ms));
         Plot::logarithmic(program, "ms until new progress", &strategies).dots(&groups)
     }));
     let mut all = Vec::new();
@@ -52,24 +53,14 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
         all.extend(rows(&runs.program(program).interval(interval), |runs| {
             let stages = STAGES.map(|(_, stage)| cell(runs.measured(stage), number));
             let total = timed_cell(runs, runs.measured(Outcome::recovery_ms), number);
-            row(
-                &[program, interval],
-                stages
-                    .into_iter()
-                    .chain([total, cell(runs.overhead(), percent)]),
-            )
+            let totals = [total, cell(runs.overhead(), percent)];
+            row(&[program, interval], stages.into_iter().chain(totals))
         }));
     }
-    let header = ["model", "checkpoints", "program", "interval"];
-    page.table(
-        &[
-            &header[..],
-            &STAGES.map(|it| it.0),
-            &["total", "running time"],
-        ]
-        .concat(),
-        all,
-    );
+    let mut header = vec!["model", "checkpoints", "program", "interval"];
+    header.extend(STAGES.map(|it| it.0));
+    header.extend(["total", "running time"]);
+    page.table(&header, all);
 }
 
 /// The checkpoint interval that performed best under periodic failures, and the inputs for
@@ -160,10 +151,8 @@ fn write_best(page: &mut Page, study: &Study<'_>, best: &BestInterval<'_>) {
         inline_estimate(best.cost, ms)
     ));
     let rates = HOURS_BETWEEN_FAILURES.map(|(name, hours)| (name, 3600.0 * hours, None));
-    let rates = [(periodic_label.as_str(), mtbf, Some(best.measured))]
-        .into_iter()
-        .chain(rates);
-    let rows = rates.map(|(name, mtbf, measured)| {
+    let observed = (periodic_label.as_str(), mtbf, Some(best.measured));
+    let rows = once(observed).chain(rates).map(|(name, mtbf, measured)| {
         let formulas = best.predicted(mtbf);
         let all = [measured, formulas.map(|it| it[0]), formulas.map(|it| it[1])];
         row(&[name], all.map(|it| it.map_or("–".to_owned(), number)))

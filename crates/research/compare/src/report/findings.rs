@@ -58,10 +58,9 @@ fn cheapest_checkpoints(study: &Study<'_>) -> Option<String> {
         let (costlier, comparable): (Vec<_>, Vec<_>) =
             others.iter().partition(|(it, _)| is_costlier(it));
         let describe = |all: Vec<&(&str, Estimate)>, verdict| {
-            let all: Vec<_> = all
-                .iter()
-                .map(|(name, it)| format!("{name} ({})", percent(it.median)))
-                .collect();
+            let describe =
+                |(name, it): &(&str, Estimate)| format!("{name} ({})", percent(it.median));
+            let all: Vec<_> = all.into_iter().map(describe).collect();
             (!all.is_empty()).then(|| format!("; {} {verdict}", list(&all)))
         };
         let others = [
@@ -87,21 +86,16 @@ fn cheapest_checkpoints(study: &Study<'_>) -> Option<String> {
 fn fastest_models(study: &Study<'_>) -> Option<String> {
     let (runs, stations) = study.baseline().largest();
     let programs = runs.programs();
-    let rankings: Vec<_> = programs
-        .iter()
-        .filter_map(|it| ranking(&runs.program(it)))
-        .collect();
+    let rank = |program: &&str| ranking(&runs.program(program));
+    let rankings: Vec<_> = programs.iter().filter_map(rank).collect();
     let parts = runs.models().into_iter().filter_map(|model| {
         let wins = rankings.iter().filter(|(best, _)| *best == model).count();
         let others = rankings.iter().flat_map(|(_, others)| others);
-        let slowdown = others
-            .filter(|(other, _)| *other == model)
-            .map(|(_, it)| it.median);
-        Some(match slowdown.max_by(f64::total_cmp) {
-            Some(worst) if wins == 0 => format!(
-                "{model} memory takes up to {worst:.1} times as long \
-                as the best"
-            ),
+        let own = others.filter(|(other, _)| *other == model);
+        Some(match own.map(|(_, it)| it.median).max_by(f64::total_cmp) {
+            Some(worst) if wins == 0 => {
+                format!("{model} memory takes up to {worst:.1} times as long as the best")
+            }
             Some(worst) => format!(
                 "{model} memory is fastest for {wins} and takes up to \
                 {worst:.1} times as long for the others"

@@ -66,10 +66,8 @@ impl Page {
     /// Appends a collapsed block of preformatted text.
     pub(super) fn listing(&mut self, name: &str, lines: &str) {
         let [name, lines] = [name, lines].map(escape);
-        let _ = writeln!(
-            self.body,
-            "<details><summary>{name}</summary><pre>{lines}</pre></details>"
-        );
+        let details = format!("<summary>{name}</summary><pre>{lines}</pre>");
+        let _ = writeln!(self.body, "<details>{details}</details>");
     }
 
     pub(super) fn finish(self, title: &str) -> String {
@@ -107,11 +105,11 @@ pub(super) fn timed_cell(
     format_value: fn(f64) -> String,
 ) -> String {
     let mark = if runs.is_conclusive() {
-        "\n"
+        ""
     } else {
-        "\u{a0}†\n"
+        "\u{a0}†"
     };
-    cell(estimate, format_value).replace('\n', mark)
+    cell(estimate, format_value).replace('\n', &format!("{mark}\n"))
 }
 
 /// Formats an estimate for running text, as "median (low to high)".

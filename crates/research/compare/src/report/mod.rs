@@ -132,14 +132,10 @@ fn doubt(cell: &Cell) -> Option<String> {
 /// Lists the configurations whose times support no claim.
 fn write_precision(page: &mut Page, cells: &[Cell]) {
     let row = |it: &Cell| {
-        Some(vec![
-            it.configuration.clone(),
-            it.runs.to_string(),
-            doubt(it)?,
-        ])
+        let cells = [it.runs.to_string(), doubt(it)?];
+        Some(html::row(&[&it.configuration], cells))
     };
-    let rows = cells.iter().filter_map(row);
-    let rows: Vec<_> = rows.collect();
+    let rows: Vec<_> = cells.iter().filter_map(row).collect();
     page.heading("Inconclusive results");
     page.paragraph(&format!(
         "{} of {} configurations have fewer than six runs, a wider confidence interval than their \
@@ -169,10 +165,8 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
         plan.extra_minutes
     ));
     let rows = plan.studies.iter().map(|study| {
-        let programs = study
-            .programs
-            .iter()
-            .map(|it| format!("{} {}", it.name, it.arguments));
+        let programs = study.programs.iter();
+        let programs = programs.map(|it| format!("{} {}", it.name, it.arguments));
         let programs: Vec<String> = programs.map(|it| it.trim_end().to_owned()).collect();
         let stations: Vec<String> = study.stations.iter().map(u32::to_string).collect();
         let lists = [
@@ -185,18 +179,16 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
         ];
         html::row(&[&study.name], lists.map(|it| it.join(", ")))
     });
-    page.table(
-        &[
-            "study",
-            "programs",
-            "model",
-            "network",
-            "stations",
-            "checkpoints",
-            "interval",
-        ],
-        rows,
-    );
+    let header = [
+        "study",
+        "programs",
+        "model",
+        "network",
+        "stations",
+        "checkpoints",
+        "interval",
+    ];
+    page.table(&header, rows);
     let Some(machine) = machine else {
         page.paragraph("The machine that took the measurements is unknown.");
         return;
@@ -216,10 +208,8 @@ fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: Option<&Machine
             processors.unwrap_or_default()
         ));
     }
-    if outcomes
-        .iter()
-        .any(|it| it.network != HOSTS && it.network != LOCAL)
-    {
+    let is_emulated = |it: &Outcome| it.network != HOSTS && it.network != LOCAL;
+    if outcomes.iter().any(is_emulated) {
         page.paragraph(
             "An emulated network limits the bandwidth, but adds no latency, lets short bursts pass \
              at full speed, and uses the workers' CPUs. Its traffic is not encrypted.",
@@ -237,10 +227,9 @@ fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: Option<&Machine
     if failed.is_empty() {
         return page.paragraph("No runs failed.");
     }
-    page.paragraph(&format!(
-        "{} runs failed and are excluded from the results above:",
-        failed.len()
-    ));
+    let count = failed.len();
+    let introduction = format!("{count} runs failed and are excluded from the results above:");
+    page.paragraph(&introduction);
     let rows = failed.iter().map(|it| {
         let error = it.error.clone().unwrap_or_default();
         vec![it.round.to_string(), it.configuration.clone(), error]

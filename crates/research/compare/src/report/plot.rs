@@ -37,12 +37,12 @@ type DrawResult = Result<(), Box<dyn std::error::Error>>;
 /// The title, value axis and series names of a plot.
 #[derive(Clone, Copy)]
 pub(super) struct Plot<'a> {
-    pub(super) title: &'a str,
+    title: &'a str,
     /// Label of the value axis.
-    pub(super) axis: &'a str,
+    axis: &'a str,
     /// Whether the value axis is logarithmic. Estimates that are not positive are then omitted.
-    pub(super) is_logarithmic: bool,
-    pub(super) series: &'a [&'a str],
+    is_logarithmic: bool,
+    series: &'a [&'a str],
 }
 
 /// A named group of rows in a dot plot, with an estimate for each series.
@@ -181,11 +181,8 @@ impl<'a> Plot<'a> {
     /// Draws the title and legend, and calls `draw` with the area of `height` pixels below them.
     fn frame(self, height: u32, draw: impl FnOnce(&Area<'_>) -> DrawResult) -> String {
         // A single series needs no legend.
-        let series = if self.series.len() > 1 {
-            self.series
-        } else {
-            &[]
-        };
+        let has_legend = self.series.len() > 1;
+        let series = if has_legend { self.series } else { &[] };
         let header_height = TITLE + LEGEND_ROW * series.len().div_ceil(LEGEND_COLUMNS) as u32;
         let mut svg = String::new();
         let result: DrawResult = (|| {
@@ -211,28 +208,29 @@ impl<'a> Plot<'a> {
         let shown: Vec<_> = estimates.filter(|it| self.can_show(it)).collect();
         let low = shown.iter().map(|it| it.low).min_by(f64::total_cmp)?;
         let high = shown.iter().map(|it| it.high).max_by(f64::total_cmp)?;
-        if !self.is_logarithmic {
+        let is_logarithmic = self.is_logarithmic;
+        let (range, ticks) = if is_logarithmic {
+            let range = low / 1.15..high * 1.15;
+            let steps: &[f64] = match range.end / range.start {
+                ..7.0 => &[1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0],
+                ..200.0 => &[1.0, 2.0, 5.0],
+                _ => &[1.0],
+            };
+            let powers = (-9..12).map(|power| 10_f64.powi(power));
+            let ticks = powers.flat_map(|power| steps.iter().map(move |step| step * power));
+            let ticks = ticks.filter(|tick| range.contains(tick)).collect();
+            (range, ticks)
+        } else {
             let margin = 0.05 * (high.max(0.0) - low.min(0.0)).max(1e-3);
             let range = low.min(0.0) - margin..high.max(0.0) + margin;
-            let ticks = RangedCoordf64::from(range.clone()).key_points(7_usize);
-            return Some(Axis {
-                range,
-                is_logarithmic: false,
-                ticks,
-            });
-        }
-        let range = low / 1.15..high * 1.15;
-        let steps: &[f64] = match range.end / range.start {
-            ..7.0 => &[1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0],
-            ..200.0 => &[1.0, 2.0, 5.0],
-            _ => &[1.0],
+            (
+                range.clone(),
+                RangedCoordf64::from(range).key_points(7_usize),
+            )
         };
-        let powers = (-9..12).map(|power| 10_f64.powi(power));
-        let ticks = powers.flat_map(|power| steps.iter().map(move |step| step * power));
-        let ticks = ticks.filter(|tick| range.contains(tick)).collect();
         Some(Axis {
             range,
-            is_logarithmic: true,
+            is_logarithmic,
             ticks,
         })
     }
@@ -250,13 +248,7 @@ impl Ranged for Axis {
     type ValueType = f64;
 
     fn map(&self, value: &f64, (first, last): (i32, i32)) -> i32 {
-        let scale = |value: f64| {
-            if self.is_logarithmic {
-                value.ln()
-            } else {
-                value
-            }
-        };
+        let scale = |it: f64| if self.is_logarithmic { it.ln() } else { it };
         let [start, end, value] = [self.range.start, self.range.end, *value].map(scale);
         first + ((value - start) / (end - start) * f64::from(last - first)).round() as i32
     }

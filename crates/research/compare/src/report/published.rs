@@ -44,10 +44,9 @@ fn verdict(estimates: &[(&str, Estimate)], value: f64) -> &'static str {
 
 /// Formats named estimates as a list for running text. Returns `None` if there are none.
 fn describe(estimates: &[(&str, Estimate)], format_value: fn(f64) -> String) -> Option<String> {
-    let parts = estimates
-        .iter()
-        .map(|(name, it)| format!("{name} {}", inline_estimate(*it, format_value)));
-    (!estimates.is_empty()).then(|| list(&parts.collect::<Vec<_>>()))
+    let part = |(name, it): &(_, _)| format!("{name} {}", inline_estimate(*it, format_value));
+    let parts: Vec<_> = estimates.iter().map(part).collect();
+    (!parts.is_empty()).then(|| list(&parts))
 }
 
 /// Computes an estimate for each name, and skips names without one.
@@ -69,24 +68,20 @@ pub(super) fn write(page: &mut Page, sources: &Sources<'_, '_>) {
         sources.failures.and_then(logging_recovery),
     ];
     let row = |it: Comparison| {
-        row(
-            &[it.source, it.found, &it.here, it.verdict, it.difference],
-            [],
-        )
+        let texts = [it.source, it.found, &it.here, it.verdict, it.difference];
+        row(&texts, [])
     };
     let rows: Vec<_> = all.into_iter().flatten().map(row).collect();
     if !rows.is_empty() {
         page.heading("Comparison with published results");
-        page.table(
-            &[
-                "source",
-                "published result",
-                "this report",
-                "verdict",
-                "differences in setup",
-            ],
-            rows,
-        );
+        let header = [
+            "source",
+            "published result",
+            "this report",
+            "verdict",
+            "differences in setup",
+        ];
+        page.table(&header, rows);
     }
 }
 
@@ -96,14 +91,12 @@ fn models(study: &Study<'_>) -> Option<Comparison> {
         runs.program(it)
             .time_relative_to(|it| it.model = "sequential")
     });
+    let times = describe(&ratios, percent)?;
     Some(Comparison {
         source: ZHOU,
         found: "At page granularity, home-based relaxed consistency is faster than sequential \
                 consistency for most programs.",
-        here: format!(
-            "Running time on weak memory, relative to sequential: {}.",
-            describe(&ratios, percent)?
-        ),
+        here: format!("Running time on weak memory, relative to sequential: {times}."),
         verdict: verdict(&ratios, 1.0),
         difference: "They used 16 networked machines. The number of stations and the network \
                      here are listed under Method.",
@@ -165,13 +158,11 @@ fn costs(study: &Study<'_>) -> Option<Comparison> {
         Some(cost.map(|seconds| seconds / TWO_MINUTES))
     };
     let shares = estimates_by_name(runs.models(), share);
+    let overheads = describe(&shares, |it| format!("{:.3}\u{a0}%", 100.0 * it))?;
     Some(Comparison {
         source: ELNOZAHY,
         found: "With a checkpoint every two minutes, the overhead was at most 5.8 %.",
-        here: format!(
-            "Overhead extrapolated from the pause of one checkpoint: {}.",
-            describe(&shares, |it| format!("{:.3}\u{a0}%", 100.0 * it))?
-        ),
+        here: format!("Overhead extrapolated from the pause of one checkpoint: {overheads}."),
         verdict: verdict(&shares, HIGHEST_COST),
         difference: "The value is extrapolated to a two-minute interval, not measured. More pages \
                      would change in that time.",
@@ -184,13 +175,11 @@ fn logging_overhead(study: &Study<'_>) -> Option<Comparison> {
         runs.program(it)
             .time_relative_to(|it| it.strategy = "nonblocking")
     });
+    let times = describe(&ratios, percent)?;
     Some(Comparison {
         source: KONGMUNVATTANA,
         found: "In home-based DSM, the failure-free overhead of logging is at most 6 %.",
-        here: format!(
-            "Running time with message logging, relative to checkpoints alone: {}.",
-            describe(&ratios, percent)?
-        ),
+        here: format!("Running time with message logging, relative to checkpoints alone: {times}."),
         verdict: verdict(&ratios, 1.06),
         difference: "They logged the data exchanged between nodes. Here each station logs those \
                      writes of its workers that leave the station.",
@@ -200,10 +189,8 @@ fn logging_overhead(study: &Study<'_>) -> Option<Comparison> {
 fn logging_recovery(study: &Study<'_>) -> Option<Comparison> {
     let runs = study.with_single_failure().strategy("logging");
     let with = runs.recovery_time()?;
-    let without = study
-        .with_single_failure()
-        .strategy("nonblocking")
-        .filter(|it| runs.models().contains(&it.model.as_str()));
+    let without = study.with_single_failure().strategy("nonblocking");
+    let without = without.filter(|it| runs.models().contains(&it.model.as_str()));
     let without = without.recovery_time()?;
     Some(Comparison {
         source: KONGMUNVATTANA,

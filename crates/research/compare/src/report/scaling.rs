@@ -22,11 +22,8 @@ pub(super) fn domino_effect(simulations: &[Simulation]) -> Option<String> {
         ratios.max_by(|a, b| a.1.total_cmp(&b.1))
     };
     let (case, ratio) = worst(Strategy::Independent)?;
-    let name = if ratio > 2.0 {
-        ": the domino effect"
-    } else {
-        ""
-    };
+    let is_domino = ratio > 2.0;
+    let name = if is_domino { ": the domino effect" } else { "" };
     let induced = worst(Strategy::Induced)
         .map(|(_, it)| format!(" With induced checkpoints, the factor is at most {it:.1}."));
     Some(format!(
@@ -49,14 +46,10 @@ pub(super) fn best_speed_ups(
             multi_host.filter_map(|it| Some((it, simulated_speed_up(simulations, it, index)?)));
         let (case, max) = speed_ups.max_by(|a, b| a.1.total_cmp(&b.1))?;
         let (name, program, stations) = (model.name(), &case.program, case.stations);
-        let mark = if is_validated(validations, case, *model) {
-            ""
-        } else {
-            ", not validated"
-        };
-        Some(format!(
-            "{max:.1} on {name} memory ({program}, {stations} stations{mark})"
-        ))
+        let is_valid = is_validated(validations, case, *model);
+        let mark = if is_valid { "" } else { ", not validated" };
+        let text = format!("{max:.1} on {name} memory ({program}, {stations} stations{mark})");
+        Some(text)
     };
     let best: Vec<String> = Model::ALL.iter().enumerate().filter_map(best).collect();
     let text = "On simulated clusters, the best speed-up over one station is";
@@ -72,20 +65,15 @@ fn speed(case: &Simulation, index: usize) -> Option<&Speed> {
 /// estimated as the smallest total compute time among the program's traces, because traces with
 /// more workers contain more total work.
 fn simulated_speed_up(all: &[Simulation], case: &Simulation, index: usize) -> Option<f64> {
-    let same = all
-        .iter()
-        .filter(|it| (&it.study, &it.program) == (&case.study, &case.program));
-    let total_work = same
-        .flat_map(|it| &it.speeds)
-        .map(|it| it.seconds * it.speed_up);
+    let is_same = |it: &&Simulation| (&it.study, &it.program) == (&case.study, &case.program);
+    let speeds = all.iter().filter(is_same).flat_map(|it| &it.speeds);
+    let total_work = speeds.map(|it| it.seconds * it.speed_up);
     Some(total_work.min_by(f64::total_cmp)? / speed(case, index)?.seconds)
 }
 
 pub(super) fn write(page: &mut Page, simulations: &[Simulation], validations: &[Validation]) {
-    let mut multi_host: Vec<&Simulation> = simulations
-        .iter()
-        .filter(|it| it.network.is_none())
-        .collect();
+    let multi_host = simulations.iter().filter(|it| it.network.is_none());
+    let mut multi_host: Vec<&Simulation> = multi_host.collect();
     multi_host.sort_by_key(|it| (&it.program, it.stations));
     if multi_host.is_empty() {
         return;
@@ -107,11 +95,8 @@ pub(super) fn write(page: &mut Page, simulations: &[Simulation], validations: &[
     let rows = multi_host.iter().map(|it| {
         let cells = (0..names.len()).map(|index| match (speed_up(it, index), speed(it, index)) {
             (Some(speed_up), Some(speed)) => {
-                let mark = if is_validated(validations, it, speed.model) {
-                    ""
-                } else {
-                    "\u{a0}‡"
-                };
+                let is_valid = is_validated(validations, it, speed.model);
+                let mark = if is_valid { "" } else { "\u{a0}‡" };
                 format!("{}{mark}\n{}", number(speed_up), megabytes(speed.bytes))
             }
             _ => "–".to_owned(),
@@ -171,29 +156,19 @@ fn write_validation(page: &mut Page, all: &[Validation]) {
     ));
     let error = |(ratio, is_valid)| percent(ratio) + if is_valid { "" } else { "\u{a0}‡" };
     let rows = all.iter().map(|it| {
+        let time = it.time.zip(it.is_time_valid());
         let cells = [
             error((it.bytes, it.are_bytes_valid())),
             error((it.messages, it.are_messages_valid())),
-            it.time
-                .zip(it.is_time_valid())
-                .map_or("–".to_owned(), error),
+            time.map_or("–".to_owned(), error),
         ];
-        row(
-            &[
-                &it.program,
-                it.model.name(),
-                &it.network,
-                &it.stations.to_string(),
-            ],
-            cells,
-        )
+        let (model, stations) = (it.model.name(), it.stations.to_string());
+        row(&[&it.program, model, &it.network, &stations], cells)
     });
-    page.table(
-        &[
-            "program", "model", "network", "stations", "bytes", "messages", "time",
-        ],
-        rows,
-    );
+    let header = [
+        "program", "model", "network", "stations", "bytes", "messages", "time",
+    ];
+    page.table(&header, rows);
 }
 
 fn write_checkpoint_strategies(

@@ -55,16 +55,12 @@ fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
         };
         (cost_s, ms / 1e3)
     });
-    let slowdown = if configuration.model == "weak" {
-        1.0
-    } else {
-        2.0
-    };
+    let is_weak = configuration.model == "weak";
+    let slowdown = if is_weak { 1.0 } else { 2.0 };
     let baseline_s = slowdown * 36.0 / f64::from(configuration.stations);
-    let taken = if interval_s > 0.0 {
-        (18.0 / interval_s).round()
-    } else {
-        0.0
+    let taken = match configuration.checkpoints {
+        Some(_) => (18.0 / interval_s).round(),
+        None => 0.0,
     };
     let failures = match configuration.faults {
         Faults::None => 0,

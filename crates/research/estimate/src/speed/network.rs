@@ -209,9 +209,8 @@ impl<M> SimNetwork<M> {
     /// `backlog_bytes` left to send.
     pub(super) fn idle_at(&self, machine: usize, backlog_bytes: u64) -> u64 {
         let state = self.machines[machine].get();
-        let drained = state
-            .send_busy_until
-            .saturating_sub(self.transfer_time(backlog_bytes));
+        let backlog = self.transfer_time(backlog_bytes);
+        let drained = state.send_busy_until.saturating_sub(backlog);
         drained.max(state.processing_until)
     }
 
@@ -305,14 +304,12 @@ impl<M> SimNetwork<M> {
     }
 
     fn reschedule(&self, machine: usize) {
-        let state = self.machines[machine].get();
+        let (state, now) = (self.machines[machine].get(), self.now());
+        let has_work = state.is_computing;
         // A machine that is still handling messages requests another decision afterwards.
         if let Some(scheduler) = &self.scheduler
-            && state.processing_until <= self.now()
-            && let Some((next, waited)) =
-                scheduler
-                    .borrow_mut()
-                    .reschedule(machine, state.is_computing, self.now())
+            && state.processing_until <= now
+            && let Some((next, waited)) = scheduler.borrow_mut().reschedule(machine, has_work, now)
         {
             self.update(next, |it| it.overhead += waited);
             self.process(next, costs::HANDOVER);

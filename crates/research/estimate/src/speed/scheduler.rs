@@ -87,19 +87,13 @@ mod tests {
     #[test]
     fn processor_is_handed_over_only_after_a_time_slice_or_when_idle() {
         let mut scheduler = Scheduler::new(3, 1);
-        assert_eq!(
-            [0, 1, 2].map(|it| scheduler.acquire(it, 0)),
-            [true, false, false]
-        );
+        let acquired = [0, 1, 2].map(|it| scheduler.acquire(it, 0));
+        assert_eq!(acquired, [true, false, false]);
         assert_eq!(scheduler.reschedule(0, true, TIME_SLICE - 1), None);
-        assert_eq!(
-            scheduler.reschedule(0, true, TIME_SLICE),
-            Some((1, TIME_SLICE))
-        );
-        assert_eq!(
-            scheduler.reschedule(1, false, TIME_SLICE + 5),
-            Some((2, TIME_SLICE + 5))
-        );
+        let next = scheduler.reschedule(0, true, TIME_SLICE);
+        assert_eq!(next, Some((1, TIME_SLICE)));
+        let next = scheduler.reschedule(1, false, TIME_SLICE + 5);
+        assert_eq!(next, Some((2, TIME_SLICE + 5)));
         assert_eq!(scheduler.reschedule(2, false, TIME_SLICE + 7), Some((0, 7)));
         assert_eq!(scheduler.reschedule(0, false, TIME_SLICE + 8), None);
         assert!(scheduler.acquire(2, TIME_SLICE + 9));

@@ -147,9 +147,8 @@ impl Memory {
 impl InstallPages for Memory {
     fn install(&self, page: PageNumber, bytes: &PageBytes) {
         let contents = (page < FIRST_PAGE).then(|| Contents::of(bytes));
-        self.present
-            .borrow_mut()
-            .insert(page, contents.unwrap_or_default());
+        let contents = contents.unwrap_or_default();
+        self.present.borrow_mut().insert(page, contents);
     }
 
     fn install_zero(&self, page: PageNumber) {

@@ -245,9 +245,8 @@ impl<'h> Worker<'h> {
                 bytes,
             }) => {
                 let page = layout.page_of(page);
-                self.client()
-                    .memory
-                    .record_changes(page, cache_lines, bytes);
+                let memory = &mut self.client().memory;
+                memory.record_changes(page, cache_lines, bytes);
                 0
             }
             Action::Other(Event::FetchAdd(counter, _)) => {

@@ -154,17 +154,13 @@ impl Team<'_> {
                     self.network.compute(rank, work).await;
                 }
                 Action::Work(work) => self.network.compute(rank, work).await,
-                Action::Borrow {
-                    prefault: false, ..
-                } => {}
-                Action::Borrow { access, .. } => {
-                    let (pages, required) = (
-                        self.layout.pages_of(&access.range),
-                        required_access(&access),
-                    );
+                Action::Borrow { access, prefault } if prefault => {
+                    let pages = self.layout.pages_of(&access.range);
+                    let required = required_access(&access);
                     self.wait(rank, |it| it.access_range(pages, required))
                         .await?;
                 }
+                Action::Borrow { .. } => {}
                 Action::Other(event) => {
                     self.synchronize(rank, event).await?;
                     if rank == 0 && event == Event::EndPhase {
@@ -185,7 +181,7 @@ impl Team<'_> {
         }
         if access.is_write && !self.layout.has_changes {
             let mut peer = self.peers[rank].borrow_mut();
-            peer.view_mut().record_write(page, bytes.start, bytes.len());
+            peer.view_mut().record_write(page, bytes);
         }
         Ok(())
     }
@@ -218,11 +214,8 @@ impl Team<'_> {
             } => {
                 let mut peer = self.peers[rank].borrow_mut();
                 for range in changed_ranges(cache_lines, bytes) {
-                    (peer.view_mut()).record_write(
-                        self.layout.page_of(page),
-                        range.start,
-                        range.len(),
-                    );
+                    peer.view_mut()
+                        .record_write(self.layout.page_of(page), range);
                 }
                 Ok(())
             }

@@ -1,6 +1,8 @@
 //! A station's memory without contents: the access rights of each page, and which bytes the program
 //! has written.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use plurix_protocol::team::{Access, View};
 use plurix_wire::message::PageRange;
@@ -26,11 +28,9 @@ impl SimView {
         self.access_rights.get(&page).copied().unwrap_or_default()
     }
 
-    /// Records a write of `length` bytes at `offset` in `page`.
-    pub(super) fn record_write(&mut self, page: PageNumber, offset: usize, length: usize) {
-        self.dirty
-            .entry(page)
-            .and_modify(|it| it.add(offset..offset + length));
+    /// Records a write to `bytes` of `page`.
+    pub(super) fn record_write(&mut self, page: PageNumber, bytes: Range<usize>) {
+        self.dirty.entry(page).and_modify(|it| it.add(bytes));
     }
 }
 
@@ -68,7 +68,7 @@ impl View for SimView {
     fn apply(&mut self, _: &PageDiff<'_>) {}
 
     fn store(&mut self, page: PageNumber, offset: usize, bytes: &[u8]) {
-        self.record_write(page, offset, bytes.len());
+        self.record_write(page, offset..offset + bytes.len());
     }
 
     fn drop_twins(&mut self) {
