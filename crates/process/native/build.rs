@@ -11,11 +11,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let mut command = cc::Build::new().try_get_compiler()?.to_command();
     command.args([SOURCE, "-s", "-pthread", "-Wl,-z,lazy", "-o"]);
-    match command
-        .arg(var("OUT_DIR")? + "/test_program")
-        .status()?
-        .success()
-    {
+    command.arg(var("OUT_DIR")? + "/test_program");
+    match command.status()?.success() {
         true => Ok(()),
         false => Err(format!("cannot compile {SOURCE}").into()),
     }

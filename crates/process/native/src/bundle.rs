@@ -24,7 +24,7 @@ use object::read::elf::{ElfFile64, ProgramHeader as _};
 use plurix::envelope::Format;
 use plurix::{Ptr, Station};
 use plurix_process::distributed::Invalidation;
-use plurix_process::{CpuFeatures, Library, Limit, Result};
+use plurix_process::{CpuFeatures, Error, Library, Limit, Result, path_of};
 use rustix::fs::{MemfdFlags, Mode, memfd_create};
 use serde::{Deserialize, Serialize};
 
@@ -144,12 +144,9 @@ pub fn bundle(
     input: &crate::Input,
     options: BundleOptions,
 ) -> Result<Vec<u8>, BundleError> {
-    let (script, resolved) = (
-        path,
-        script::is_script(executable)
-            .then(|| script::resolve(path))
-            .transpose()?,
-    );
+    let script = path;
+    let resolved = script::is_script(executable).then(|| script::resolve(script));
+    let resolved = resolved.transpose()?;
     let (path, executable) = match &resolved {
         Some((command, interpreter)) => (Path::new(&command[0]), &interpreter[..]),
         None => (path, executable),
@@ -171,9 +168,8 @@ pub fn bundle(
     let mut files = executable.to_vec();
     let mut add = |path: &Path| {
         let start = files.len();
-        File::open(path)
-            .and_then(|mut it| io::copy(&mut it, &mut files))
-            .map_err(failed(path))?;
+        let copied = File::open(path).and_then(|mut it| io::copy(&mut it, &mut files));
+        copied.map_err(failed(path))?;
         Ok(start..files.len())
     };
     let mut manifest = Manifest {
@@ -198,23 +194,19 @@ pub fn bundle(
         });
     }
     if let Some((name, header)) = loader {
-        let (loader, start) = (
-            Path::new(OsStr::from_bytes(name)),
-            header.p_offset(elf.endian()) as usize,
-        );
+        let loader = Path::new(OsStr::from_bytes(name));
+        let start = header.p_offset(elf.endian()) as usize;
         manifest.loader = Some((add(loader)?, start..start + name.len()));
         let found = list_libraries(loader, path)
             .map_err(|it| unsupported(format!("cannot be loaded: {it}")))?;
         let cache = Some(PathBuf::from(LOADER_CACHE)).filter(|it| it.exists());
         for library in found.into_iter().filter(|it| it != loader).chain(cache) {
-            manifest
-                .libraries
-                .push((library.clone().into(), add(&library)?));
+            let range = add(&library)?;
+            manifest.libraries.push((library.into(), range));
         }
     }
-    let manifest = FORMAT
-        .encode(&manifest)
-        .map_err(|it| unsupported(it.to_string()))?;
+    let manifest = FORMAT.encode(&manifest);
+    let manifest = manifest.map_err(|it| unsupported(it.to_string()))?;
     // Inserting needs no second buffer, whose page faults would delay the start of the job.
     let header = (manifest.len() as u64).to_le_bytes();
     files.splice(..0, header.into_iter().chain(manifest));
@@ -222,9 +214,8 @@ pub fn bundle(
 }
 
 fn terminal_size(stream: BorrowedFd<'_>) -> Option<(u16, u16)> {
-    rustix::termios::tcgetwinsize(stream)
-        .ok()
-        .map(|it| (it.ws_row, it.ws_col))
+    let size = rustix::termios::tcgetwinsize(stream).ok()?;
+    Some((size.ws_row, size.ws_col))
 }
 
 fn umask() -> u32 {
@@ -235,14 +226,11 @@ fn umask() -> u32 {
 
 /// Asks the dynamic loader which libraries it loads for the executable at `path`.
 fn list_libraries(loader: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
-    let output = Command::new(loader)
-        .arg("--list")
-        .arg(path.canonicalize()?)
-        .output()?;
+    let path = path.canonicalize()?;
+    let output = Command::new(loader).arg("--list").arg(path).output()?;
     if !output.status.success() {
-        return Err(io::Error::other(
-            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        ));
+        let message = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(message.trim()));
     }
     // The lines are `NAME => PATH (ADDRESS)` or `PATH (ADDRESS)`.
     let parse = |line: &[u8]| {
@@ -251,11 +239,12 @@ fn list_libraries(loader: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
         let path = line[arrow.map_or(0, |it| it + 4)..].trim_ascii();
         Some(PathBuf::from(OsStr::from_bytes(path))).filter(|it| it.is_file())
     };
-    Ok(output
-        .stdout
-        .split(|it| *it == b'\n')
-        .filter_map(parse)
-        .collect())
+    let lines = output.stdout.split(|it| *it == b'\n');
+    Ok(lines.filter_map(parse).collect())
+}
+
+fn truncated() -> Error {
+    host_error(WorkerError::TruncatedBundle)
 }
 
 /// A bundle in the heap, from which files are fetched when they are needed.
@@ -273,23 +262,19 @@ pub(crate) struct Bundle {
 
 impl Bundle {
     pub(crate) fn open(station: &mut Station, bundle: Ptr<[u8]>) -> Result<Self> {
-        let damaged = || host_error(WorkerError::TruncatedBundle);
         let mut read = |range| {
-            let bytes = bundle.range(range).ok_or_else(damaged)?;
-            station
-                .transaction(|tx| Ok(tx.get(bytes)?.to_vec()))
-                .map_err(host_error)
+            let bytes = bundle.range(range).ok_or_else(truncated)?;
+            let bytes = station.transaction(|tx| Ok(tx.get(bytes)?.to_vec()));
+            bytes.map_err(host_error)
         };
         let end = u64::from_le_bytes(read(0..8)?.as_chunks().0[0]).saturating_add(8) as usize;
         let manifest: Manifest = FORMAT.decode(&read(8..end)?)?;
         let libraries = manifest.libraries.iter().enumerate();
+        let libraries = libraries.filter(|(_, it)| it.0 != LOADER_CACHE);
         Ok(Self {
-            unloaded: libraries
-                .filter(|(_, it)| it.0 != LOADER_CACHE)
-                .map(|it| it.0)
-                .collect(),
+            unloaded: libraries.map(|(index, _)| index).collect(),
             manifest,
-            files: bundle.range(end..bundle.len()).ok_or_else(damaged)?,
+            files: bundle.range(end..bundle.len()).ok_or_else(truncated)?,
             loader: None,
             executable_name: OsString::new(),
         })
@@ -310,10 +295,7 @@ impl Bundle {
     }
 
     fn fetch(&self, station: &mut Station, name: &Path, range: Range<usize>) -> Result<File> {
-        let bytes = self
-            .files
-            .range(range)
-            .ok_or_else(|| host_error(WorkerError::TruncatedBundle))?;
+        let bytes = self.files.range(range).ok_or_else(truncated)?;
         memory_file(station, name.file_name().unwrap_or_default(), bytes)
     }
 
@@ -323,15 +305,12 @@ impl Bundle {
         let executable = self.fetch(station, path, self.manifest.executable.clone())?;
         if let Some((loader, name)) = self.manifest.loader.clone() {
             let loader = self.fetch(station, Path::new(LOADER_NAME), loader)?;
-            let mut path = plurix_process::path_of(&loader)
-                .into_os_string()
-                .into_encoded_bytes();
+            let mut path = path_of(&loader).into_os_string().into_encoded_bytes();
             // A loader with a very short path must exist on this host.
             if path.len() <= name.len() {
                 path.resize(name.len(), 0);
-                executable
-                    .write_all_at(&path, name.start as u64)
-                    .map_err(host_error)?;
+                let written = executable.write_all_at(&path, name.start as u64);
+                written.map_err(host_error)?;
             }
             self.loader = Some(loader);
         }
@@ -340,17 +319,12 @@ impl Bundle {
 
     /// Returns the contents of the in-memory file `name`, from which the program has mapped code.
     pub(crate) fn contents(&self, station: &mut Station, name: &OsStr) -> Option<Vec<u8>> {
-        let Manifest {
-            executable,
-            loader,
-            libraries,
-            ..
-        } = &self.manifest;
+        let manifest = &self.manifest;
         let has_name = |it: &&(OsString, _)| Path::new(&it.0).file_name() == Some(name);
-        let range = match libraries.iter().find(has_name) {
+        let range = match manifest.libraries.iter().find(has_name) {
             Some((_, range)) => range,
-            None if name == LOADER_NAME => &loader.as_ref()?.0,
-            None if name == self.executable_name => executable,
+            None if name == LOADER_NAME => &manifest.loader.as_ref()?.0,
+            None if name == self.executable_name => &manifest.executable,
             None => return None,
         };
         let mut contents = Vec::new();
@@ -367,10 +341,8 @@ impl Bundle {
             && (path != Path::new(LOADER_CACHE) || !self.unloaded.is_empty())
         {
             self.unloaded.remove(&index);
-            return Ok(Library::Stored(
-                self.fetch(station, path, libraries[index].1.clone())?
-                    .into(),
-            ));
+            let file = self.fetch(station, path, libraries[index].1.clone())?;
+            return Ok(Library::Stored(file.into()));
         }
         let unloaded = || self.unloaded.iter().map(|it| Path::new(&libraries[*it].0));
         Ok(if unloaded().any(|it| it.file_name() == path.file_name()) {

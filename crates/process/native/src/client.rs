@@ -137,11 +137,9 @@ impl Input {
 
     /// Returns whether the job has read an outdated copy of a file. Later calls return `false`.
     pub fn take_outdated(&mut self) -> bool {
-        let stored = self.stored.take();
-        stored.is_some_and(|old| {
-            fs::metadata("/proc/self/fd/0")
-                .is_ok_and(|new| file_version(&new) != file_version(&old))
-        })
+        let current = || fs::metadata("/proc/self/fd/0").map(|it| file_version(&it));
+        let stored = self.stored.take().map(|it| file_version(&it));
+        stored.is_some_and(|old| current().is_ok_and(|new| new != old))
     }
 
     /// Ends a terminal's input immediately, for a job that outlives this process.
@@ -200,16 +198,11 @@ impl Input {
         let (end, is_complete) = (state.input.end, state.is_input_complete != 0);
         let mismatch = || ClientError::Mismatch("standard input".to_owned());
         let was_stream = state.is_input_piped != 0;
-        let Some(stream) = self
-            .stream
-            .as_mut()
-            .filter(|_| self.kind == InputKind::Stream)
-        else {
+        let is_stream = self.kind == InputKind::Stream;
+        let Some(stream) = self.stream.as_mut().filter(|_| is_stream) else {
             // A producer that has written nothing yet may have been about to.
             let is_awaited = state.is_input_piped == IN_PIPELINE && !is_complete;
-            if was_stream
-                && (end > 0 && end != self.position || is_awaited && self.kind != InputKind::Stream)
-            {
+            if was_stream && (end > 0 && end != self.position || is_awaited && !is_stream) {
                 return Err(ClientError::MissingPipe);
             }
             self.position = end;
@@ -223,17 +216,15 @@ impl Input {
         if !was_stream {
             let has_data = is_readable(stream, IDLE_TIMEOUT)? && stream.read(&mut [0])? > 0;
             self.stream = None;
-            return if has_data {
-                Err(mismatch())
-            } else {
-                self.resume(station, number)
-            };
+            if has_data {
+                return Err(mismatch());
+            }
+            return self.resume(station, number);
         }
         while self.position < end {
             if self.unsent.is_empty() {
-                stream
-                    .take((end - self.position).min(ENTRY_BYTES as u64))
-                    .read_to_end(&mut self.unsent)?;
+                let limit = (end - self.position).min(ENTRY_BYTES as u64);
+                stream.take(limit).read_to_end(&mut self.unsent)?;
             }
             let count = self.unsent.len().min((end - self.position) as usize);
             if count == 0 {
@@ -243,12 +234,8 @@ impl Input {
             self.crc.update(self.unsent.drain(..count).as_slice());
             self.position += count as u64;
         }
-        let is_longer = is_complete
-            && self
-                .stream
-                .take()
-                .map_or(Ok(0), |mut it| it.read(&mut [0]))?
-                > 0;
+        let rest = self.stream.take_if(|_| is_complete);
+        let is_longer = rest.map_or(Ok(0), |mut it| it.read(&mut [0]))? > 0;
         match u64::from(self.crc.clone().finalize()) != state.input_crc {
             true => Err(mismatch()),
             false if is_longer => Err(ClientError::LongerInput(end)),
@@ -272,10 +259,9 @@ impl Input {
             }
             let mut has_ended = false;
             while self.unsent.len() < ENTRY_BYTES && !has_ended {
-                let timeout = if self.unsent.is_empty() {
-                    timeout
-                } else {
-                    Duration::from_millis(1)
+                let timeout = match self.unsent.is_empty() {
+                    true => timeout,
+                    false => Duration::from_millis(1),
                 };
                 if !is_readable(stream, timeout)? {
                     break;
@@ -379,10 +365,8 @@ pub fn adopt_directory(
 ) -> Result<(), ClientError> {
     let stored: PathBuf = station.transaction(|tx| NativeState::get(tx, number)?.directory(tx))?;
     if stored != current && stored.exists() {
-        return Err(ClientError::Mismatch(format!(
-            "the working directory, {}",
-            stored.display()
-        )));
+        let difference = format!("the working directory, {}", stored.display());
+        return Err(ClientError::Mismatch(difference));
     }
     let inode = fs::metadata(current).map_or(0, |it| it.ino());
     Ok(station.transaction(|tx| {
@@ -408,9 +392,8 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<Option<String>, Cl
     let job = plurix_jobs::poll(station, number).map_err(crate::host_error)?;
     let root = root.with_history(history(&job, &state));
     let mut previous = |end| {
-        station
-            .transaction(|tx| NativeState::get(tx, number)?.undo.last(tx, 0..end))
-            .map_err(|it| crate::host_error(it).into())
+        let last = station.transaction(|tx| NativeState::get(tx, number)?.undo.last(tx, 0..end));
+        last.map_err(|it| crate::host_error(it).into())
     };
     // Only a run on one host spools its streams. Without `--dir`, it ends with that host.
     let needs_sync = state.is_resumable != 0 || !state.output.is_spooling();

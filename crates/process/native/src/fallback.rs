@@ -69,22 +69,15 @@ impl Fallback {
 /// Loads everything but the program's pages from the latest checkpoint, or from its fallback if
 /// the program has failed since.
 pub(crate) fn load(store: &mut CheckpointStore, job: &NativeState) -> Result<(PageMap, State)> {
+    let load_state = |store: &mut _, map: &mut _| Source { store, map }.decode::<State>(STATE);
     let table = &mut PageMap::default();
     let mut map: PageMap = Source { store, map: table }.decode(TABLE)?;
-    let mut state: State = Source {
-        store,
-        map: &mut map,
-    }
-    .decode(STATE)?;
+    let mut state = load_state(store, &mut map)?;
     // A full disk frees the journals even if no new checkpoint is possible.
     state.fallback.take_if(|it| !it.positions.are_retained(job));
     if (state.fallback).is_some_and(|it| it.execution <= job.failed_execution) {
         map.revert();
-        state = Source {
-            store,
-            map: &mut map,
-        }
-        .decode(STATE)?;
+        state = load_state(store, &mut map)?;
         state.fallback = None;
     }
     Ok((map, state))

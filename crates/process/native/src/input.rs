@@ -112,13 +112,11 @@ impl Feeder {
                 if is_new && let Some((file, range)) = state.input.locate(tx, position)? {
                     return Ok(Some((Source::File(file), range)));
                 }
-                Ok(state
-                    .input
-                    .last(tx, 0..position + 1)?
-                    .map(|(start, bytes)| {
-                        let range = position - start..bytes.len() as u64;
-                        (Source::Memory(bytes), range)
-                    }))
+                let entry = state.input.last(tx, 0..position + 1)?;
+                Ok(entry.map(|(start, bytes)| {
+                    let range = position - start..bytes.len() as u64;
+                    (Source::Memory(bytes), range)
+                }))
             })?;
             (self.source, self.remaining) =
                 entry.ok_or_else(|| host_error(WorkerError::Lost("the job's input")))?;

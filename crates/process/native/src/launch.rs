@@ -11,7 +11,7 @@ use plurix_process::{Error, Launch, Result, Root};
 use rustix::fs::OFlags;
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::bundle::{Bundle, InputFile, InputKind, Manifest, file_version, memory_file};
+use crate::bundle::{Bundle, InputFile, InputKind, file_version, memory_file};
 use crate::checkpoint::State;
 use crate::input::Feeder;
 use crate::worker::Shared;
@@ -35,14 +35,8 @@ pub(crate) fn prepare(
         program.arguments.splice(..1, script.command.clone());
     }
     let executable = bundle.executable(&mut shared.heap.station(), &program.path)?;
-    let Manifest {
-        input,
-        terminals,
-        limits,
-        umask,
-        ..
-    } = &bundle.manifest;
-    let input = match input {
+    let manifest = &bundle.manifest;
+    let input = match manifest.input {
         InputKind::Stream | InputKind::Terminal => {
             Feeder::new(saved.map_or(0, |it| it.positions.input)).map(|(feeder, stream)| {
                 *lock(&shared.input) = Some(feeder);
@@ -58,7 +52,7 @@ pub(crate) fn prepare(
         // A checkpoint has the files that the program has open. See also `open_input`.
         _ => File::open("/dev/null").map(Into::into),
     };
-    let [stdout, stderr] = terminals.map(output_stream);
+    let [stdout, stderr] = manifest.terminals.map(output_stream);
     let (stdout, stderr) = (stdout.map_err(host_error)?, stderr.map_err(host_error)?);
     let launch = Launch {
         executable,
@@ -66,12 +60,12 @@ pub(crate) fn prepare(
         name,
         arguments: program.arguments,
         environment: program.environment,
-        limits: limits.clone(),
-        umask: *umask,
+        limits: manifest.limits.clone(),
+        umask: manifest.umask,
         streams: [input.map_err(host_error)?, stdout.1, stderr.1],
         is_distributed: home.is_some(),
         room: home.map_or(u64::MAX, Home::room),
-        is_profiling: home.is_some() && bundle.manifest.options.is_profiling,
+        is_profiling: home.is_some() && manifest.options.is_profiling,
     };
     Ok((launch, [stdout.0, stderr.0]))
 }
@@ -110,18 +104,13 @@ pub(crate) fn open_input(
         let replaced = || io::Error::other("it has been replaced");
         is_same.then_some(file).ok_or_else(replaced)
     };
-    let cause = |error| {
-        format!(
-            "cannot open standard input {}: {error}",
-            input.path.display()
-        )
-    };
+    let name = input.path.display();
+    let cause = |error| format!("cannot open standard input {name}: {error}");
     match open().map_err(cause) {
         Ok(file) => launch.streams[0] = file.into(),
         Err(cause) if input.has_copy => {
-            return Ok(Some(format!(
-                "{cause}; the program reads a copy from the start of the job"
-            )));
+            let warning = format!("{cause}; the program reads a copy from the start of the job");
+            return Ok(Some(warning));
         }
         Err(cause) => {
             return Err(Error::Incompatible(format!(
@@ -138,14 +127,12 @@ fn output_stream(terminal: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedFd)>
         return io::pipe().map(|(reader, writer)| (reader.into(), writer.into()));
     };
     let (master, slave) = plurix_process::open_terminal()?;
-    tcsetwinsize(
-        &master,
-        Winsize {
-            ws_row,
-            ws_col,
-            ws_xpixel: 0,
-            ws_ypixel: 0,
-        },
-    )?;
+    let size = Winsize {
+        ws_row,
+        ws_col,
+        ws_xpixel: 0,
+        ws_ypixel: 0,
+    };
+    tcsetwinsize(&master, size)?;
     Ok((master, slave))
 }

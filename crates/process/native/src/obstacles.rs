@@ -76,10 +76,8 @@ impl Obstacles {
         }
         // A program that opens a device in a loop must not flood its output.
         self.grace *= 4;
-        heap.notify(
-            tag::WARNING,
-            &format!("warning: checkpoints are paused: {cause}"),
-        )
+        let text = format!("warning: checkpoints are paused: {cause}");
+        heap.notify(tag::WARNING, &text)
     }
 
     pub(crate) fn on_checkpoint(&mut self, heap: &Heap) -> Result<()> {

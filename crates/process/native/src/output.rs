@@ -5,6 +5,7 @@
 //! to a [`Replay`] filter.
 
 use std::collections::VecDeque;
+use std::mem::take;
 
 use bytes::{Bytes, BytesMut};
 use plurix_jobs::native::tag;
@@ -101,10 +102,8 @@ impl Output {
 
     /// Returns the number of unpublished bytes.
     pub(crate) fn queued(&self) -> u64 {
-        self.streams
-            .iter()
-            .map(|it| it.accepted - it.dequeued)
-            .sum()
+        let unpublished = self.streams.iter().map(|it| it.accepted - it.dequeued);
+        unpublished.sum()
     }
 
     /// Returns whether all output is in the heap.
@@ -119,25 +118,21 @@ impl Output {
 
     /// Allows the held output up to the given [`accepted`](Self::accepted) counts to be published.
     pub(crate) fn release(&mut self, accepted: [u64; 2]) {
-        self.released = self
-            .released
-            .map(|old| [0, 1].map(|it| old[it].max(accepted[it])));
+        if let Some(released) = &mut self.released {
+            *released = [0, 1].map(|it| released[it].max(accepted[it]));
+        }
     }
 
     /// Queues what the program has written to a stream, unless it has written it before.
     pub(crate) fn write(&mut self, index: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
         let stream = &mut self.streams[index];
-        let is_buffer = bytes.len().is_multiple_of(BUFFER_BYTES)
-            && bytes
-                .rchunks(BUFFER_BYTES)
-                .next()
-                .is_some_and(Replay::is_text);
+        let last = bytes.rchunks(BUFFER_BYTES).next();
+        let is_buffer =
+            bytes.len().is_multiple_of(BUFFER_BYTES) && last.is_some_and(Replay::is_text);
         // Even a single writer may print the results of other threads as they arrive.
         stream.is_concurrent |= !is_alone;
-        let last_newline = bytes
-            .iter()
-            .rposition(|it| *it == b'\n')
-            .filter(|_| is_buffer);
+        let last_newline = bytes.iter().rposition(|it| *it == b'\n');
+        let last_newline = last_newline.filter(|_| is_buffer);
         let (lines, partial) = bytes.split_at(last_newline.map_or(bytes.len(), |it| it + 1));
         let earlier = std::mem::replace(&mut stream.partial_line, partial.to_vec());
         if stream.replay.is_idle() {
@@ -155,7 +150,7 @@ impl Output {
     pub(crate) fn finish(&mut self) -> Result<()> {
         self.released = None;
         (0..2).try_for_each(|index| {
-            let rest = std::mem::take(&mut self.streams[index].partial_line);
+            let rest = take(&mut self.streams[index].partial_line);
             self.filter(index, |replay, is_ordered, output| {
                 replay.filter(&rest, is_ordered, output)?;
                 replay.finish(output)
@@ -169,9 +164,7 @@ impl Output {
         apply: impl FnOnce(&mut Replay, bool, &mut Vec<u8>) -> Result<(), plurix_process::Diverged>,
     ) -> Result<()> {
         let (stream, mut new) = (&mut self.streams[index], Vec::new());
-        if let Err(error) = apply(&mut stream.replay, !stream.is_concurrent, &mut new) {
-            return Err(host_error(error));
-        }
+        apply(&mut stream.replay, !stream.is_concurrent, &mut new).map_err(host_error)?;
         // Standard error usually has timings, which always differ.
         if stream.replay.take_difference() && index == usize::from(tag::STDOUT) {
             let text = format!(
@@ -205,8 +198,7 @@ impl Output {
 
     fn seal(&mut self) {
         if !self.open.is_empty() {
-            self.queue
-                .push_back(std::mem::take(&mut self.open).freeze());
+            self.queue.push_back(take(&mut self.open).freeze());
         }
     }
 
@@ -215,12 +207,8 @@ impl Output {
         let released = self.released.unwrap_or([u64::MAX; 2]);
         let mut allowed = [0, 1].map(|it| released[it].saturating_sub(self.streams[it].dequeued));
         let (mut batch, mut size) = (Vec::new(), 0);
-        if self
-            .queue
-            .back()
-            .is_none_or(|it| it.len() < ENTRY_BYTES / 2)
-            && allowed != [0, 0]
-        {
+        let last = self.queue.back();
+        if last.is_none_or(|it| it.len() < ENTRY_BYTES / 2) && allowed != [0, 0] {
             self.seal();
         }
         for entry in &self.queue {
@@ -246,10 +234,8 @@ impl Output {
             if let Some(stream) = self.streams.get_mut(usize::from(published[0])) {
                 stream.dequeued += published.len() as u64 - 1;
             }
-            if let Some(entry) = self
-                .queue
-                .pop_front()
-                .filter(|it| it.len() > published.len())
+            if let Some(entry) = self.queue.pop_front()
+                && entry.len() > published.len()
             {
                 self.queue.push_front(skip(&entry, published.len() - 1));
             }
@@ -268,14 +254,12 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<
     let mut spool = heap.transaction(|tx, it| it.output.spool(tx, it.is_resumable != 0))?;
     let (batch, is_concurrent) = {
         let mut output = lock(output);
-        (
-            output.peek(if spool.is_synced() {
-                BATCH_BYTES
-            } else {
-                ENTRY_BYTES
-            }),
-            output.streams.each_ref().map(|it| it.is_concurrent.into()),
-        )
+        let bytes_max = match spool.is_synced() {
+            true => BATCH_BYTES,
+            false => ENTRY_BYTES,
+        };
+        let is_concurrent = output.streams.each_ref().map(|it| it.is_concurrent.into());
+        (output.peek(bytes_max), is_concurrent)
     };
     if batch.is_empty() {
         return Ok(false);

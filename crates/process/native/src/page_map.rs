@@ -68,14 +68,11 @@ type Table = (Vec<Option<u64>>, Option<RangeSet>);
 impl From<Table> for PageMap {
     fn from((addresses, overlay): Table) -> Self {
         let entries = || addresses.iter().zip(0..);
+        let chunks = entries().filter_map(|(address, chunk)| Some(((*address)?, chunk)));
+        let free = entries().filter(|it| it.0.is_none()).map(|it| it.1);
         Self {
-            chunks: entries()
-                .filter_map(|(address, chunk)| Some(((*address)?, chunk)))
-                .collect(),
-            free: entries()
-                .filter(|it| it.0.is_none())
-                .map(|it| it.1)
-                .collect(),
+            chunks: chunks.collect(),
+            free: free.collect(),
             addresses,
             overlay,
             obsolete: Vec::new(),
@@ -205,15 +202,10 @@ impl PageMap {
 
     /// Returns the page numbers that hold `range`, in no particular order.
     fn locate(&self, range: Range<u64>) -> Option<Vec<Range<u32>>> {
-        let above = self
-            .overlay
-            .iter()
-            .flat_map(|it| it.within(range.clone()))
-            .collect();
-        let layers = [
-            (RangeSet::from(range).difference(&above), 0),
-            (above, OVERLAY),
-        ];
+        let above = self.overlay.iter().flat_map(|it| it.within(range.clone()));
+        let above = above.collect();
+        let below = RangeSet::from(range).difference(&above);
+        let layers = [(below, 0), (above, OVERLAY)];
         let numbers = layers.iter().flat_map(|(pages, layer)| {
             let parts = pages.iter().flat_map(|it| split(it, CHUNK_BYTES));
             parts.map(|it| self.numbers(it, *layer))
@@ -228,12 +220,7 @@ impl PageMap {
     ) -> impl Iterator<Item = (Range<u32>, Option<Range<u64>>)> {
         split(numbers.start.into()..numbers.end.into(), CHUNK_PAGES.into()).map(|part| {
             let part = part.start as u32..part.end as u32;
-            let chunk = self
-                .addresses
-                .get((part.start / CHUNK_PAGES) as usize)
-                .copied()
-                .flatten()
-                .map(|it| it & !OVERLAY);
+            let chunk = self.entry(part.start).map(|it| it & !OVERLAY);
             let start =
                 chunk.map(|it| it * CHUNK_BYTES + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES);
             let length = part.len() as u64 * PAGE_BYTES;
@@ -241,16 +228,19 @@ impl PageMap {
         })
     }
 
+    /// Returns the entry of the chunk of page `number`, unless that chunk is free.
+    fn entry(&self, number: u32) -> Option<u64> {
+        *self.addresses.get((number / CHUNK_PAGES) as usize)?
+    }
+
     /// Returns whether the chunk of page `number` is free.
     pub(crate) fn is_free(&self, number: u32) -> bool {
-        let entry = self.addresses.get((number / CHUNK_PAGES) as usize);
-        entry.is_none_or(Option::is_none)
+        self.entry(number).is_none()
     }
 
     /// Returns whether page `number` belongs to the fallback, and therefore cannot be rewritten.
     pub(crate) fn is_pinned(&self, number: u32) -> bool {
-        let entry = self.addresses.get((number / CHUNK_PAGES) as usize);
-        self.overlay.is_some() && matches!(entry, Some(Some(it)) if it & OVERLAY == 0)
+        self.overlay.is_some() && self.entry(number).is_some_and(|it| it & OVERLAY == 0)
     }
 
     /// Pins the current pages. Returns `false` instead if older ones are pinned.
@@ -362,9 +352,8 @@ pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, 
     let mut bytes = FORMAT.encode(&(Length::default(), value))?;
     let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
     if address == TABLE && length > STATE - TABLE {
-        return Err(Error::Unsupported(
-            "uses more than 2 TiB of memory".to_owned(),
-        ));
+        let text = "uses more than 2 TiB of memory";
+        return Err(Error::Unsupported(text.to_owned()));
     }
     bytes.resize(length as usize, 0);
     let header = FORMAT.wrap(&length.to_le_bytes());
@@ -398,16 +387,12 @@ mod tests {
         let (map, store) = &mut Default::default();
         assert_eq!(write(map, store, [1, 2, 3]), 3);
         assert!(map.pin() && !map.pin());
-        assert_eq!(
-            (write(map, store, [1, 4, 3]), read(map, store)),
-            (1, [1, 4, 3])
-        );
+        assert_eq!(write(map, store, [1, 4, 3]), 1);
+        assert_eq!(read(map, store), [1, 4, 3]);
         assert_eq!(map.revert(), (PAGE_BYTES..2 * PAGE_BYTES).into());
         assert_eq!(read(map, store), [1, 2, 3]);
-        assert_eq!(
-            (write(map, store, [1, 4, 5]), read(map, store)),
-            (2, [1, 4, 5])
-        );
+        assert_eq!(write(map, store, [1, 4, 5]), 2);
+        assert_eq!(read(map, store), [1, 4, 5]);
         map.retain(&RangeSet::default());
         assert_eq!(write(map, store, [1, 4, 5]), 3);
     }
@@ -434,14 +419,11 @@ mod tests {
         let pages = |chunk: u64| {
             RangeSet::from(chunk * CHUNK_BYTES - PAGE_BYTES..chunk * CHUNK_BYTES + PAGE_BYTES)
         };
-        let extents = map
-            .extents(&pages(1 << 20), Bytes::new(), capacity)
-            .unwrap();
-        let addresses = extents.into_iter().flat_map(|it| map.addresses(it.0));
-        assert_eq!(
-            addresses.filter_map(|it| it.1).collect::<RangeSet>(),
-            pages(1 << 20)
-        );
+        let extents = map.extents(&pages(1 << 20), Bytes::new(), capacity);
+        let numbers = extents.unwrap().into_iter().map(|it| it.0);
+        let addresses = numbers.flat_map(|it| map.addresses(it));
+        let addresses: RangeSet = addresses.filter_map(|it| it.1).collect();
+        assert_eq!(addresses, pages(1 << 20));
         assert!(map.extents(&pages(7), Bytes::new(), capacity).is_err());
         map.retain(&pages(7));
         assert!(map.extents(&pages(7), Bytes::new(), capacity).is_ok());

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
+use plurix::Station;
 use plurix::checkpoint::CheckpointStore;
 use plurix::platform::until_tick;
 use plurix::team::job::WorkerEndpoint;
-use plurix::{Incarnation, Station};
 use plurix_jobs::native::{Contact, NativeState, tag};
 use plurix_process::distributed::{Link, Offer, serve};
 use plurix_process::{Error, Namespaces, Result};
@@ -62,6 +62,10 @@ fn open(
     open().map_err(host_error)
 }
 
+fn duplicate(connection: &impl AsFd) -> Result<OwnedFd> {
+    connection.as_fd().try_clone_to_owned().map_err(host_error)
+}
+
 /// Shuts `socket` down as soon as `is_alive` fails or returns `false`.
 fn watch(socket: &OwnedFd, mut is_alive: impl FnMut() -> bool) {
     while is_alive() {
@@ -90,29 +94,22 @@ pub(crate) fn run_threads(
     let uploader = ShardUploader::start(store.map_err(host_error)?)?;
     let failure_timeout = station.failure_timeout();
     let mut is_alive = move || {
-        station
-            .transaction(|tx| Ok(tx.is_alive(home.incarnation)))
-            .unwrap_or(false)
+        let is_alive = station.transaction(|tx| Ok(tx.is_alive(home.incarnation)));
+        is_alive.unwrap_or(false)
     };
     let never = Instant::now() + plurix::net::MAX_TIMEOUT;
-    let connection = endpoint
-        .connect(None, never, &mut is_alive)
-        .map_err(host_error)?;
-    let connection = connection.ok_or_else(|| Error::NodeLost(home.name.clone()))?;
-    let socket = connection
-        .as_fd()
-        .try_clone_to_owned()
-        .map_err(host_error)?;
+    let connection = endpoint.connect(None, never, &mut is_alive);
+    let lost = || Error::NodeLost(home.name.clone());
+    let connection = connection.map_err(host_error)?.ok_or_else(lost)?;
+    let socket = duplicate(&connection)?;
     spawn("plurix-peer", move || {
         watch(&socket, is_alive);
         Ok(())
     })?;
     let connect = |address: Option<&str>| {
         let lost = |error: &dyn Display| Error::NodeLost(error.to_string());
-        let address = address
-            .map(str::parse)
-            .transpose()
-            .map_err(|it| lost(&it))?;
+        let address = address.map(str::parse).transpose();
+        let address = address.map_err(|it| lost(&it))?;
         let deadline = Instant::now() + START_TIMEOUT;
         let connection = endpoint.connect(address.as_ref(), deadline, || true);
         let connection = connection.map_err(|it| lost(&it))?;
@@ -153,17 +150,12 @@ pub(crate) fn connect(
     spawn("plurix-peers", move || {
         let (start, heap) = (Instant::now(), &connector.shared.heap);
         loop {
-            let find = |tx: &mut plurix::Transaction<'_>, _: &_| {
-                (1..workers)
-                    .map(|slot| Contact::find(tx, number, slot))
-                    .collect()
-            };
-            let contacts: Vec<_> = heap.transaction(find)?;
-            for contact in contacts
-                .into_iter()
-                .flatten()
-                .filter(|it| known.insert(it.incarnation))
-            {
+            let contacts: Vec<_> = heap.transaction(|tx, _| {
+                let find = |slot| Contact::find(tx, number, slot);
+                (1..workers).map(find).collect()
+            })?;
+            let contacts = contacts.into_iter().flatten();
+            for contact in contacts.filter(|it| known.insert(it.incarnation)) {
                 let connector = Arc::clone(&connector);
                 spawn("plurix-peer", move || connector.follow(&contact))?;
             }
@@ -180,11 +172,8 @@ pub(crate) fn wait_for_all(
     workers: usize,
 ) -> Result<Vec<Link>> {
     let deadline = Instant::now() + START_TIMEOUT;
-    let next = |_| {
-        outcomes
-            .recv_timeout(deadline.saturating_duration_since(Instant::now()))
-            .ok()?
-    };
+    let remaining = || deadline.saturating_duration_since(Instant::now());
+    let next = |_| outcomes.recv_timeout(remaining()).ok()?;
     let links = Vec::from_iter((1..workers).filter_map(next));
     if links.len() + 1 < workers {
         let text = format!(
@@ -198,32 +187,22 @@ pub(crate) fn wait_for_all(
 }
 
 impl Connector {
-    fn is_alive(&self, incarnation: Incarnation) -> bool {
-        self.shared
-            .heap
-            .transaction(|tx, _| Ok(tx.is_alive(incarnation)))
-            .unwrap_or(false)
-    }
-
     /// Connects to one worker, and watches it until it has failed.
     fn follow(&self, contact: &Contact) -> Result<()> {
-        let is_alive = || self.is_alive(contact.incarnation);
+        let (heap, name, address) = (&self.shared.heap, &contact.name, &contact.address);
+        let is_alive = || {
+            let is_alive = heap.transaction(|tx, _| Ok(tx.is_alive(contact.incarnation)));
+            is_alive.unwrap_or(false)
+        };
         let mut deadline = Instant::now() + CONNECT_TIMEOUT;
         while is_alive() {
-            let reason = match self
-                .endpoint
-                .connect(Some(&contact.address), deadline, is_alive)
-            {
+            let reason = match self.endpoint.connect(Some(address), deadline, is_alive) {
                 Ok(Some(connection)) => {
                     // The connection can also break while both hosts still reach the page servers.
-                    (connection.detect_host_failure(self.shared.heap.failure_timeout))
-                        .map_err(host_error)?;
-                    let socket = connection
-                        .as_fd()
-                        .try_clone_to_owned()
-                        .map_err(host_error)?;
+                    (connection.detect_host_failure(heap.failure_timeout)).map_err(host_error)?;
+                    let socket = duplicate(&connection)?;
                     // A worker that refuses reports the reason itself.
-                    let names = [contact.name.clone(), contact.address.to_string()];
+                    let names = [name.clone(), address.to_string()];
                     self.report(Link::open(connection, &self.offer, names).ok());
                     watch(&socket, is_alive);
                     return Ok(());
@@ -232,11 +211,8 @@ impl Connector {
                 Err(error) => error.to_string(),
             };
             if Instant::now() >= deadline && is_alive() {
-                let text = format!(
-                    "warning: cannot use {} at {}: {reason}",
-                    contact.name, contact.address
-                );
-                self.shared.heap.notify(tag::WARNING, &text)?;
+                let text = format!("warning: cannot use {name} at {address}: {reason}");
+                heap.notify(tag::WARNING, &text)?;
                 self.report(None);
                 std::thread::sleep(RETRY_DELAY);
                 deadline = Instant::now() + CONNECT_TIMEOUT;

@@ -25,15 +25,13 @@ pub(crate) fn resolve(script: &Path) -> Result<(Vec<OsString>, Vec<u8>), BundleE
     for depth in 0..=DEPTH_MAX {
         let path = &command[0];
         let permitted = access(path, Access::EXEC_OK).map_err(Into::into);
-        let contents = permitted
-            .and_then(|()| std::fs::read(path))
-            .map_err(|error| {
-                unsupported(match depth {
-                    0 => "is not executable; use 'chmod +x', or name its interpreter first"
-                        .to_owned(),
-                    _ => format!("needs the interpreter {path:?}: {error}; correct its #! line"),
-                })
-            })?;
+        let contents = permitted.and_then(|()| std::fs::read(path));
+        let contents = contents.map_err(|error| {
+            unsupported(match depth {
+                0 => "is not executable; use 'chmod +x', or name its interpreter first".to_owned(),
+                _ => format!("needs the interpreter {path:?}: {error}; correct its #! line"),
+            })
+        })?;
         if !is_script(&contents) {
             return Ok((command, contents));
         }
@@ -42,9 +40,8 @@ pub(crate) fn resolve(script: &Path) -> Result<(Vec<OsString>, Vec<u8>), BundleE
             None => vec!["/bin/sh".into(), script.into()],
         };
     }
-    Err(unsupported(format!(
-        "has more than {DEPTH_MAX} nested interpreters; correct its #! line"
-    )))
+    let reason = format!("has more than {DEPTH_MAX} nested interpreters; correct its #! line");
+    Err(unsupported(reason))
 }
 
 /// Parses a `#!` line into a path and at most one argument, which may contain blanks.

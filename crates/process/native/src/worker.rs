@@ -94,9 +94,8 @@ pub(crate) struct Waker(OwnedFd);
 
 impl Waker {
     pub(crate) fn new() -> Result<Self> {
-        eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
-            .map(Self)
-            .map_err(host_error)
+        let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
+        eventfd(0, flags).map(Self).map_err(host_error)
     }
 
     pub(crate) fn wake(&self) {
@@ -209,15 +208,13 @@ fn run(
         let Err(error) = peers::run_threads(station, &namespaces, (number, slot));
         return Err(error);
     }
-    let state = station
-        .transaction(|tx| NativeState::get(tx, number))
-        .map_err(host_error)?;
+    let state = station.transaction(|tx| NativeState::get(tx, number));
+    let state = state.map_err(host_error)?;
     if state.exit != 0 {
         return end_job(&mut station, number, state.exit);
     }
-    let program = NativeState::program(&mut station, number)
-        .map_err(host_error)?
-        .ok_or(Error::Gone)?;
+    let program = NativeState::program(&mut station, number).map_err(host_error)?;
+    let program = program.ok_or(Error::Gone)?;
     let startup = Startup::load(station, number, state, &program)?;
     run_program(startup, program, namespaces, || {
         *is_running = true;
@@ -273,9 +270,8 @@ fn run_program(
     {
         Some("while its disk was short of space")
     } else {
-        restored
-            .filter(|at| fallback::is_suspect(exit, *at))
-            .map(|_| "after it was restored from a checkpoint")
+        let is_suspect = restored.is_some_and(|at| fallback::is_suspect(exit, at));
+        is_suspect.then_some("after it was restored from a checkpoint")
     };
     finish(&mut process, &mut host, exit, suspicion)
 }
@@ -288,11 +284,8 @@ pub(crate) fn spawn(name: &str, body: impl FnOnce() -> Result<()> + Send + 'stat
         Ok(Err(error)) => fail(&error, true),
         Err(_) => std::process::exit(EXIT_RETRY),
     };
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(run)
-        .map(drop)
-        .map_err(host_error)
+    let builder = std::thread::Builder::new().name(name.to_owned());
+    builder.spawn(run).map(drop).map_err(host_error)
 }
 
 /// Handles the program's events and the calls of other threads until the program ends.
@@ -315,16 +308,15 @@ fn follow(
 
 /// Moves output, input and signals between the program and the heap.
 fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<()> {
+    let heap = &shared.heap;
     let (mut fetched, mut busy_until) = (0, Instant::now());
     let (mut input_end, mut input_at) = (0, Instant::now());
     loop {
         shared.wake_streams.reset();
         let has_output = !lock(&shared.output).is_published();
         shared.publish()?;
-        let full_pipe = lock(&shared.input)
-            .as_mut()
-            .map_or(Ok(None), |it| it.feed(&shared.heap))?;
-        let state = shared.heap.state()?;
+        let full_pipe = (lock(&shared.input).as_mut()).map_or(Ok(None), |it| it.feed(heap))?;
+        let state = heap.state()?;
         let unprinted = state.output.end - state.output_printed;
         let limit = [BACKLOG_BYTES, SPOOLED_BACKLOG_BYTES][usize::from(state.output.is_spooling())];
         let is_backlogged = is_attached && unprinted >= limit;
@@ -333,15 +325,11 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
             return Err(host_error(WorkerError::TooMuchOutput));
         }
         if state.signals != [0, 0] {
-            let counts = shared
-                .heap
-                .update(|_, state| Ok(std::mem::take(&mut state.signals)))?;
-            let signals = [Signal::USR1, Signal::USR2]
-                .into_iter()
-                .zip(counts)
-                .filter(|it| it.1 > 0);
+            let counts = heap.update(|_, state| Ok(std::mem::take(&mut state.signals)))?;
+            let signals =
+                std::iter::zip([Signal::USR1, Signal::USR2], counts).filter(|it| it.1 > 0);
             main.call(|process, _| {
-                let _: () = signals.for_each(|it| process.signal(it.0.as_raw()));
+                signals.for_each(|it| process.signal(it.0.as_raw()));
                 Ok(())
             })?;
         }
@@ -417,34 +405,26 @@ fn finish(
         std::process::exit(0);
     }
     shared.heap.update(|_, state| {
-        let _: () = state.exit = exit;
+        state.exit = exit;
         Ok(())
     })?;
     // The backups are deleted next, so the program must not run again.
     host.sync_log()?;
     // The other threads stop at this lock, so that they do not mistake the end for a failure.
     let mut station = shared.heap.station();
-    let result = end_job(&mut station, shared.heap.number, exit);
-    if result.is_ok() {
-        station.leave_handle().leave();
-        std::process::exit(0);
-    }
-    result
+    end_job(&mut station, shared.heap.number, exit)?;
+    station.leave_handle().leave();
+    std::process::exit(0)
 }
 
 /// Returns the exit code for a [`NativeState::exit`], and a description if it is a crash.
 fn describe_exit(exit: u64) -> (i32, Option<String>) {
-    let signal = (exit < EXITED).then_some(exit as i32);
-    let failure = signal.map(|it| {
-        format!(
-            "the program was terminated by signal {it} ({})",
-            plurix_process::signal_name(it)
-        )
-    });
-    (
-        signal.map_or(exit as i32 - EXITED as i32, |it| 128 + it),
-        failure,
-    )
+    if exit >= EXITED {
+        return (exit as i32 - EXITED as i32, None);
+    }
+    let name = plurix_process::signal_name(exit as i32);
+    let failure = format!("the program was terminated by signal {exit} ({name})");
+    (128 + exit as i32, Some(failure))
 }
 
 /// Ends the job of a program whose `exit` is recorded in the heap.
@@ -457,7 +437,6 @@ fn end_job(station: &mut Station, number: u64, exit: u64) -> Result<()> {
         failure: failure.as_deref(),
         output_tail: &[],
     };
-    plurix_jobs::finish(station, number, &exit)
-        .map(drop)
-        .map_err(host_error)
+    plurix_jobs::finish(station, number, &exit).map_err(host_error)?;
+    Ok(())
 }

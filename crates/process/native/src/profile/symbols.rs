@@ -130,19 +130,15 @@ impl<'a> Module<'a> {
                 RegisterRule::Offset(offset) => Some(offset),
                 _ => None,
             };
-            [X86_64::RSP, X86_64::RBP]
-                .contains(&register)
-                .then_some(FrameRule {
-                    uses_frame_pointer: register == X86_64::RBP,
-                    size: offset,
-                    saved_frame_pointer,
-                })
+            let rule = FrameRule {
+                uses_frame_pointer: register == X86_64::RBP,
+                size: offset,
+                saved_frame_pointer,
+            };
+            matches!(register, X86_64::RSP | X86_64::RBP).then_some(rule)
         };
-        *self
-            .rules
-            .borrow_mut()
-            .entry(instruction)
-            .or_insert_with(find)
+        let mut rules = self.rules.borrow_mut();
+        *rules.entry(instruction).or_insert_with(find)
     }
 }
 
@@ -159,15 +155,10 @@ impl<'a> Symbols<'a> {
         let Some(module) = self.module(instruction) else {
             return "unknown code".to_owned();
         };
-        let symbol = || {
-            Some(format!(
-                "{} ({})",
-                module.name_at(instruction)?,
-                module.name
-            ))
-        };
-        (module.source(instruction).or_else(symbol))
-            .unwrap_or_else(|| format!("{}+{:#x}", module.name, instruction - module.bias))
+        let name = module.name;
+        let symbol = || Some(format!("{} ({name})", module.name_at(instruction)?));
+        let offset = || format!("{name}+{:#x}", instruction - module.bias);
+        (module.source(instruction).or_else(symbol)).unwrap_or_else(offset)
     }
 
     /// Returns whether an instruction belongs to the OpenMP runtime or to a pthreads function.
@@ -211,10 +202,8 @@ fn has_prefix(name: &str, prefixes: &str) -> bool {
 
 /// Demangles the name of a C++, Rust or GNU Fortran symbol.
 fn demangle(symbol: &str) -> String {
-    let name = match symbol
-        .strip_prefix("__")
-        .and_then(|it| it.split_once("_MOD_"))
-    {
+    let fortran = symbol.strip_prefix("__");
+    let name = match fortran.and_then(|it| it.split_once("_MOD_")) {
         Some((module, name)) => format!("{module}::{name}").into(),
         // The demanglers would read a C name such as `i` as a type.
         None if has_prefix(symbol, "_Z _R") => addr2line::demangle_auto(symbol.into(), None),

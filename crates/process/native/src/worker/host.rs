@@ -25,10 +25,8 @@ pub(super) struct JobHost {
 
 impl undo::Host for JobHost {
     fn log(&mut self, record: &[u8]) -> undo::Result<u64> {
-        Ok(self
-            .shared
-            .heap
-            .update(|tx, state| state.undo.push(tx, record))?)
+        let heap = &self.shared.heap;
+        Ok(heap.update(|tx, state| state.undo.push(tx, record))?)
     }
 
     fn replace_last(
@@ -47,9 +45,8 @@ impl undo::Host for JobHost {
     }
 
     fn sync_log(&mut self) -> undo::Result<()> {
-        Ok(self
-            .log_generation()
-            .map_or(Ok(()), |_| self.shared.heap.sync())?)
+        let heap = &self.shared.heap;
+        Ok(self.log_generation().map_or(Ok(()), |_| heap.sync())?)
     }
 
     fn log_generation(&self) -> Option<u32> {
@@ -58,12 +55,8 @@ impl undo::Host for JobHost {
 
     fn survives_host_loss(&mut self) -> bool {
         // Only a run on one host spools its streams.
-        let is_local = || {
-            self.shared
-                .heap
-                .state()
-                .is_ok_and(|it| it.output.is_spooling())
-        };
+        let heap = &self.shared.heap;
+        let is_local = || heap.state().is_ok_and(|it| it.output.is_spooling());
         self.ends_with_host =
             self.ends_with_host || (self.bundle.manifest.options.is_temporary && is_local());
         !self.ends_with_host
@@ -78,17 +71,13 @@ impl undo::Host for JobHost {
     }
 
     fn last_record(&mut self, range: Range<u64>) -> undo::Result<Option<(u64, Vec<u8>)>> {
-        Ok(self
-            .shared
-            .heap
-            .transaction(|tx, state| state.undo.last(tx, range.clone()))?)
+        let heap = &self.shared.heap;
+        Ok(heap.transaction(|tx, state| state.undo.last(tx, range.clone()))?)
     }
 
     fn remove_record(&mut self, position: u64) -> undo::Result<()> {
-        Ok(self
-            .shared
-            .heap
-            .transaction(|tx, state| state.undo.remove(tx, position))?)
+        let heap = &self.shared.heap;
+        Ok(heap.transaction(|tx, state| state.undo.remove(tx, position))?)
     }
 
     fn check_lease(&mut self) -> undo::Result<()> {
@@ -96,18 +85,15 @@ impl undo::Host for JobHost {
     }
 
     fn set_directory(&mut self, path: &Path) -> undo::Result<()> {
-        self.shared
-            .heap
-            .update(|tx, state| state.set_directory(tx, path))?;
+        let heap = &self.shared.heap;
+        heap.update(|tx, state| state.set_directory(tx, path))?;
         self.sync_log()
     }
 
     fn warn(&mut self, text: String) {
+        let text = format!("warning: {text}");
         // If the session has failed, the next operation ends the worker.
-        let _ = self
-            .shared
-            .heap
-            .notify(tag::WARNING, &format!("warning: {text}"));
+        let _ = self.shared.heap.notify(tag::WARNING, &text);
     }
 }
 

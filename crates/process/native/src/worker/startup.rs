@@ -55,11 +55,9 @@ impl Startup {
         });
         store.report(|it| it.transfer = transfer);
         let output = saved.map_or_else(Output::default, |it| it.output.clone());
+        let holds_output = bundle.manifest.options.holds_output && job.checkpoint_policy.is_some();
         let shared = Arc::new(Shared {
-            output: Mutex::new(output.resume(
-                &heap,
-                bundle.manifest.options.holds_output && job.checkpoint_policy.is_some(),
-            )?),
+            output: Mutex::new(output.resume(&heap, holds_output)?),
             heap,
             input: Mutex::default(),
             modified_pages: Arc::default(),
@@ -103,10 +101,8 @@ impl Startup {
         self.host.set_waiting(true);
         let root =
             open_root(&mut self.host)?.with_history(crate::client::history(&self.job, &self.state));
-        let source = &mut Source {
-            store: &mut self.store,
-            map,
-        };
+        let store = &mut self.store;
+        let source = &mut Source { store, map };
         let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
         let files = roll_back_files(root, &mut self.host, checkpoint, &launch.environment)?;
         let started = match saved {
@@ -116,9 +112,9 @@ impl Startup {
                 warning.into_iter().for_each(|it| self.host.warn(it));
                 (Process::start(namespaces, launch, files)?, None)
             }
-            Some(it) => it
-                .image
-                .restore(namespaces, launch, files, &it.index, source)?,
+            Some(State { image, index, .. }) => {
+                image.restore(namespaces, launch, files, index, source)?
+            }
         };
         started.0.warnings().for_each(|it| self.host.warn(it));
         self.host.set_waiting(false);
@@ -177,11 +173,8 @@ impl Startup {
             }
             checkpointer.run(is_enabled)
         })?;
-        let (streams, signals, is_attached) = (
-            Arc::clone(&self.host.shared),
-            main.clone(),
-            self.host.bundle.manifest.options.is_attached,
-        );
+        let (streams, signals) = (Arc::clone(&self.host.shared), main.clone());
+        let is_attached = self.host.bundle.manifest.options.is_attached;
         spawn("plurix-streams", move || {
             run_streams(&streams, &signals, is_attached)
         })?;
@@ -225,10 +218,8 @@ fn load_latest(store: &mut CheckpointStore, job: &NativeState) -> Result<Option<
         state.image.check_cpu()?;
         latest = Some((map, state));
     }
-    let positions = latest
-        .as_ref()
-        .map(|(_, it)| it.positions)
-        .unwrap_or_default();
+    let positions = latest.as_ref().map(|(_, it)| it.positions);
+    let positions = positions.unwrap_or_default();
     if job.undo.start > positions.undo || job.input.start > positions.input {
         let text = "the job's latest checkpoints are lost, and its files and input cannot be \
                     rolled back to an earlier one; start over with a new --dir";
