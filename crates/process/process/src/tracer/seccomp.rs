@@ -96,7 +96,7 @@ const UNSUPPORTED_REQUESTS: &[u32] = &[
 ];
 /// The data of a rule whose calls need nothing but a [`translation`].
 pub(super) const ONLY_TRANSLATED: u32 = 1;
-const NOT_READ_ONLY: u32 = (O_ACCMODE | O_DIRECTORY) as u32;
+const NOT_READ_ONLY: c_int = O_ACCMODE | O_DIRECTORY;
 
 /// Offsets in `struct seccomp_data`. Each selects the lower half of a 64-bit field.
 const NUMBER: u32 = offset_of!(seccomp_data, nr) as u32;
@@ -137,16 +137,11 @@ impl Program {
     /// such a rule applies, so each rule names a call that would otherwise stop.
     fn allow_handler(&mut self, files: &files::Files) {
         // The stub maps the shared memory.
-        self.allow(
-            [SYS_open, SYS_mmap, SYS_socket],
-            RESERVED.start..RESERVED.start + stub::END,
-        );
+        let code = RESERVED.start..RESERVED.start + stub::END;
+        self.allow([SYS_open, SYS_mmap, SYS_socket], code.clone());
         let is_translated = translation::is_active();
         if is_translated {
-            self.allow(
-                [SYS_gettid, SYS_tkill],
-                RESERVED.start..RESERVED.start + stub::END + 1,
-            );
+            self.allow([SYS_gettid, SYS_tkill], code.start..code.end + 1);
         }
         let statx = (files.checks_paths() || !files.numbers.is_empty() || is_translated)
             .then_some(SYS_statx);
@@ -162,7 +157,7 @@ impl Program {
     fn allow(&mut self, calls: impl IntoIterator<Item = c_long>, code: Range<u64>) {
         for call in calls {
             for code in called_from(code.clone()) {
-                self.rule(&[&[is_call(call)], &code[..]].concat(), SECCOMP_RET_ALLOW);
+                self.on_call(call, &code, SECCOMP_RET_ALLOW);
             }
         }
     }
@@ -174,25 +169,16 @@ impl Program {
             (SYS_setresuid, process::geteuid().as_raw()),
             (SYS_setresgid, process::getegid().as_raw()),
         ] {
-            self.rule(
-                &[
-                    is_call(call),
-                    equals(0, -1),
-                    equals(1, id as c_int),
-                    equals(2, -1),
-                ],
-                SECCOMP_RET_ALLOW,
-            );
+            let arguments = [equals(0, -1), equals(1, id as c_int), equals(2, -1)];
+            self.on_call(call, &arguments, SECCOMP_RET_ALLOW);
         }
-        observed::CALLS
-            .iter()
-            .for_each(|call| self.trace(*call, &[]));
+        self.trace_all(observed::CALLS);
         self.trace(SYS_mmap, &[has(3, observed::MAP_FLAGS)]);
         self.trace(SYS_eventfd2, &[has(1, EFD_SEMAPHORE)]);
         for &(call, index, values) in observed::CALLS_WITH {
-            values
-                .iter()
-                .for_each(|it| self.trace(call, &[equals(index, *it)]));
+            for value in values {
+                self.trace(call, &[equals(index, *value)]);
+            }
         }
         for &(call, values) in observed::CALLS_EXCEPT {
             let differs = |it: &c_int| (argument(0), BPF_JEQ, *it as u32, false);
@@ -203,10 +189,7 @@ impl Program {
     /// Selects the calls that need a [`translation`]. These rules must be the last.
     fn trace_translated(&mut self) {
         let mut trace = |call, conditions: &[Condition]| {
-            self.rule(
-                &[&[is_call(call)], conditions].concat(),
-                SECCOMP_RET_TRACE | ONLY_TRANSLATED,
-            );
+            self.on_call(call, conditions, SECCOMP_RET_TRACE | ONLY_TRANSLATED);
         };
         if translation::is_active() {
             ID_CALLS.concat().into_iter().for_each(|it| trace(it, &[]));
@@ -216,29 +199,18 @@ impl Program {
                     .for_each(|it| trace(call, &[equals(1, *it)]));
             }
             for call in PATH_CALLS.concat() {
-                let flags = [SYS_statx, SYS_newfstatat]
-                    .iter()
-                    .position(|it| *it == call);
-                let has_path = flags.map(|it| {
-                    (
-                        argument(2 + it as u32),
-                        BPF_JSET,
-                        AT_EMPTY_PATH as u32,
-                        false,
-                    )
-                });
+                let has_path = match call {
+                    SYS_statx => Some(lacks(2, AT_EMPTY_PATH)),
+                    SYS_newfstatat => Some(lacks(3, AT_EMPTY_PATH)),
+                    _ => None,
+                };
                 trace(call, has_path.as_slice());
             }
         }
         if translation::shifts_clocks() {
             for clock in SHIFTED_CLOCKS {
-                trace(
-                    SYS_clock_gettime,
-                    &[
-                        equals(0, clock),
-                        (argument(2), BPF_JEQ, stub::SHIFTED, false),
-                    ],
-                );
+                let is_unmarked = (argument(2), BPF_JEQ, stub::SHIFTED, false);
+                trace(SYS_clock_gettime, &[equals(0, clock), is_unmarked]);
             }
             DEADLINE_CALLS
                 .iter()
@@ -246,41 +218,46 @@ impl Program {
             for private in [0, FUTEX_PRIVATE_FLAG] {
                 for half in [0, 4] {
                     let has_deadline = (argument(3) + half, BPF_JEQ, 0, false);
-                    trace(
-                        SYS_futex,
-                        &[equals(1, FUTEX_WAIT_BITSET | private), has_deadline],
-                    );
+                    let is_wait = equals(1, FUTEX_WAIT_BITSET | private);
+                    trace(SYS_futex, &[is_wait, has_deadline]);
                 }
             }
         }
         // The arguments of these calls are in memory. Libraries use older calls instead.
-        for (call, is_hidden) in [
-            (SYS_clone3, translation::is_active()),
-            (SYS_futex_waitv, translation::shifts_clocks()),
-        ] {
-            if is_hidden {
-                self.rule(&[is_call(call)], SECCOMP_RET_ERRNO | ENOSYS as u32);
-            }
+        if translation::is_active() {
+            self.deny(SYS_clone3);
+        }
+        if translation::shifts_clocks() {
+            self.deny(SYS_futex_waitv);
         }
     }
 
-    fn trace(&mut self, call: c_long, conditions: &[Condition]) {
-        self.rule(&[&[is_call(call)], conditions].concat(), SECCOMP_RET_TRACE);
+    /// Returns `action` for `call` if all `conditions` hold.
+    fn on_call(&mut self, call: c_long, conditions: &[Condition], action: u32) {
+        let is_call = (NUMBER, BPF_JEQ, call as u32, true);
+        self.rule(&[&[is_call], conditions].concat(), action);
     }
-}
 
-fn is_call(call: c_long) -> Condition {
-    (NUMBER, BPF_JEQ, call as u32, true)
+    fn trace(&mut self, call: c_long, conditions: &[Condition]) {
+        self.on_call(call, conditions, SECCOMP_RET_TRACE);
+    }
+
+    fn trace_all<'a>(&mut self, calls: impl IntoIterator<Item = &'a c_long>) {
+        calls.into_iter().for_each(|call| self.trace(*call, &[]));
+    }
+
+    /// Makes `call` fail with `ENOSYS`.
+    fn deny(&mut self, call: c_long) {
+        self.on_call(call, &[], SECCOMP_RET_ERRNO | ENOSYS as u32);
+    }
 }
 
 /// Returns the alternatives that match an instruction in `code`. BPF compares only 32 bits, so each
 /// covers an aligned part of 4 GiB.
 fn called_from(code: Range<u64>) -> impl Iterator<Item = [Condition; 3]> {
     (code.start >> 32..code.end.div_ceil(1 << 32)).map(move |part| {
-        let (first, last) = (
-            code.start.max(part << 32),
-            code.end.min((part + 1) << 32) - 1,
-        );
+        let first = code.start.max(part << 32);
+        let last = code.end.min((part + 1) << 32) - 1;
         [
             (INSTRUCTION + 4, BPF_JEQ, part as u32, true),
             (INSTRUCTION, BPF_JGE, first as u32, true),
@@ -291,6 +268,10 @@ fn called_from(code: Range<u64>) -> impl Iterator<Item = [Condition; 3]> {
 
 fn has(index: u32, bits: c_int) -> Condition {
     (argument(index), BPF_JSET, bits as u32, true)
+}
+
+fn lacks(index: u32, bits: c_int) -> Condition {
+    (argument(index), BPF_JSET, bits as u32, false)
 }
 
 fn equals(index: u32, value: c_int) -> Condition {
@@ -310,21 +291,18 @@ pub(super) fn filter(
     program.rule(&[is_foreign], SECCOMP_RET_TRACE);
     program.allow_handler(files);
     if process.is_unprivileged {
-        [SYS_chown, SYS_fchown, SYS_lchown, SYS_fchownat]
-            .iter()
-            .for_each(|call| program.trace(*call, &[]));
+        program.trace_all(&[SYS_chown, SYS_fchown, SYS_lchown, SYS_fchownat]);
     }
     for code in called_from(executable.loader.clone()) {
         for call in [SYS_open, SYS_openat, SYS_stat] {
             program.trace(call, &code);
         }
-        let has_path = (argument(3), BPF_JSET, AT_EMPTY_PATH as u32, false);
+        let has_path = lacks(3, AT_EMPTY_PATH);
         program.trace(SYS_newfstatat, &[&code[..], &[has_path]].concat());
     }
     program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC | O_ACCMODE)]);
     program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC | O_ACCMODE)]);
-    let overwrites = (argument(2), BPF_JSET, O_APPEND as u32, false);
-    program.trace(SYS_fcntl, &[equals(1, F_SETFL), overwrites]);
+    program.trace(SYS_fcntl, &[equals(1, F_SETFL), lacks(2, O_APPEND)]);
     program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
     let large = files::MappedDescriptions::BYTES_MIN as u32;
     program.trace(SYS_munmap, &[(argument(1), BPF_JGT, large, true)]);
@@ -335,8 +313,8 @@ pub(super) fn filter(
     program.trace(SYS_mprotect, &[has(2, PROT_WRITE)]);
     program.trace(SYS_pkey_mprotect, &[has(2, PROT_WRITE)]);
     for request in UNSUPPORTED_REQUESTS {
-        let conditions = [is_call(SYS_ioctl), equals(1, *request as c_int)];
-        program.rule(&conditions, SECCOMP_RET_ERRNO | EOPNOTSUPP as u32);
+        let action = SECCOMP_RET_ERRNO | EOPNOTSUPP as u32;
+        program.on_call(SYS_ioctl, &[equals(1, *request as c_int)], action);
     }
     let mut signals = vec![SIGKILL, SIGTERM, SIGINT, SIGHUP];
     if !namespaces::is_isolated() {
@@ -358,34 +336,30 @@ pub(super) fn filter(
         }
     }
     // The companion could not inspect an undumpable process, so the call succeeds without effect.
-    let undumpable = [is_call(SYS_prctl), equals(0, PR_SET_DUMPABLE), equals(1, 0)];
-    program.rule(&undumpable, SECCOMP_RET_ERRNO);
+    let undumpable = [equals(0, PR_SET_DUMPABLE), equals(1, 0)];
+    program.on_call(SYS_prctl, &undumpable, SECCOMP_RET_ERRNO);
     if executable.xsave.len() > 1 {
         program.trace(SYS_rt_sigreturn, &[]);
     }
-    files::path_calls(files).for_each(|call| program.trace(*call, &[]));
+    program.trace_all(files::path_calls(files));
     if !files.numbers.is_empty() {
-        (stat::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
+        program.trace_all(&stat::CALLS);
     }
     if launch.is_profiling {
-        (Allocations::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
+        program.trace_all(&Allocations::CALLS);
     }
     // Restartable sequences rely on all threads sharing one scheduler.
     if launch.is_distributed {
-        program.rule(&[is_call(SYS_rseq)], SECCOMP_RET_ERRNO | ENOSYS as u32);
+        program.deny(SYS_rseq);
     }
     if is_restored {
-        let is_read_only = |index| (argument(index), BPF_JSET, NOT_READ_ONLY, false);
-        program.trace(
-            SYS_getsockopt,
-            &[equals(1, SOL_SOCKET), equals(2, SO_PEERCRED)],
-        );
-        program.trace(SYS_open, &[is_read_only(1)]);
-        program.trace(SYS_openat, &[is_read_only(2)]);
+        let peer_credentials = [equals(1, SOL_SOCKET), equals(2, SO_PEERCRED)];
+        program.trace(SYS_getsockopt, &peer_credentials);
+        program.trace(SYS_open, &[lacks(1, NOT_READ_ONLY)]);
+        program.trace(SYS_openat, &[lacks(2, NOT_READ_ONLY)]);
     }
     if is_restored || launch.is_distributed {
-        program.trace(SYS_getrusage, &[]);
-        program.trace(SYS_times, &[]);
+        program.trace_all(&[SYS_getrusage, SYS_times]);
         program.trace(SYS_wait4, &[has(3, !0)]);
         program.trace(SYS_clock_gettime, &[equals(0, CLOCK_PROCESS_CPUTIME_ID)]);
         program.trace(SYS_clock_gettime, &[equals(0, CLOCK_THREAD_CPUTIME_ID)]);
@@ -399,13 +373,8 @@ pub(super) fn filter(
         (NUMBER, BPF_JEQ, !0, false),
     ];
     program.rule(&is_unknown, SECCOMP_RET_ERRNO | ENOSYS as u32);
-    TRACED
-        .iter()
-        .chain(&splice::CALLS)
-        .for_each(|call| program.trace(*call, &[]));
-    for call in UNAVAILABLE {
-        program.rule(&[is_call(*call)], SECCOMP_RET_ERRNO | ENOSYS as u32);
-    }
+    program.trace_all(TRACED.iter().chain(&splice::CALLS));
+    UNAVAILABLE.iter().for_each(|call| program.deny(*call));
     program.trace_translated();
     program.rule(&[], SECCOMP_RET_ALLOW);
     program.0

@@ -3,6 +3,8 @@
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use libc::*;
+
 use super::inject::{DATA, HANDLER};
 use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait, before_sigtimedwait};
 use super::{
@@ -30,11 +32,7 @@ impl Process {
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
         if (HANDLER..DATA).contains(&call.instruction) {
-            fast_path::on_event(
-                self.events.fast_path.as_ref(),
-                tracee.tid,
-                ptrace::Stop::Seccomp,
-            );
+            self.events.leave_handler(tracee.tid, ptrace::Stop::Seccomp);
             return Ok(());
         }
         if self.patch_if_hot(tracee, &call)?
@@ -77,42 +75,36 @@ impl Process {
         let program = self.programs.get(tracee.pid);
         let has_stub = program.obstacle.is_none();
         program.observed.memory.has_flags |=
-            call.number == libc::SYS_mmap && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
+            call.number == SYS_mmap && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
         Ok(match call.number {
             _ if !call.is_64_bit() => {
                 self.file_calls.warn_unlogged(host, "runs 32-bit code");
                 Outcome::Proceed
             }
-            libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
+            SYS_open | SYS_openat | SYS_stat | SYS_newfstatat
                 if has_stub && program.executable.loader.contains(&call.instruction) =>
             {
                 self.find_library(host, tracee, call)?
             }
-            libc::SYS_readlink | libc::SYS_readlinkat if has_stub => {
-                self.programs.read_link(tracee, &call)
-            }
-            libc::SYS_chown..=libc::SYS_lchown | libc::SYS_fchownat
-                if self.namespaces.is_unprivileged =>
-            {
+            SYS_readlink | SYS_readlinkat if has_stub => self.programs.read_link(tracee, &call),
+            SYS_chown..=SYS_lchown | SYS_fchownat if self.namespaces.is_unprivileged => {
                 self.file_calls.on_chown(host, tracee, &call)
             }
-            libc::SYS_rt_sigreturn => {
+            SYS_rt_sigreturn => {
                 xsave::return_from_handler(&mut self.events, tracee, &program.executable.xsave)?;
                 Outcome::Proceed
             }
             // The kernel takes the word of such a futex for the real id of its owner.
-            libc::SYS_futex if translation::visible(tracee.tid) != tracee.tid => {
-                return Err(Error::Incompatible(
-                    "the restored program uses a priority-inheritance mutex, which requires user \
-                     namespaces; resume the job on a host that permits them"
-                        .to_owned(),
-                ));
+            SYS_futex if translation::visible(tracee.tid) != tracee.tid => {
+                let text = "the restored program uses a priority-inheritance mutex, which requires \
+                            user namespaces; resume the job on a host that permits them";
+                return Err(Error::Incompatible(text.to_owned()));
             }
-            libc::SYS_futex => {
+            SYS_futex => {
                 program.observed.memory.inherits_priority = true;
                 Outcome::Proceed
             }
-            libc::SYS_exit if has_stub => program.exit_thread(&mut self.events, tracee)?,
+            SYS_exit if has_stub => program.exit_thread(&mut self.events, tracee)?,
             number if SEND_CALLS.contains(&number) => {
                 add_sender(tracee.pid);
                 // `sigqueue` reports the id that the sender knows.
@@ -121,27 +113,19 @@ impl Process {
                 self.stop_signals.before_send(&self.tasks, &call);
                 Outcome::Proceed
             }
-            libc::SYS_rt_sigtimedwait
-            | libc::SYS_rt_sigpending
-            | libc::SYS_signalfd
-            | libc::SYS_signalfd4 => {
+            SYS_rt_sigtimedwait | SYS_rt_sigpending | SYS_signalfd | SYS_signalfd4 => {
                 // These calls reveal a signal without delivering it.
                 self.tasks.get(tracee.tid).pending = Some(call);
                 before_sigtimedwait(tracee, &call, has_stub)?;
                 Outcome::Proceed
             }
-            libc::SYS_getrusage | libc::SYS_wait4 | libc::SYS_times | libc::SYS_clock_gettime => {
+            SYS_getrusage | SYS_wait4 | SYS_times | SYS_clock_gettime => {
                 self.tasks.get(tracee.tid).pending = Some(call);
                 Outcome::Proceed
             }
             number if observed::is_observed(number) => {
                 let option = (number, call.arguments[0] as i32);
-                if has_stub
-                    && matches!(
-                        option,
-                        (libc::SYS_seccomp, _) | (libc::SYS_prctl, libc::PR_SET_SECCOMP)
-                    )
-                {
+                if has_stub && matches!(option, (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP)) {
                     fast_path::disable(tracee)?;
                 }
                 image::system_v::warn_if_hidden(host, &call);
@@ -154,29 +138,24 @@ impl Process {
                     (!self.files.numbers.is_empty()).then_some(call);
                 Outcome::Proceed
             }
-            libc::SYS_getsockopt => self.file_calls.on_peer_credentials(host, tracee, &call),
-            libc::SYS_inotify_add_watch => self.file_calls.on_add_watch(tracee, &call),
-            libc::SYS_getdents | libc::SYS_getdents64 => {
+            SYS_getsockopt => self.file_calls.on_peer_credentials(host, tracee, &call),
+            SYS_inotify_add_watch => self.file_calls.on_add_watch(tracee, &call),
+            SYS_getdents | SYS_getdents64 => {
                 let processes = self.tasks.iter().map(|it| it.id.pid);
-                self.file_calls
-                    .listings
-                    .on_syscall(tracee, &call, processes)
+                let listings = &mut self.file_calls.listings;
+                listings.on_syscall(tracee, &call, processes)
             }
-            libc::SYS_mprotect | libc::SYS_pkey_mprotect => {
+            SYS_mprotect | SYS_pkey_mprotect => {
                 let [start, length, ..] = call.arguments;
-                files::before_unprotect(
-                    &mut self.files,
-                    host,
-                    tracee.pid,
-                    start..start.saturating_add(length),
-                )?
+                let range = start..start.saturating_add(length);
+                files::before_unprotect(&mut self.files, host, tracee.pid, range)?
             }
             number if MappedDescriptions::CALLS.contains(&number) => {
                 let needs_result = self.events.mapped.on_entry(tracee, &call);
                 self.tasks.get(tracee.tid).pending = needs_result.then_some(call);
                 self.change_file(host, tracee, call)?
             }
-            libc::SYS_mmap if call.arguments[3] as i32 & libc::MAP_SHARED != 0 => {
+            SYS_mmap if call.arguments[3] as i32 & MAP_SHARED != 0 => {
                 self.change_file(host, tracee, call)?
             }
             number if Allocations::CALLS.contains(&number) => {
@@ -213,16 +192,15 @@ impl Process {
             if host.is_congested() {
                 return Ok(Outcome::Retry);
             }
-            self.events
-                .fast_path
-                .iter_mut()
-                .for_each(|it| it.output.open());
+            if let Some(shared) = &mut self.events.fast_path {
+                shared.output.open();
+            }
             return Ok(write.emulate(|bytes| {
                 host.write_output(stream, bytes, is_alone)?;
                 Ok(Ok(bytes.len()))
             })?);
         }
-        if let Operation::Create(path, libc::S_IFSOCK) = &operation {
+        if let Operation::Create(path, S_IFSOCK) = &operation {
             self.file_calls.sockets.on_bind(path);
         }
         if let Operation::Open(path, _) | Operation::Truncate(path, _) | Operation::Unlink(path) =
@@ -243,21 +221,16 @@ impl Process {
             self.events.mapped.on_mapped(tracee.pid, file, *length);
         }
         if let Operation::Write(write) = &operation {
-            self.events.name_writer(
-                &self.tasks,
-                tracee,
-                call.arguments[0] as u32,
-                FileId::of(&write.metadata),
-            );
+            let (descriptor, id) = (call.arguments[0] as u32, FileId::of(&write.metadata));
+            self.events.name_writer(&self.tasks, tracee, descriptor, id);
         }
         Ok(outcome)
     }
 
     /// Returns 0 for standard output, and 1 for standard error.
     fn stream_of(&self, file: &std::fs::Metadata) -> Option<usize> {
-        self.streams[1..]
-            .iter()
-            .position(|it| *it == Some(FileId::of(file)))
+        let id = Some(FileId::of(file));
+        self.streams[1..].iter().position(|it| *it == id)
     }
 
     fn splice(&mut self, host: &mut dyn Host, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
@@ -265,11 +238,11 @@ impl Process {
             // If the descriptors may be out of reach, the program must use `read` and `write`.
             return Ok(match *super::HAS_PIDFD_GETFD {
                 true => Outcome::Proceed,
-                false => Outcome::Return(-i64::from(libc::ENOSYS)),
+                false => Outcome::Return(-i64::from(ENOSYS)),
             });
         };
         let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
-        let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap_or(libc::EIO));
+        let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap_or(EIO));
         let target = splice.target.metadata().context(ACTION)?;
         let stream = self.stream_of(&target);
         if stream.is_none() && !target.is_file() {
@@ -319,13 +292,13 @@ impl Process {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Outcome> {
-        let is_relative = matches!(call.number, libc::SYS_openat | libc::SYS_newfstatat);
+        let is_relative = matches!(call.number, SYS_openat | SYS_newfstatat);
         let path = tracee.read_path(call.arguments[usize::from(is_relative)]);
         let library = host.library(&path.unwrap_or_default())?;
         let target = match &library {
             // With some C libraries, the loader is also the library through which files are opened.
             Library::OnHost => return self.change_file(host, tracee, call),
-            Library::Absent => return Ok(Outcome::Return(-i64::from(libc::ENOENT))),
+            Library::Absent => return Ok(Outcome::Return(-i64::from(ENOENT))),
             Library::Directory => "/".into(),
             Library::Stored(file) => procfs::path_of(file),
         };
@@ -346,37 +319,30 @@ impl Process {
             return Ok(());
         };
         match call.number {
-            libc::SYS_rt_sigtimedwait => return after_sigtimedwait(tracee, &call, result),
-            _ if result < 0 => return Ok(()),
+            SYS_rt_sigtimedwait => after_sigtimedwait(tracee, &call, result)?,
+            _ if result < 0 => {}
             number if stat::CALLS.contains(&number) => {
-                return stat::adjust(&self.files.numbers, tracee, &call).context(ACTION);
+                stat::adjust(&self.files.numbers, tracee, &call).context(ACTION)?;
             }
-            libc::SYS_connect => {
-                self.events.mapped.may_be_shared = true;
-                return Ok(());
+            SYS_connect => self.events.mapped.may_be_shared = true,
+            SYS_rt_sigpending => after_sigpending(tracee, &call)?,
+            SYS_signalfd | SYS_signalfd4 => {
+                self.stop_signals
+                    .after_signalfd(tracee, &call, result as i32)?;
             }
-            libc::SYS_rt_sigpending => return after_sigpending(tracee, &call),
-            libc::SYS_signalfd | libc::SYS_signalfd4 => {
-                return self
-                    .stop_signals
-                    .after_signalfd(tracee, &call, result as i32);
+            number if observed::is_observed(number) => {
+                let observed = &mut self.programs.get(tracee.pid).observed;
+                observed.on_return(&mut self.tasks, tracee, &call, result as u64);
             }
-            _ => {}
+            number if Allocations::CALLS.contains(&number) => {
+                self.allocations.record(tracee, &call, result as u64);
+            }
+            _ => {
+                let process = self.target(tracee.pid);
+                image::add_cpu_time(&process, tracee, &call, result).context(ACTION)?;
+            }
         }
-        if observed::is_observed(call.number) {
-            self.programs.get(tracee.pid).observed.on_return(
-                &mut self.tasks,
-                tracee,
-                &call,
-                result as u64,
-            );
-            return Ok(());
-        }
-        if Allocations::CALLS.contains(&call.number) {
-            self.allocations.record(tracee, &call, result as u64);
-            return Ok(());
-        }
-        image::add_cpu_time(&self.target(tracee.pid), tracee, &call, result).context(ACTION)
+        Ok(())
     }
 }
 

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use libc::*;
 use rustix::net::sockopt::{Timeout, socket_timeout};
 
 use super::Tracee;
@@ -93,16 +94,15 @@ impl Task {
         }
         self.follow_vdso_signal(Stop::Interrupted, &(0..0))?;
         if self.vdso_signal.is_some() {
-            return unsupported(
-                "is in a signal handler that has interrupted the reading of a clock",
-            );
+            let text = "is in a signal handler that has interrupted the reading of a clock";
+            return unsupported(text);
         }
         Ok(())
     }
 
     /// Records the current system call if the kernel will continue it with `restart_syscall`.
     pub(crate) fn note_interruption(&mut self, registers: Registers) {
-        if registers.needs_restart_block() && registers.orig_rax != libc::SYS_restart_syscall {
+        if registers.needs_restart_block() && registers.orig_rax != SYS_restart_syscall {
             self.interrupted_call = Some(registers);
         }
     }
@@ -112,9 +112,9 @@ impl Task {
     /// That call is unknown if the kernel has restarted it without a stop, as the cgroup freezer
     /// does. It then fails with `EINTR`, as in CRIU.
     pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
-        let is_imminent = registers.rax == libc::SYS_restart_syscall;
+        let is_imminent = registers.rax == SYS_restart_syscall;
         if !is_imminent
-            && (!registers.needs_restart_block() || registers.orig_rax != libc::SYS_restart_syscall)
+            && (!registers.needs_restart_block() || registers.orig_rax != SYS_restart_syscall)
         {
             return;
         }
@@ -125,7 +125,7 @@ impl Task {
                     (call.orig_rax, call.rax, next);
             }
             _ if is_imminent => {}
-            _ => (registers.orig_rax, registers.rax) = (-1, -i64::from(libc::EINTR)),
+            _ => (registers.orig_rax, registers.rax) = (-1, -i64::from(EINTR)),
         }
     }
 
@@ -135,7 +135,7 @@ impl Task {
         let mut registers = ptrace::registers(self.id.tid).context(ACTION)?;
         let number = registers.orig_rax;
         self.note_interruption(registers);
-        if registers.rax == -i64::from(libc::EINTR)
+        if registers.rax == -i64::from(EINTR)
             && let Some((timeout, expired)) = timeout(self.id, &registers)
         {
             let since = Instant::now();
@@ -164,7 +164,7 @@ impl TimedWait {
     /// Returns whether the call has ended, given the thread's next system call stop.
     pub(super) fn is_over(&self, call: &Syscall) -> bool {
         match call.has_returned() {
-            true => call.number != -i64::from(libc::EINTR),
+            true => call.number != -i64::from(EINTR),
             false => call.number != self.number,
         }
     }
@@ -177,34 +177,28 @@ fn timeout(tracee: Tracee, registers: &Registers) -> Option<(Duration, i64)> {
         Ok(time) => Duration::new(time.seconds as u64, time.fraction as u32),
         Err(_) => Duration::MAX,
     };
-    let again = -i64::from(libc::EAGAIN);
+    let again = -i64::from(EAGAIN);
     let of_socket =
         |kind| socket_timeout(tracee.descriptor(registers.rdi as i32).ok()?, kind).ok()?;
     Some(match registers.orig_rax {
-        libc::SYS_read
-        | libc::SYS_readv
-        | libc::SYS_recvfrom
-        | libc::SYS_recvmsg
-        | libc::SYS_accept
-        | libc::SYS_accept4 => (of_socket(Timeout::Recv)?, again),
-        libc::SYS_write | libc::SYS_writev | libc::SYS_sendto | libc::SYS_sendmsg => {
-            (of_socket(Timeout::Send)?, again)
+        SYS_read | SYS_readv | SYS_recvfrom | SYS_recvmsg | SYS_accept | SYS_accept4 => {
+            (of_socket(Timeout::Recv)?, again)
         }
-        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => {
+        SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg => (of_socket(Timeout::Send)?, again),
+        SYS_epoll_wait | SYS_epoll_pwait => {
             let milliseconds = u64::try_from(registers.r10 as i32);
             (milliseconds.map_or(Duration::MAX, Duration::from_millis), 0)
         }
-        libc::SYS_epoll_pwait2 => (read(registers.r10), 0),
-        libc::SYS_rt_sigtimedwait => (read(registers.rdx), again),
-        libc::SYS_semop => (Duration::MAX, again),
-        libc::SYS_semtimedop => (read(registers.r10), again),
+        SYS_epoll_pwait2 => (read(registers.r10), 0),
+        SYS_rt_sigtimedwait => (read(registers.rdx), again),
+        SYS_semop => (Duration::MAX, again),
+        SYS_semtimedop => (read(registers.r10), again),
         _ => return None,
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use libc::{EINTR, SYS_poll, SYS_restart_syscall};
     use zerocopy::FromZeros as _;
 
     use super::*;
