@@ -20,13 +20,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         (&object, LINK_FLAGS, &library),
     ] {
         let mut command = compiler.to_command();
-        if !command
-            .arg(input)
-            .args(flags.split(' '))
-            .arg(output)
-            .status()?
-            .success()
-        {
+        command.arg(input).args(flags.split(' ')).arg(output);
+        if !command.status()?.success() {
             return Err(format!("cannot build {output}").into());
         }
     }

@@ -30,9 +30,8 @@ impl CpuFeatures {
     fn read() -> Self {
         // Read only the first CPU's entry. The whole file takes milliseconds on a large machine.
         let file = std::fs::File::open("/proc/cpuinfo").map(std::io::BufReader::new);
-        let mut lines = file
-            .into_iter()
-            .flat_map(|it| it.lines().map_while(Result::ok));
+        let lines = file.map(|it| it.lines().map_while(Result::ok));
+        let mut lines = lines.into_iter().flatten();
         let flags = lines.find(|line| line.starts_with("flags"));
         let is_extension =
             |flag: &&str| *flag == "xsave" || EXTENSIONS.split(' ').any(|it| flag.starts_with(it));

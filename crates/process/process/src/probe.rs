@@ -47,11 +47,8 @@ pub fn probe_host() -> Vec<Probe> {
     let missing =
         |is_present: bool, text: &str| (!is_present).then(|| Error::Incompatible(text.to_owned()));
     let forbidden = missing(is_isolated(), NO_NAMESPACES);
-    add(
-        "user and PID namespaces",
-        namespaces.is_err(),
-        namespaces.as_ref().err().or(forbidden.as_ref()),
-    );
+    let error = namespaces.as_ref().err().or(forbidden.as_ref());
+    add("user and PID namespaces", namespaces.is_err(), error);
     if let Ok(namespaces) = namespaces {
         let events = &mut Events::default();
         let started = events.start_idle(PID, Vec::new(), [0; 2]);
@@ -59,11 +56,8 @@ pub fn probe_host() -> Vec<Probe> {
         if let Ok(Tracee { pid, .. }) = started {
             let slower = missing(*HAS_KCMP && *HAS_PIDFD_GETFD, NO_DESCRIPTOR_CALLS);
             add("kcmp, pidfd_getfd", false, slower.as_ref());
-            add(
-                "write tracking",
-                false,
-                try_tracking(events, pid).err().as_ref(),
-            );
+            let untracked = try_tracking(events, pid).err();
+            add("write tracking", false, untracked.as_ref());
             add("seccomp", true, try_seccomp(events, pid).err().as_ref());
             add("userfaultfd", false, check_host(&namespaces).err().as_ref());
         }

@@ -51,10 +51,8 @@ pub(crate) fn status(tid: Pid) -> Result<Status> {
 /// Returns the ids of a thread's process and of its parent, several times faster than [`status`].
 pub(crate) fn process_and_parent(tid: Pid) -> Option<(Pid, Pid)> {
     let text = read_text(tid, "status").ok()?;
-    Some((
-        field(&text, "Tgid", 10)? as Pid,
-        field(&text, "PPid", 10)? as Pid,
-    ))
+    let id = |name| Some(field(&text, name, 10)? as Pid);
+    id("Tgid").zip(id("PPid"))
 }
 
 pub(crate) fn stat(tid: Pid) -> Result<Stat> {
@@ -90,10 +88,9 @@ pub fn processes() -> Vec<i32> {
 
 /// Parses the number in the first line of the form `name: number`.
 pub(crate) fn field(text: &str, name: &str, radix: u32) -> Option<u64> {
-    let mut values = text
-        .lines()
-        .filter_map(|it| it.strip_prefix(name)?.strip_prefix(':'));
-    u64::from_str_radix(values.next()?.split_whitespace().next()?, radix).ok()
+    let mut lines = text.lines();
+    let value = lines.find_map(|it| it.strip_prefix(name)?.strip_prefix(':'))?;
+    u64::from_str_radix(value.split_whitespace().next()?, radix).ok()
 }
 
 /// Returns the path through which the companion and the program can open a file of the companion.
@@ -141,6 +138,10 @@ impl Vma {
             inode,
             name: OsStr::from_bytes(fields.next().unwrap_or_default().trim_ascii_start()).into(),
         })
+    }
+
+    pub(crate) fn overlaps(&self, range: &Range<u64>) -> bool {
+        self.range.start < range.end && range.start < self.range.end
     }
 
     /// Returns whether the name starts with `prefix`.

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Result};
 use crate::image::Context;
@@ -103,11 +104,10 @@ fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
         while rest.starts_with(&[0x48, 0x89, 0x94, 0x24]) {
             rest = rest.get(8..)?;
         }
-        matches!(
-            rest,
-            [0x0f, 0xae | 0xc7, 0x64 | 0x6c | 0xa4 | 0xac, 0x24, ..]
-        )
-        .then_some((at - 4, u32::from_le_bytes(mask)))
+        let [0x0f, 0xae | 0xc7, 0x64 | 0x6c | 0xa4 | 0xac, 0x24, ..] = rest else {
+            return None;
+        };
+        Some((at - 4, u32::from_le_bytes(mask)))
     })
 }
 
@@ -115,10 +115,7 @@ fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
 fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
     const AT_MINSIGSTKSZ: u64 = 51;
     let mut words = vec![0_u64; (stack.end - stack.start) as usize / 8];
-    tracee.read_bytes(
-        stack.start,
-        zerocopy::IntoBytes::as_mut_bytes(&mut words[..]),
-    )?;
+    tracee.read_bytes(stack.start, words.as_mut_bytes())?;
     // The auxiliary vector follows the number of arguments, the arguments and the environment.
     let mut rest = stack.step_by(8).zip(&words).skip(words[0] as usize + 2);
     rest.find(|it| *it.1 == 0);

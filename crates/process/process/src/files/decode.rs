@@ -21,18 +21,16 @@ pub(super) const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 /// Returns `None` for a call that changes no file, or that fails because of its arguments.
 pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Result<Option<Operation<'static>>> {
     let [a, b, c, d, e, _] = call.arguments;
+    let action = "access a file descriptor of the program";
     let file = |number| match tracee.inspect(number as c_int) {
         Err(error) if error.raw_os_error() == Some(EBADF) => Ok(None),
-        file => file
-            .map(Some)
-            .context("access a file descriptor of the program"),
+        file => file.map(Some).context(action),
     };
     Ok(match call.number {
         SYS_write | SYS_pwrite64 | SYS_writev | SYS_pwritev | SYS_pwritev2 => {
             let write = file(a)?.map_or(Ok(None), |it| decode_write(tracee, call, it));
-            write
-                .context("inspect a file of the program")?
-                .map(Operation::Write)
+            let write = write.context("inspect a file of the program")?;
+            write.map(Operation::Write)
         }
         SYS_ftruncate if b as i64 >= 0 => file(a)?.map(|it| Operation::Resize(it, b)),
         SYS_fallocate => {
@@ -97,10 +95,8 @@ fn decode_openat2(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>> 
     let [flags, _, rules] = tracee.read::<[u64; 3]>(how).ok()?;
     let flags = Some(flags as c_int).filter(|it| it & (O_CREAT | O_TRUNC) != 0)?;
     if rules & RESOLVE_IN_ROOT == 0 {
-        return Some(Operation::Open(
-            translate(tracee, directory, address)?,
-            flags,
-        ));
+        let path = translate(tracee, directory, address)?;
+        return Some(Operation::Open(path, flags));
     }
     // Absolute paths and links start at `directory`, so the kernel must resolve them.
     let root = match directory as c_int {
@@ -111,10 +107,8 @@ fn decode_openat2(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>> 
     for _ in 0..=LINKS_MAX {
         let mode = OFlags::PATH | OFlags::CLOEXEC;
         let parent = openat2(&root, path.parent()?, mode, 0.into(), ResolveFlags::IN_ROOT).ok()?;
-        let entry = procfs::path_of(&parent)
-            .read_link()
-            .ok()?
-            .join(path.file_name()?);
+        let parent = procfs::path_of(&parent).read_link().ok()?;
+        let entry = parent.join(path.file_name()?);
         match entry.read_link() {
             Ok(target) => path.set_file_name(target),
             Err(_) => return Some(Operation::Open(entry, flags)),
@@ -136,10 +130,8 @@ fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option
         }
     }
     let length = buffers.iter().fold(0, |sum, it| it[1].saturating_add(sum));
-    let has_offset = !matches!(
-        (call.number, offset as i64),
-        (SYS_write | SYS_writev, _) | (SYS_pwritev2, -1)
-    );
+    let is_sequential = matches!(call.number, SYS_write | SYS_writev);
+    let has_offset = !is_sequential && (call.number, offset as i64) != (SYS_pwritev2, -1);
     if has_offset && (offset as i64) < 0 {
         return Ok(None);
     }
@@ -156,17 +148,14 @@ fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option
     if metadata.is_file() && metadata.blocks() == 0 && fstatfs(&file).is_ok_and(is_control) {
         return Ok(None);
     }
+    let has_flags = call.number == SYS_pwritev2;
     Ok(Some(Write {
         metadata,
         file,
         length: length.min(WRITE_BYTES_MAX),
         read: Box::new(move |start, bytes| gather(tracee, &buffers, start, bytes)),
         offset: has_offset.then_some(offset),
-        flags: if call.number == SYS_pwritev2 {
-            flags as c_int
-        } else {
-            0
-        },
+        flags: if has_flags { flags as c_int } else { 0 },
         size_limit: sys::prlimit(tracee.pid, RLIMIT_FSIZE, None)?.soft,
         is_transfer: false,
     }))
@@ -190,21 +179,17 @@ fn gather(
 
 /// Converts a path argument of the program to one that has the same meaning in the companion.
 pub(crate) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
-    let (path, own) = (
-        tracee.read_path(address).ok()?,
-        PathBuf::from(format!("/proc/{}", tracee.tid)),
-    );
+    let path = tracee.read_path(address).ok()?;
+    let own = PathBuf::from(format!("/proc/{}", tracee.tid));
     let aliases = [
         ("/proc/self", ""),
         ("/proc/thread-self", ""),
         ("/dev/fd", "fd"),
-    ];
-    let streams = [
         ("/dev/stdin", "fd/0"),
         ("/dev/stdout", "fd/1"),
         ("/dev/stderr", "fd/2"),
     ];
-    for (alias, target) in aliases.into_iter().chain(streams) {
+    for (alias, target) in aliases {
         if let Ok(rest) = path.strip_prefix(alias) {
             return Some(own.join(target).iter().chain(rest).collect());
         }

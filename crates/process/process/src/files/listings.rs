@@ -72,13 +72,12 @@ impl Listing {
         let read_ahead = if own.is_ok() { 0 } else { usize::MAX };
         let mut rest = Dir::new(own.or_else(|_| directory.try_clone())?)?;
         rest.rewind();
+        let path = is_active().then(|| fs::read_link(procfs::path_of(directory)));
         let mut listing = Self {
             slot,
             entries: Vec::new(),
             rest: Some(rest.peekable()),
-            path: is_active()
-                .then(|| fs::read_link(procfs::path_of(directory)).ok())
-                .flatten(),
+            path: path.and_then(Result::ok),
         };
         listing.get(read_ahead)?;
         Ok(listing)
@@ -97,9 +96,8 @@ impl Listing {
             };
             let (inode, mut name) = (entry.ino(), entry.file_name().to_bytes().to_vec());
             if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
-                name = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible)
-                    .into_os_string()
-                    .into_vec();
+                let mapped = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible);
+                name = mapped.into_os_string().into_vec();
             }
             let kind = match entry.file_type() {
                 FileType::Unknown => libc::DT_UNKNOWN,
@@ -233,12 +231,8 @@ impl Listings {
     /// Attaches the `saved` listings to the directories of the restored processes.
     pub(crate) fn restore(&mut self, saved: &[SavedListing]) -> Result<()> {
         for listing in saved {
-            let metadata = fs::metadata(map_proc_path(
-                "".as_ref(),
-                listing.descriptor.as_ref(),
-                restored,
-            ));
-            let id = FileId::of(&metadata.context("restore a directory stream")?);
+            let path = map_proc_path("".as_ref(), listing.descriptor.as_ref(), restored);
+            let id = FileId::of(&fs::metadata(path).context("restore a directory stream")?);
             self.directories.entry(id).or_default().push(Listing {
                 slot: listing.slot,
                 entries: listing.entries.clone(),

@@ -22,7 +22,7 @@ pub(crate) use plurix_undo::{
     Snapshot, Unsynced, is_unlinked,
 };
 
-use crate::image::Mapping;
+use crate::image::{Mapping, Mappings};
 use crate::procfs::{self, Vma};
 use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, namespaces};
@@ -50,25 +50,21 @@ impl FileCalls {
     /// Records the path in a `call` of `inotify_add_watch(2)`.
     pub(crate) fn on_add_watch(&mut self, tracee: Tracee, call: &Syscall) -> Outcome {
         use rustix::fs::OFlags;
-        let mut flags = OFlags::PATH | OFlags::CLOEXEC;
-        flags.set(
-            OFlags::NOFOLLOW,
-            call.arguments[2] as u32 & libc::IN_DONT_FOLLOW != 0,
-        );
+        let follows = call.arguments[2] as u32 & libc::IN_DONT_FOLLOW == 0;
+        let mut flags = OFlags::PATH;
+        flags.set(OFlags::NOFOLLOW, !follows);
         if let Some(path) = translate(tracee, libc::AT_FDCWD as u64, call.arguments[1])
-            && let Ok(file) = rustix::fs::open(path, flags, 0.into())
+            && let Ok(file) = crate::sys::open(path, flags)
         {
-            self.note_watched(&file.into());
+            self.note_watched(&file);
         }
         Outcome::Proceed
     }
 
     pub(crate) fn note_watched(&mut self, file: &File) {
         if let (Ok(it), Ok(path)) = (file.metadata(), fs::read_link(procfs::path_of(file))) {
-            self.watched
-                .entry(it.ino())
-                .or_default()
-                .insert(it.dev(), path);
+            let devices = self.watched.entry(it.ino()).or_default();
+            devices.insert(it.dev(), path);
         }
     }
 
@@ -150,7 +146,7 @@ pub(crate) fn before_unprotect(
         return Ok(Outcome::Proceed);
     }
     for vma in procfs::maps(pid)? {
-        if vma.range.start < range.end && range.start < vma.range.end && is_protected(files, &vma) {
+        if vma.overlaps(&range) && is_protected(files, &vma) {
             match files.before_unprotect(host, vma.inode, &vma.name) {
                 Err(plurix_undo::Error::Busy) => return Ok(Outcome::Retry),
                 saved => saved?,
@@ -181,14 +177,12 @@ pub(crate) fn inspect(
 }
 
 /// Updates the inventory while the processes, which have `mappings`, are paused.
-pub(crate) fn update_inventory(files: &mut Files, mappings: &BTreeMap<Pid, Vec<Mapping>>) {
+pub(crate) fn update_inventory(files: &mut Files, mappings: &Mappings) {
+    let all = || mappings.values().flatten();
     files.update_inventory(
         mappings.keys().flat_map(|pid| procfs::descriptors(*pid)),
         mappings.keys().map(|pid| format!("/proc/{pid}/cwd").into()),
-        mappings.values().flatten().filter_map(Mapping::named_file),
-        mappings
-            .values()
-            .flatten()
-            .filter_map(Mapping::writable_file),
+        all().filter_map(Mapping::named_file),
+        all().filter_map(Mapping::writable_file),
     );
 }

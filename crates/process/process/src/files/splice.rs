@@ -71,17 +71,15 @@ impl Splice {
             if poll(&mut fds, Some(&Default::default()))? == 0 {
                 let waits = self.flags & SPLICE_F_NONBLOCK == 0
                     && !fcntl_getfl(&self.source)?.contains(OFlags::NONBLOCK);
-                return if waits {
-                    Ok(Some(Outcome::Retry))
-                } else {
-                    Err(io::Error::from_raw_os_error(EAGAIN))
+                return match waits {
+                    true => Ok(Some(Outcome::Retry)),
+                    false => Err(io::Error::from_raw_os_error(EAGAIN)),
                 };
             }
             rustix::io::ioctl_fionread(&self.source)?
         } else if source.is_file() && (source.len() > 0 || self.source.read_at(&mut [0], 0)? == 0) {
-            source
-                .len()
-                .saturating_sub(self.offsets[0].map_or_else(|| self.source.stream_position(), Ok)?)
+            let offset = self.offsets[0].map_or_else(|| self.source.stream_position(), Ok)?;
+            source.len().saturating_sub(offset)
         } else {
             // The size of a device or of a file in `/proc` is unknown, so the program must read it.
             return Err(io::Error::from_raw_os_error(EINVAL));

@@ -85,10 +85,8 @@ impl<'a> Builder<'a> {
         let candidates = images.map(|image| {
             let (pid, base) = (image.pid(), self.index.spaces[&image.pid()].0);
             let stored = relative_to(&self.index.pages, base).collect();
-            let large = RangeSet::from_iter(image.lazy_mappings(&stored));
-            let pages = large
-                .intersection(&stored)
-                .difference(&image.pinned_pages());
+            let large = RangeSet::from_iter(image.lazy_mappings(&stored)).intersection(&stored);
+            let pages = large.difference(&image.pinned_pages());
             Unloaded { pid, base, pages }
         });
         let candidates = candidates.filter(|it| !it.pages.is_empty());
@@ -97,11 +95,11 @@ impl<'a> Builder<'a> {
 
     /// Returns the addresses of the restored job's pages, and those that have been left out.
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
+        let spaces = self.index.spaces.iter();
+        let spaces = spaces.map(|(pid, it)| (restored(*pid), it.clone()));
         let index = PageIndex {
             objects: self.created,
-            spaces: (self.index.spaces.iter())
-                .map(|(pid, it)| (restored(*pid), it.clone()))
-                .collect(),
+            spaces: spaces.collect(),
             ..self.index.clone()
         };
         (index, self.unloaded)
@@ -109,15 +107,11 @@ impl<'a> Builder<'a> {
 
     /// Fills the System V segments that some process has attached.
     fn load_segments(&mut self) -> Result<()> {
-        let segments = self
-            .image
-            .mappings()
-            .filter_map(|it| it.segment().zip(it.object()));
+        let mappings = self.image.mappings();
+        let segments = mappings.filter_map(|it| it.segment().zip(it.object()));
         for (id, object) in BTreeMap::from_iter(segments) {
-            let (mut segment, addresses) = (
-                Attachment::new(id).context(ACTION)?,
-                &self.index.objects[object],
-            );
+            let mut segment = Attachment::new(id).context(ACTION)?;
+            let addresses = &self.index.objects[object];
             let pages = self.index.pages.within(addresses.clone()).collect();
             memory::load(self.source, &pages, |range, bytes| {
                 (&mut segment.bytes()[(range.start - addresses.start) as usize..]).write_all(bytes)
@@ -146,13 +140,10 @@ impl<'a> Builder<'a> {
 
     fn stage(&mut self, process: &mut Target<'_>) -> Result<()> {
         let (mut ranges, mut used) = (RangeSet::default(), RangeSet::from(RESERVED));
-        for it in &self.image.processes {
-            ranges.extend(
-                it.mappings
-                    .iter()
-                    .filter_map(|mapping| self.in_pool(it, mapping)),
-            );
-            used.extend(it.mappings.iter().map(|it| it.range.clone()));
+        for image in &self.image.processes {
+            let mappings = || image.mappings.iter();
+            ranges.extend(mappings().filter_map(|it| self.in_pool(image, it)));
+            used.extend(mappings().map(|it| it.range.clone()));
         }
         let gaps = RangeSet::from(TABLE_BYTES..ADDRESS_END).difference(&used);
         let start = (gaps.iter().max_by_key(|it| it.end - it.start)).map_or(0, |it| it.start);
@@ -166,13 +157,10 @@ impl<'a> Builder<'a> {
         }
         process.run(&mut batch)?;
         self.staging_area = start..end;
-        memory::load(
-            self.source,
-            &self.index.pages.intersection(&ranges),
-            |range, bytes| {
-                Tracee::main(process.pid).write(translate(&self.staged, range.start), bytes)
-            },
-        )
+        let pages = self.index.pages.intersection(&ranges);
+        memory::load(self.source, &pages, |range, bytes| {
+            Tracee::main(process.pid).write(translate(&self.staged, range.start), bytes)
+        })
     }
 
     /// Restores the memory of a copy of the first process. Returns the loader of the pages that
@@ -230,9 +218,9 @@ impl<'a> Builder<'a> {
         calls.extend((start < end).then(|| (SYS_munmap, vec![start, end - start])));
         calls.chunks(MAPPINGS_PER_BATCH).try_for_each(|calls| {
             let mut batch = Batch::default();
-            calls
-                .iter()
-                .for_each(|it| _ = batch.call(ACTION, it.0, &it.1));
+            for (number, arguments) in calls {
+                batch.call(ACTION, *number, arguments);
+            }
             process.run(&mut batch)
         })
     }
@@ -295,10 +283,8 @@ impl<'a> Builder<'a> {
             None => pages,
         };
         let main = Tracee::main(process.pid);
-        let of_files = image
-            .mappings
-            .iter()
-            .filter(|it| it.is_restored_from_file());
+        let mappings = image.mappings.iter();
+        let of_files = mappings.filter(|it| it.is_restored_from_file());
         let of_files: RangeSet = of_files.map(|it| it.range.clone()).collect();
         memory::load(source, eager, |range, bytes| match bytes {
             // Other memory is zero already.
@@ -322,12 +308,8 @@ impl ProcessImage {
     fn lazy_mappings(&self, pages: &RangeSet) -> Vec<Range<u64>> {
         let stored = |it: &Mapping| pages.within(it.range.clone()).collect::<RangeSet>().len();
         let is_lazy = |it: &&Mapping| it.is_private_memory() && stored(it) >= LAZY_BYTES_MIN;
-        (self
-            .mappings
-            .iter()
-            .filter(is_lazy)
-            .map(|it| it.range.clone()))
-        .collect()
+        let lazy = self.mappings.iter().filter(is_lazy);
+        lazy.map(|it| it.range.clone()).collect()
     }
 
     /// Returns the pages that the restore modifies, or that the kernel accesses on its own.

@@ -56,6 +56,7 @@ impl Attributes {
     /// Parses the `VmFlags` of a mapping. Returns the first one that cannot be restored.
     fn parse(flags: &str) -> Result<Self, &str> {
         let mut all = Self::default();
+        let hint = |flag: &str| Some(HINTS.iter().find(|it| it.0 == flag)?.1);
         for flag in flags.split_whitespace().filter(|it| !IMPLIED.contains(it)) {
             match flag {
                 "nr" => all.flags |= MAP_NORESERVE,
@@ -68,9 +69,7 @@ impl Attributes {
                 "sl" => all.is_sealed = true,
                 // The guard regions themselves are only in the page tables.
                 "gu" => {}
-                _ => all
-                    .advice
-                    .push(HINTS.iter().find(|it| it.0 == flag).ok_or(flag)?.1),
+                _ => all.advice.push(hint(flag).ok_or(flag)?),
             }
         }
         Ok(all)
@@ -115,29 +114,20 @@ impl Attributes {
         }
         for it in self.guards.iter() {
             let arguments = [it.start, it.end - it.start, abi::MADV_GUARD_INSTALL as u64];
-            batch.call(
-                "restore a guard region, which needs Linux 6.13",
-                SYS_madvise,
-                &arguments,
-            );
+            let action = "restore a guard region, which needs Linux 6.13";
+            batch.call(action, SYS_madvise, &arguments);
         }
         if let Some(flags) = self.lock {
             // This reports an error for inaccessible memory, and if the host's limit is lower.
             batch.try_call(SYS_mlock2, &[start, length, flags.into()]);
         }
         if self.key != 0 {
-            batch.call(
-                "restore a protection key",
-                SYS_pkey_mprotect,
-                &[start, length, protection, self.key],
-            );
+            let arguments = [start, length, protection, self.key];
+            batch.call("restore a protection key", SYS_pkey_mprotect, &arguments);
         }
         if self.is_sealed {
-            batch.call(
-                "seal a mapping, which needs Linux 6.10",
-                SYS_mseal,
-                &[start, length],
-            );
+            let action = "seal a mapping, which needs Linux 6.10";
+            batch.call(action, SYS_mseal, &[start, length]);
         }
     }
 }
@@ -189,10 +179,8 @@ fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
         for range in chunk.iter() {
             let mut entries = vec![0; ((range.end - range.start) / PAGE_BYTES * 8) as usize];
             pagemap.read_exact_at(&mut entries, range.start / PAGE_BYTES * 8)?;
-            for (page, entry) in range
-                .step_by(PAGE_BYTES as usize)
-                .zip(entries.as_chunks().0)
-            {
+            let pages = range.step_by(PAGE_BYTES as usize);
+            for (page, entry) in pages.zip(entries.as_chunks().0) {
                 if u64::from_ne_bytes(*entry) & SWAPPED_OR_GUARD != 0
                     && memory.read_at(&mut [0], page).is_err()
                 {
@@ -207,17 +195,11 @@ fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
 /// Adds the attributes to the `mappings` of the paused program.
 pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
     let memory = &process.program.observed.memory;
-    let recent = process
-        .program
-        .mapping_flags
-        .take()
-        .filter(|_| !memory.has_flags);
+    let recent = process.program.mapping_flags.take();
+    let recent = recent.filter(|_| !memory.has_flags);
     let all = recent.map_or_else(|| MappingFlags::read(process.pid), Ok)?;
-    let new = Entry::default();
-    for mapping in mappings
-        .iter_mut()
-        .filter(|it| it.range != process.program.kernel_code)
-    {
+    let (new, kernel_code) = (Entry::default(), &process.program.kernel_code);
+    for mapping in mappings.iter_mut().filter(|it| it.range != *kernel_code) {
         let range = mapping.range.clone();
         let Entry { key, flags, .. } = all.find(&range).unwrap_or(&new);
         let refuse = |what: &str| {
@@ -242,9 +224,9 @@ pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Res
         mapping.attributes = it;
     }
     if memory.has_policies {
-        mappings
-            .chunks_mut(MAPPINGS_PER_BATCH)
-            .try_for_each(|it| capture_policies(process, it))?;
+        for mappings in mappings.chunks_mut(MAPPINGS_PER_BATCH) {
+            capture_policies(process, mappings)?;
+        }
     }
     Ok(())
 }
@@ -253,13 +235,8 @@ fn capture_policies(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Resul
     let mut batch = Batch::default();
     let queries = Vec::from_iter(mappings.iter().map(|it| {
         let (mode, nodes) = (batch.put(&0_u64), batch.put(&NodeMask::default()));
-        let arguments = [
-            mode,
-            nodes,
-            NODE_BITS,
-            it.range.start,
-            abi::MPOL_F_ADDR as u64,
-        ];
+        let flags = abi::MPOL_F_ADDR as u64;
+        let arguments = [mode, nodes, NODE_BITS, it.range.start, flags];
         batch.try_call(SYS_get_mempolicy, &arguments);
         (mode, nodes)
     }));
@@ -306,10 +283,8 @@ mod tests {
 
     #[test]
     fn unknown_flags_are_refused_by_name() {
-        assert_eq!(
-            Attributes::parse("rd wr hg").unwrap().advice,
-            [MADV_HUGEPAGE]
-        );
+        let attributes = Attributes::parse("rd wr hg").unwrap();
+        assert_eq!(attributes.advice, [MADV_HUGEPAGE]);
         assert_eq!(Attributes::parse("rd zz hg").unwrap_err(), "zz");
     }
 }

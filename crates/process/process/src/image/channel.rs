@@ -48,13 +48,8 @@ impl Channel {
         let (files, mut space) = ([file], [MaybeUninit::uninit(); CONTROL_BYTES]);
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&files));
-        sendmsg(
-            &self.socket,
-            &[IoSlice::new(&[0])],
-            &mut control,
-            SendFlags::empty(),
-        )
-        .context(ACTION)?;
+        let data = [IoSlice::new(&[0])];
+        sendmsg(&self.socket, &data, &mut control, SendFlags::empty()).context(ACTION)?;
 
         let mut batch = std::mem::take(batch);
         let control = batch.put(&[u8::MAX; CONTROL_BYTES]);
@@ -63,16 +58,12 @@ impl Channel {
             control_length: CONTROL_BYTES as u64,
             ..MessageHeader::default()
         });
-        batch.call(
-            ACTION,
-            SYS_recvmsg,
-            &[self.number, header, libc::MSG_DONTWAIT as u64],
-        );
+        let arguments = [self.number, header, libc::MSG_DONTWAIT as u64];
+        batch.call(ACTION, SYS_recvmsg, &arguments);
         process.run(&mut batch)?;
         let number: i32 = batch.get(control + size_of::<cmsghdr>() as u64);
-        u64::try_from(number)
-            .map_err(|_| rustix::io::Errno::MFILE)
-            .context(ACTION)
+        let number = u64::try_from(number).map_err(|_| rustix::io::Errno::MFILE);
+        number.context(ACTION)
     }
 }
 

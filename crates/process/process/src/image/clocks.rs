@@ -126,12 +126,8 @@ pub(crate) fn add_cpu_time(
     let [which, address, ..] = call.arguments;
     let [own, children] = process.program.cpu_time;
     let of_thread = |tid: Pid| {
-        process
-            .tasks
-            .by_id
-            .get(&tid)
-            .map(|it| it.cpu_time)
-            .unwrap_or_default()
+        let task = process.tasks.by_id.get(&tid);
+        task.map(|it| it.cpu_time).unwrap_or_default()
     };
     let advance = |address: u64, unit: i64, nanoseconds: i64| {
         let Time { seconds, fraction } = tracee.read(address)?;

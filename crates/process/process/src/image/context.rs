@@ -67,11 +67,8 @@ impl Context {
         area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
         let mut bitmap = 0b11_u64;
         for (index, bytes) in &self.components {
-            match HOST
-                .component(*index)
-                .and_then(|it| area.get_mut(it))
-                .filter(|it| it.len() == bytes.len())
-            {
+            let component = HOST.component(*index).and_then(|it| area.get_mut(it));
+            match component.filter(|it| it.len() == bytes.len()) {
                 Some(component) => component.copy_from_slice(bytes),
                 // A CPU may report a component as in use although it has its initial value.
                 None if *index == XSAVE_PKRU || bytes.iter().all(|it| *it == 0) => continue,

@@ -69,24 +69,20 @@ impl Descriptors {
     }
 
     pub(super) fn is_open(&self, number: u64) -> bool {
-        self.0
-            .binary_search_by_key(&number, |it| it.number as u64)
-            .is_ok()
+        let found = self.0.binary_search_by_key(&number, |it| it.number as u64);
+        found.is_ok()
     }
 
     /// Returns the lowest number that is not in use.
     pub(super) fn spare(&self) -> u64 {
-        (0..)
-            .zip(&self.0)
-            .take_while(|(index, it)| it.number == *index)
-            .count() as u64
+        let all = (0..).zip(&self.0);
+        all.take_while(|(index, it)| it.number == *index).count() as u64
     }
 
     /// Returns the lowest `RLIMIT_NOFILE` that permits a restore.
     pub(super) fn required_limit(&self) -> u64 {
-        self.spare()
-            .max(self.0.last().map_or(0, |it| it.number as u64))
-            + 1
+        let highest = self.0.last().map_or(0, |it| it.number as u64);
+        self.spare().max(highest) + 1
     }
 
     pub(super) fn has_locks(&self) -> bool {

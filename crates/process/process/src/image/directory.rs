@@ -45,11 +45,8 @@ impl Place {
         if let Some(file) = open.filter(|_| !is_of_process(&path)) {
             Ok(Self::Open(file.number))
         } else if !is_of_process(&path) {
-            Ok(Self::Deleted(Deleted::new(
-                process.files.root(),
-                &path,
-                metadata.mode(),
-            )))
+            let deleted = Deleted::new(process.files.root(), &path, metadata.mode());
+            Ok(Self::Deleted(deleted))
         } else {
             match Proc::describe(path, &metadata, libc::O_PATH) {
                 Some(Proc::Reaped { .. }) => Ok(Self::Stale),
@@ -81,11 +78,10 @@ impl Resource for Directory {
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's working directory";
         let (root, mut batch) = (process.files.root(), Batch::default());
+        let main = Tracee::main(process.pid);
         let directory = match &self.place {
             Place::Named(_) | Place::Stale => root.open_directory(self.location())?,
-            Place::Open(number) => Tracee::main(process.pid)
-                .descriptor(*number)
-                .context(ACTION)?,
+            Place::Open(number) => main.descriptor(*number).context(ACTION)?,
             Place::Proc(it) => it.open(libc::O_PATH).context(ACTION)?.into(),
             Place::Deleted(it) => it.open(root).context(ACTION)?,
         };

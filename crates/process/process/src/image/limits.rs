@@ -37,22 +37,21 @@ pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
 }
 
 impl ProcessImage {
+    fn mapped_bytes(&self) -> u64 {
+        self.mappings.iter().map(|it| it.span()[1]).sum()
+    }
+
     /// See [`Image::check_limits`](super::Image::check_limits).
     pub(super) fn check_limits(&self) -> Result<Vec<String>> {
         check(self.descriptors.required_limit(), self.mappings.len())?;
         let own = sys::limits().context(ACTION)?;
-        let size: u64 = self
-            .mappings
-            .iter()
-            .map(|it| it.range.end - it.range.start)
-            .sum();
+        let size = self.mapped_bytes();
         if size > own[RLIMIT_AS as usize].hard {
             let text = format!("has mapped {} KiB, which exceeds 'ulimit -Hv'", size >> 10);
             return unsupported(text);
         }
-        let lower = NAMES
-            .iter()
-            .filter(|it| own[it.0 as usize].hard < self.limits[it.0 as usize].soft);
+        let is_lower = |resource: usize| own[resource].hard < self.limits[resource].soft;
+        let lower = NAMES.iter().filter(|it| is_lower(it.0 as usize));
         let warn = |(_, name, option): &(u32, &str, char)| {
             format!("this host lowers the program's limit on {name}; see 'ulimit -H{option}'")
         };
@@ -69,16 +68,14 @@ impl Image {
     pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Result<(Vec<Limit>, bool)> {
         const STACK: usize = RLIMIT_STACK as usize;
         let all = || self.processes.iter();
-        let randomized = all().fold(initial[STACK].soft, |max, it| {
-            max.max(it.limits[STACK].soft)
-        });
+        let stack_limits = all().map(|it| it.limits[STACK].soft);
+        let randomized = stack_limits.fold(initial[STACK].soft, u64::max);
         let depth = |it: &ProcessImage| ADDRESS_END - it.executable.stack_end;
         let needed = randomized.saturating_add(all().map(depth).max().unwrap_or(0));
-        let largest = all().max_by_key(|it| it.mappings.iter().map(|it| it.span()[1]).sum::<u64>());
+        let largest = all().max_by_key(|it| it.mapped_bytes());
         let base = largest.and_then(|it| it.executable.mmap_base);
-        let fixed = base
-            .map_or(0, |it| (ADDRESS_END - it).saturating_sub(STACK_GAP))
-            .max(needed);
+        let original = base.map_or(0, |it| (ADDRESS_END - it).saturating_sub(STACK_GAP));
+        let fixed = original.max(needed);
         // Randomization leaves enough room by itself.
         let is_fixed = fixed <= sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard
             && sys::can_fix_layout();

@@ -27,12 +27,8 @@ pub(super) enum Lock {
 impl Lock {
     /// Parses a line in the format of `/proc/locks`. Returns `None` for other leases.
     fn parse(line: &str) -> Option<Self> {
-        if line
-            .split_whitespace()
-            .skip(1)
-            .take(3)
-            .eq(["LEASE", "ACTIVE", "READ"])
-        {
+        let kind = line.split_whitespace().skip(1).take(3);
+        if kind.eq(["LEASE", "ACTIVE", "READ"]) {
             return Some(Self::ReadLease);
         }
         let lock = Locks::from_buf_read(line.as_bytes()).ok()?.0.pop()?;
@@ -70,9 +66,8 @@ pub(super) fn capture(file: &OpenFile) -> Result<Vec<Lock>> {
     let lines = file.info.lines().filter_map(|it| it.strip_prefix("lock:"));
     // The companion has a deleted file open for writing while it restores the file.
     let is_possible = |it: &Lock| !matches!(it, Lock::ReadLease) || !is_unlinked(&file.path);
-    let locks: Option<_> = lines
-        .map(|it| Lock::parse(it).filter(is_possible))
-        .collect();
+    let locks = lines.map(|it| Lock::parse(it).filter(is_possible));
+    let locks: Option<_> = locks.collect();
     locks.ok_or_else(|| Error::Unsupported(format!("holds a lease on {}", file.path.display())))
 }
 

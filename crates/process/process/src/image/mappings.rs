@@ -3,13 +3,14 @@
 //! Code and system data are stored in the checkpoint and restored from memory, so that the files
 //! need not exist any more. Other files are mapped again, because they may be very large.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use libc::{MAP_ANONYMOUS, MAP_FIXED_NOREPLACE, MAP_GROWSDOWN, MAP_PRIVATE, MAP_SHARED};
+use libc::{O_RDONLY, O_RDWR};
 use serde::{Deserialize, Serialize};
 
 use super::Vdso;
@@ -28,6 +29,14 @@ pub(crate) const ADDRESS_END: u64 = 0x7fff_ffff_f000;
 pub(crate) const STACK_GAP: u64 = 1 << 20;
 const SHARED_BYTES_MAX: u64 = 4 << 30;
 const SHARED_MEMORY_NAMES: [&str; 4] = ["/dev/zero", "/memfd:", "/anon_hugepage", "[anon_shmem:"];
+const KERNEL_NAMES: [&str; 3] = ["[vvar", "[vsyscall]", "[uprobes]"];
+const REFUSED_NAMES: [&str; 5] = [
+    "/SYSV",
+    "anon_inode:",
+    "socket:",
+    "/secretmem (",
+    "/dmabuf:",
+];
 const ACTION: &str = "restore the program's memory mappings";
 /// Read-only files in these directories, such as locale data, are stored like code.
 const SYSTEM_DIRECTORIES: [&str; 9] = [
@@ -46,6 +55,9 @@ const SYSTEM_DIRECTORIES: [&str; 9] = [
 pub(crate) fn is_system_file(vma: &Vma) -> bool {
     SYSTEM_DIRECTORIES.iter().any(|it| vma.name.starts_with(it))
 }
+
+/// The mappings of each process of a job.
+pub(crate) type Mappings = BTreeMap<Pid, Vec<Mapping>>;
 
 /// One memory mapping.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -107,10 +119,8 @@ impl Mapping {
     }
 
     pub(crate) fn is_restored_from_file(&self) -> bool {
-        !matches!(
-            self.backing,
-            Backing::Anonymous | Backing::Stack | Backing::Copy
-        )
+        use Backing::{Anonymous, Copy, Stack};
+        !matches!(self.backing, Anonymous | Stack | Copy)
     }
 
     /// Returns the object whose contents are stored once for all of its mappings.
@@ -162,35 +172,22 @@ impl Mapping {
 
     /// Returns the named file that stores to this mapping can change.
     pub(crate) fn writable_file(&self) -> Option<&Location> {
-        match &self.backing {
-            Backing::File {
-                file,
-                is_writable: true,
-            } if self.protection & libc::PROT_WRITE != 0 => Some(&file.location),
-            _ => None,
-        }
+        let is_writable = matches!(self.backing, Backing::File { is_writable, .. } if is_writable);
+        let can_change = is_writable && self.protection & libc::PROT_WRITE != 0;
+        self.named_file().filter(|_| can_change)
     }
 }
 
 /// Describes the mappings of the paused process. The job has the `unnamed` files open.
 pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Result<Vec<Mapping>> {
     let mut maps = procfs::maps(process.pid)?;
-    let is_kernel = |it: &Vma| {
-        ["[vvar", "[vsyscall]", "[uprobes]"]
-            .iter()
-            .any(|name| it.is_named(name))
-    };
-    if maps
-        .iter()
-        .any(|it| it.range.start < OVERFLOW.end && OVERFLOW.start < it.range.end)
-    {
+    let is_kernel = |it: &Vma| KERNEL_NAMES.iter().any(|name| it.is_named(name));
+    if maps.iter().any(|it| it.overlaps(&OVERFLOW)) {
         let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
         return unsupported(text);
     }
-    let (own, kernel) = (
-        &process.program.executable.vdso.range,
-        &process.program.kernel_code,
-    );
+    let own = &process.program.executable.vdso.range;
+    let kernel = &process.program.kernel_code;
     let may_be_copy = own != kernel || crate::tracer::translation::shifts_clocks();
     let is_vdso =
         |it: &Vma| it.range.contains(&own.start) && (may_be_copy || it.is_named("[vdso]"));
@@ -201,10 +198,8 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     if maps.last().is_some_and(|it| it.range.end > ADDRESS_END) {
         return unsupported("has a mapping above the 47-bit address space");
     }
-    let code = maps
-        .iter()
-        .filter(|it| it.protection & libc::PROT_EXEC != 0);
-    let code: BTreeSet<_> = code.map(ObjectId::of_shared).collect();
+    let is_executable = |it: &&Vma| it.protection & libc::PROT_EXEC != 0;
+    let code = BTreeSet::from_iter(maps.iter().filter(is_executable).map(ObjectId::of_shared));
     // Other shared mappings cannot change, so a private copy is stored, and only once.
     let can_change = |it: &&Vma| {
         it.is_shared
@@ -239,36 +234,17 @@ fn backing(
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
     if vma.is_named("/SYSV") && super::system_v::is_isolated() {
-        let link = format!(
-            "/proc/{}/map_files/{:x}-{:x}",
-            process.pid, vma.range.start, vma.range.end
-        );
+        let Range { start, end } = vma.range;
+        let link = format!("/proc/{}/map_files/{start:x}-{end:x}", process.pid);
         let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
         let flags = if is_read_only { libc::SHM_RDONLY } else { 0 };
         // The inode number is the id, so only the name tells a segment from other shared memory.
-        return Ok(Backing::Segment(
-            ObjectId::of_code(vma),
-            vma.inode as i32,
-            flags,
-        ));
+        let id = vma.inode as i32;
+        return Ok(Backing::Segment(ObjectId::of_code(vma), id, flags));
     }
-    let refuse = || {
-        unsupported(format!(
-            "maps {}{}",
-            vma.name.display(),
-            device_remedy(&vma.name)
-        ))
-    };
-    if [
-        "/SYSV",
-        "anon_inode:",
-        "socket:",
-        "/secretmem (",
-        "/dmabuf:",
-    ]
-    .iter()
-    .any(|it| vma.is_named(it))
-    {
+    let name = &vma.name;
+    let refuse = || unsupported(format!("maps {}{}", name.display(), device_remedy(name)));
+    if REFUSED_NAMES.iter().any(|it| vma.is_named(it)) {
         return refuse();
     }
     // Libraries reserve the gaps between their segments with inaccessible mappings.
@@ -285,31 +261,24 @@ fn backing(
     if !is_writable && process.code.contains(&id) {
         return Ok(Backing::Code(id));
     }
-    let other_name = process
-        .files
-        .other_name(vma.inode)
-        .filter(|it| is_unlinked(&vma.name) && maps_file(vma, &process.files.root().resolve(it)));
-    if other_name.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name)) {
-        let open = unnamed
-            .iter()
-            .find(|it| maps_file(vma, &procfs::path_of(&it.1)));
-        return Ok(
-            open.map_or(Backing::Copy, |(index, file)| Backing::Unnamed {
-                index: *index,
-                is_write_sealed: is_write_sealed(file),
-            }),
-        );
+    let (root, other_name) = (process.files.root(), process.files.other_name(vma.inode));
+    let other_name = other_name.filter(|it| is_unlinked(name) && maps_file(vma, &root.resolve(it)));
+    if other_name.is_none() && (!name.is_absolute() || is_unlinked(name)) {
+        let is_mapped = |file| maps_file(vma, &procfs::path_of(file));
+        let Some((index, file)) = unnamed.iter().find(|it| is_mapped(&it.1)) else {
+            return Ok(Backing::Copy);
+        };
+        return Ok(Backing::Unnamed {
+            index: *index,
+            is_write_sealed: is_write_sealed(file),
+        });
     }
     if !is_writable && (is_code || is_system_file(vma)) {
-        return Ok(process
-            .code
-            .open(&id)
-            .map_or(Backing::Copy, |()| Backing::Code(id)));
+        let opened = process.code.open(&id);
+        return Ok(opened.map_or(Backing::Copy, |()| Backing::Code(id)));
     }
-    let location = other_name
-        .cloned()
-        .unwrap_or_else(|| process.files.root().locate(&vma.name));
-    match fs::metadata(process.files.root().resolve(&location)) {
+    let location = other_name.cloned().unwrap_or_else(|| root.locate(name));
+    match fs::metadata(root.resolve(&location)) {
         Ok(metadata) if metadata.is_file() => {
             let file = NamedFile::new(location);
             Ok(Backing::File { file, is_writable })
@@ -324,11 +293,8 @@ fn backing(
 fn maps_file(vma: &Vma, path: &Path) -> bool {
     // For Btrfs and overlays, `/proc` shows another device than `stat` does.
     let is_in_directory = |device| {
-        let mut directories = vma
-            .name
-            .ancestors()
-            .skip(1)
-            .filter_map(|it| it.metadata().ok());
+        let ancestors = vma.name.ancestors().skip(1);
+        let mut directories = ancestors.filter_map(|it| it.metadata().ok());
         !SHARED_MEMORY_NAMES.iter().any(|it| vma.is_named(it))
             && (directories.next().is_some_and(|it| it.dev() == device)
                 || fs::read_link(path).is_ok_and(|it| it == vma.name))
@@ -340,10 +306,8 @@ fn maps_file(vma: &Vma, path: &Path) -> bool {
 
 /// Fails if the program has shared memory that cannot be stored.
 pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
-    for it in mappings
-        .iter()
-        .filter(|it| matches!(it.backing, Backing::Shared(_) | Backing::Segment(..)))
-    {
+    let is_object = |it: &&Mapping| matches!(it.backing, Backing::Shared(_) | Backing::Segment(..));
+    for it in mappings.iter().filter(is_object) {
         let text = match it.is_shared {
             false => "maps a closed file without a name both shared and privately",
             // Reading such a mapping allocates all of its pages.
@@ -366,11 +330,7 @@ impl Mapping {
     ) -> Result<Option<File>> {
         Ok(Some(match &self.backing {
             Backing::File { file, is_writable } => {
-                let flags = if *is_writable {
-                    libc::O_RDWR
-                } else {
-                    libc::O_RDONLY
-                };
+                let flags = if *is_writable { O_RDWR } else { O_RDONLY };
                 let mut file = file.open(process.files.root(), flags)?;
                 if *is_writable {
                     let inode = file.metadata().context("inspect a file")?.ino();
@@ -405,11 +365,8 @@ impl Mapping {
             if self.offset == 0 {
                 batch.call(ACTION, libc::SYS_shmat, &[id as u64, start, flags as u64]);
             }
-            batch.call(
-                ACTION,
-                libc::SYS_mprotect,
-                &[start, length, self.protection as u64],
-            );
+            let arguments = [start, length, self.protection as u64];
+            batch.call(ACTION, libc::SYS_mprotect, &arguments);
             return;
         }
         let (source, number, offset) =
@@ -434,11 +391,8 @@ pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
     let mut batch = Batch::default();
     vdso.range = super::vdso::move_to(VDSO, procfs::maps(pid)?, &mut batch);
     batch.call(ACTION, libc::SYS_munmap, &[0, RESERVED.start]);
-    batch.call(
-        ACTION,
-        libc::SYS_munmap,
-        &[RESERVED.end, ADDRESS_END - RESERVED.end],
-    );
+    let above = [RESERVED.end, ADDRESS_END - RESERVED.end];
+    batch.call(ACTION, libc::SYS_munmap, &above);
     Ok(batch)
 }
 

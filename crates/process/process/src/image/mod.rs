@@ -55,7 +55,7 @@ pub(crate) use clocks::{CpuTime, TICK, add_cpu_time, monotonic_clocks};
 pub(crate) use context::Context;
 use descriptors::Descriptors;
 pub(crate) use mappings::{
-    ADDRESS_END, Contents, Mapping, STACK_GAP, clear_address_space, is_system_file,
+    ADDRESS_END, Contents, Mapping, Mappings, STACK_GAP, clear_address_space, is_system_file,
 };
 pub(crate) use open_files::SocketNotes;
 use open_files::{Collector, OpenFiles, Opener};
@@ -131,10 +131,8 @@ impl Image {
     /// Iterates over the named files that the job has open or mapped, and its working directories.
     pub(crate) fn open_files(&self) -> impl Iterator<Item = &Location> {
         let mapped = self.mappings().filter_map(Mapping::named_file);
-        let directory = self
-            .processes
-            .iter()
-            .flat_map(|it| it.resources.directory.location());
+        let processes = self.processes.iter();
+        let directory = processes.flat_map(|it| it.resources.directory.location());
         let directory = directory.filter(|it| !it.is_root());
         self.open_files.named().chain(mapped).chain(directory)
     }
@@ -149,9 +147,8 @@ impl Image {
     /// # Errors
     /// [`crate::Error::Incompatible`] if it cannot.
     pub fn check_cpu(&self) -> Result<()> {
-        self.processes
-            .iter()
-            .try_for_each(|it| it.executable.cpu.check_host())
+        let mut processes = self.processes.iter();
+        processes.try_for_each(|it| it.executable.cpu.check_host())
     }
 
     /// Checks that this host's hard limits permit a restore. Returns a warning for each limit that
@@ -230,19 +227,15 @@ impl Image {
             files: files::Snapshot::default(),
         };
         files::inspect(&mut job.files, &job.programs.ids(), &collector.unnamed)?;
-        let mappings = image
-            .processes
-            .iter()
-            .map(|it| (it.pid(), it.mappings.clone()))
-            .collect();
+        let processes = image.processes.iter();
+        let mappings = Mappings::from_iter(processes.map(|it| (it.pid(), it.mappings.clone())));
         let tracker = tracker.get_or_insert_with(|| Tracker::new(job));
         tracker.update(job, &mappings)?;
         let survey = tracker.end_survey(job, &mappings);
         let is_mapped = |index| image.mappings().any(|it| it.maps_unnamed(index));
         let changed = job.files.take_unnamed(collector.unnamed, is_mapped);
-        tracker
-            .set_files(changed)
-            .context("inspect an unnamed file")?;
+        let action = "inspect an unnamed file";
+        tracker.set_files(changed).context(action)?;
         let (files, unsynced) = job.files.checkpoint(host, image.writable_files(), survey)?;
         image.files = files;
         tracker.begin_survey(job, &mappings, true);
@@ -290,30 +283,24 @@ impl Image {
         (job.restored, job.unloaded) = memory.finish();
         self.system_v.remove_marked()?;
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
-        opener.create_sockets(&mut job.target(restored(self.processes[0].pid())))?;
+        let first = restored(self.processes[0].pid());
+        opener.create_sockets(&mut job.target(first))?;
         for (image, channel) in self.processes.iter().zip(channels) {
-            image.descriptors.restore(
-                &mut job.target(restored(image.pid())),
-                channel,
-                &mut opener,
-            )?;
+            let process = &mut job.target(restored(image.pid()));
+            image.descriptors.restore(process, channel, &mut opener)?;
         }
-        opener.fill_sockets(&mut job.target(restored(self.processes[0].pid())))?;
+        opener.fill_sockets(&mut job.target(first))?;
         for (it, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
             it.protect(file).context(ACTION)?;
         }
         job.file_calls.listings.restore(&self.listings)?;
         for image in &self.processes {
-            image
-                .resources
-                .restore(&mut job.target(restored(image.pid())))?;
+            let process = &mut job.target(restored(image.pid()));
+            image.resources.restore(process)?;
         }
         let enable_notifications = opener.finish();
         drop(unnamed);
-        enable_notifications(
-            &self.open_files,
-            &mut job.target(restored(self.processes[0].pid())),
-        )?;
+        enable_notifications(&self.open_files, &mut job.target(first))?;
         translation::activate(&self.ids);
         job.confine(launch, true, self.last_pid)?;
         // Locked memory and lower limits could have made the steps above fail.

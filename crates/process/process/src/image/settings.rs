@@ -119,11 +119,10 @@ impl Value {
             Setting::IoPriority => (SYS_ioprio_set, [IOPRIO_WHO_PROCESS, 0, number]),
             Setting::MemoryPolicy => (SYS_set_mempolicy, [number, structure, NODE_BITS]),
             Setting::Personality => (SYS_personality, [number, 0, 0]),
-            Setting::Speculation(kind) => prctl(
-                PR_SET_SPECULATION_CTRL,
-                kind,
-                number & !u64::from(PR_SPEC_PRCTL),
-            ),
+            Setting::Speculation(kind) => {
+                let control = number & !u64::from(PR_SPEC_PRCTL);
+                prctl(PR_SET_SPECULATION_CTRL, kind, control)
+            }
             Setting::Option((PR_MCE_KILL, ..)) => {
                 prctl(PR_MCE_KILL, PR_MCE_KILL_SET as u64, number)
             }
@@ -132,12 +131,9 @@ impl Value {
             }
             Setting::Option((option, ..)) => prctl(option, number, 0),
         };
+        let action = "restore PR_SET_MDWE, which needs Linux 6.3";
         match self.setting {
-            Setting::Option((abi::PR_SET_MDWE, ..)) => batch.call(
-                "restore PR_SET_MDWE, which needs Linux 6.3",
-                call,
-                &arguments,
-            ),
+            Setting::Option((abi::PR_SET_MDWE, ..)) => batch.call(action, call, &arguments),
             _ => batch.try_call(call, &arguments),
         };
     }

@@ -24,9 +24,7 @@ pub(super) struct Signals {
 }
 
 fn catchable() -> impl Iterator<Item = u64> {
-    (1..=64)
-        .filter(|it| ![SIGKILL, SIGSTOP].contains(it))
-        .map(|it| it as u64)
+    (1..=64).filter(|it| ![SIGKILL, SIGSTOP].contains(&(*it as c_int)))
 }
 
 /// Returns the signal queue of thread `tid`, or the one that it shares with the other threads.
@@ -41,10 +39,9 @@ pub(super) fn pending_signals(tid: Pid, is_shared: bool) -> Result<Vec<SignalInf
 
 /// Returns a saved signal as it must be queued again.
 pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
-    let sender = if has_sender(info) {
-        restored(info.sender)
-    } else {
-        info.sender
+    let sender = match has_sender(info) {
+        true => restored(info.sender),
+        false => info.sender,
     };
     add_sender(sender);
     SignalInfo { sender, ..*info }

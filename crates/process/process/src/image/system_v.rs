@@ -33,10 +33,8 @@ const DETACHED_BYTES_MAX: u64 = 64 << 20;
 static OUTSIDE: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
 fn open_table(class: Class) -> io::Result<File> {
-    File::open(format!(
-        "/proc/sysvipc/{}",
-        ["sem", "msg", "shm"][class as usize]
-    ))
+    let name = ["sem", "msg", "shm"][class as usize];
+    File::open(format!("/proc/sysvipc/{name}"))
 }
 
 /// Moves this thread and its future children to a new IPC namespace, if the host permits that.
@@ -65,17 +63,10 @@ pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
         SYS_shmget => (Class::Segment, false),
         _ => return,
     };
-    let has = |all: Vec<Object>| {
-        all.iter()
-            .any(|it| name == if is_id { it.id } else { it.key })
-    };
-    if let Some(Ok(outside)) = OUTSIDE
-        .lock()
-        .ok()
-        .and_then(|it| Some(read_table(class, it.get(class as usize)?)))
-        && has(outside)
-        && !list(class).is_ok_and(has)
-    {
+    let name_of = |it: &Object| if is_id { it.id } else { it.key };
+    let has = |all: Vec<Object>| all.iter().any(|it| name_of(it) == name);
+    let read_outside = || read_table(class, OUTSIDE.lock().ok()?.get(class as usize)?).ok();
+    if read_outside().is_some_and(has) && !list(class).is_ok_and(has) {
         host.warn(format!(
             "the program cannot see the System V object {name:#x} of a process outside the job; \
              set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while they exist"
@@ -98,39 +89,28 @@ pub(super) struct Object {
 fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
     let parse = |row: &str| {
         let fields = Vec::from_iter(row.split_whitespace());
-        let activity = fields
-            .get(if class == Class::Queue { 4 } else { 8 })?
-            .parse()
-            .ok()?;
-        let (key, id, size) = (
-            fields[0].parse().ok()?,
-            fields[1].parse().ok()?,
-            fields[3].parse().ok()?,
-        );
+        let activity = fields.get(if class == Class::Queue { 4 } else { 8 })?;
         Some(Object {
             class,
-            key,
-            id,
+            key: fields[0].parse().ok()?,
+            id: fields[1].parse().ok()?,
             mode: c_int::from_str_radix(fields[2], 8).ok()?,
-            size,
-            activity,
+            size: fields[3].parse().ok()?,
+            activity: activity.parse().ok()?,
         })
     };
     table.rewind()?;
-    Ok(io::read_to_string(table)?
-        .lines()
-        .filter_map(parse)
-        .collect())
+    let text = io::read_to_string(table)?;
+    Ok(text.lines().filter_map(parse).collect())
 }
 
 /// Lists the objects in the job's own namespace.
 pub(super) fn list(class: Class) -> Result<Vec<Object>> {
-    match is_isolated() {
-        true => open_table(class)
-            .and_then(|it| read_table(class, &it))
-            .context("read /proc/sysvipc"),
-        false => Ok(Vec::new()),
+    if !is_isolated() {
+        return Ok(Vec::new());
     }
+    let objects = open_table(class).and_then(|it| read_table(class, &it));
+    objects.context("read /proc/sysvipc")
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -154,20 +134,13 @@ impl SystemV {
     pub(super) fn capture<'a>(mappings: impl Iterator<Item = &'a Mapping>) -> Result<Self> {
         let mappings = Vec::from_iter(mappings.filter(|it| it.segment().is_some()));
         let (mut all, mut detached) = (Vec::new(), 0);
-        for object in CLASSES
-            .into_iter()
-            .map(list)
-            .collect::<Result<Vec<_>>>()?
-            .into_iter()
-            .flatten()
-        {
+        let tables: Result<Vec<_>> = CLASSES.into_iter().map(list).collect();
+        for object in tables?.into_iter().flatten() {
             let is_segment = object.class == Class::Segment;
             let is_attached = is_segment && object.is_attached(&mappings)?;
-            detached += if is_segment && !is_attached {
-                object.size
-            } else {
-                0
-            };
+            if is_segment && !is_attached {
+                detached += object.size;
+            }
             if object.mode & 0o600 != 0o600 {
                 return unsupported("has a System V object without read and write permission");
             } else if detached > DETACHED_BYTES_MAX {
@@ -183,9 +156,8 @@ impl SystemV {
     /// Repeats `IPC_RMID` for the segments that outlive it, once they have been attached.
     pub(super) fn remove_marked(&self) -> Result<()> {
         let mut marked = self.0.iter().filter(|it| it.0.mode & SHM_DEST != 0);
-        marked
-            .try_for_each(|(it, _)| it.class.remove(it.id))
-            .context("remove a System V segment")
+        let removed = marked.try_for_each(|(it, _)| it.class.remove(it.id));
+        removed.context("remove a System V segment")
     }
 
     pub(super) fn restore(&self) -> Result<()> {
@@ -198,10 +170,8 @@ impl SystemV {
             let objects = self.0.iter().map(|it| &it.0).filter(|it| it.class == class);
             create_all(class, objects).context(ACTION)?;
         }
-        self.0
-            .iter()
-            .try_for_each(|(it, contents)| it.write(contents))
-            .context(ACTION)
+        let mut all = self.0.iter();
+        all.try_for_each(|(it, contents)| it.write(contents).context(ACTION))
     }
 }
 
@@ -236,9 +206,8 @@ fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io
 
 impl Object {
     pub(super) fn values(&self) -> io::Result<Vec<i16>> {
-        (0..self.size)
-            .map(|it| ipc::value(self.id, it as u16))
-            .collect()
+        let value = |index| ipc::value(self.id, index as u16);
+        (0..self.size).map(value).collect()
     }
 
     /// Returns whether `mappings` contain this segment. `shmat(2)` can only map all of it.
@@ -276,9 +245,8 @@ impl Object {
                 if self.activity != 0 {
                     ipc::touch(self.id)?;
                 }
-                (0..)
-                    .zip(values)
-                    .try_for_each(|(index, it)| ipc::set_value(self.id, index, *it))
+                let mut values = (0..).zip(values);
+                values.try_for_each(|(index, it)| ipc::set_value(self.id, index, *it))
             }
             Contents::Messages { capacity, messages } => {
                 messages.iter().try_for_each(|it| ipc::send(self.id, it))?;

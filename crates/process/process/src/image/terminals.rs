@@ -87,17 +87,15 @@ impl Terminals {
                 return unsupported(format!("has the outside terminal /dev/pts/{index} open"));
             }
         }
-        let stats = processes
-            .filter(|_| !all.is_empty())
-            .map(|it| procfs::stat(*it));
+        let processes = processes.filter(|_| !all.is_empty());
+        let stats = processes.map(|it| procfs::stat(*it));
         let stats = stats.collect::<Result<Vec<_>>>()?;
         for (index, state) in &mut all {
             let device = libc::makedev(SLAVE_MAJOR, *index) as i32;
             state.session = stats.iter().find(|it| it.tty_nr == device).map(|member| {
                 let (leader, foreground) = (member.session, member.tpgid);
-                let detached = stats
-                    .iter()
-                    .filter(|it| (it.session, it.tty_nr) == (leader, 0));
+                let members = stats.iter().filter(|it| it.session == leader);
+                let detached = members.filter(|it| it.tty_nr == 0);
                 Session {
                     leader,
                     foreground,
@@ -109,9 +107,8 @@ impl Terminals {
     }
 
     fn sessions(&self) -> impl Iterator<Item = (u32, &Session)> {
-        self.0
-            .iter()
-            .filter_map(|(index, it)| Some((*index, it.session.as_ref()?)))
+        let all = self.0.iter();
+        all.filter_map(|(index, it)| Some((*index, it.session.as_ref()?)))
     }
 
     /// Gives a new session its controlling terminal, which members can only inherit from `leader`.
@@ -275,9 +272,8 @@ impl State {
             Vec::from_iter(text.iter().flat_map(|it| [literal, *it]).chain([last]))
         };
         for line in &self.lines {
-            let (text, last) = line
-                .strip_suffix(b"\n")
-                .map_or((&line[..], end), |it| (it, b'\n'));
+            let text = line.strip_suffix(b"\n");
+            let (text, last) = text.map_or((&line[..], end), |it| (it, b'\n'));
             master.write_all(&quote(text, last))?;
         }
         // The effect of flow control shows that the preceding input has been processed.

@@ -1,6 +1,7 @@
 //! The registers of a thread, and what the kernel stores about it.
 
 use libc::*;
+use rustix::thread::{self, CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 
 use super::context::{Context, XSAVE_TILE_DATA};
@@ -33,12 +34,8 @@ impl Threads {
         let flags =
             CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
         for Thread { tid, .. } in &self.0[1..] {
-            on_restored(
-                *tid,
-                process
-                    .events
-                    .create(process.pid, flags, ids.visible(*tid))?,
-            );
+            let wanted = ids.visible(*tid);
+            on_restored(*tid, process.events.create(process.pid, flags, wanted)?);
         }
         Ok(())
     }
@@ -80,21 +77,15 @@ pub(super) struct Thread {
 }
 
 fn affinity(tid: Pid) -> Option<Vec<usize>> {
-    let set = rustix::thread::sched_getaffinity(rustix::thread::Pid::from_raw(tid)).ok()?;
-    Some(
-        (0..rustix::thread::CpuSet::MAX_CPU)
-            .filter(|it| set.is_set(*it))
-            .collect(),
-    )
+    let set = sched_getaffinity(thread::Pid::from_raw(tid)).ok()?;
+    Some((0..CpuSet::MAX_CPU).filter(|it| set.is_set(*it)).collect())
 }
 
 impl Thread {
     fn capture(process: &mut Target<'_>, tid: Pid) -> Result<Self> {
         const ACTION: &str = "read the state of a thread";
-        let tracee = Tracee {
-            tid,
-            pid: process.pid,
-        };
+        let pid = process.pid;
+        let tracee = Tracee { tid, pid };
         let rseq = ptrace::rseq(tid).context(ACTION)?;
         let mut registers = ptrace::registers(tid).context(ACTION)?;
         if let Some(abort) = rseq_abort(tracee, rseq.address, registers.rip) {
@@ -117,11 +108,8 @@ impl Thread {
         let signal_stack = batch.query::<SignalStack>(SYS_sigaltstack, &[], 1);
         let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
         let (robust_list, permitted) = (batch.put(&[0_u64; 2]), batch.put(&0_u64));
-        batch.call(
-            ACTION,
-            SYS_get_robust_list,
-            &[0, robust_list, robust_list + 8],
-        );
+        let arguments = [0, robust_list, robust_list + 8];
+        batch.call(ACTION, SYS_get_robust_list, &arguments);
         batch.try_call(SYS_arch_prctl, &[ARCH_GET_XCOMP_PERM, permitted]);
         let priority = batch.call(ACTION, SYS_getpriority, &[]);
         process.events.run(tracee, &mut batch)?;
@@ -179,11 +167,8 @@ impl Thread {
         // This fails if the station runs with a lower priority.
         batch.try_call(SYS_setpriority, &[0, 0, 20_u64.wrapping_sub(self.priority)]);
         if self.may_use_tiles {
-            batch.call(
-                ACTION,
-                SYS_arch_prctl,
-                &[ARCH_REQ_XCOMP_PERM, XSAVE_TILE_DATA.into()],
-            );
+            let arguments = [ARCH_REQ_XCOMP_PERM, XSAVE_TILE_DATA.into()];
+            batch.call(ACTION, SYS_arch_prctl, &arguments);
         }
         for info in self.pending_signals.iter().map(restored_signal) {
             let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(&info)];
@@ -198,10 +183,10 @@ impl Thread {
         (task.cpu_time, task.is_suspended, task.is_paused) = (self.cpu_time, is_suspended, true);
         process.events.run(Tracee { tid, pid }, &mut batch)?;
         if let Some(cpus) = &self.affinity {
-            let mut set = rustix::thread::CpuSet::new();
+            let mut set = CpuSet::new();
             cpus.iter().for_each(|cpu| set.set(*cpu));
             // This host may not have those CPUs, in which case the thread may run on any.
-            let _ = rustix::thread::sched_setaffinity(rustix::thread::Pid::from_raw(tid), &set);
+            let _ = sched_setaffinity(thread::Pid::from_raw(tid), &set);
         }
         self.context.write(tid)?;
         ptrace::set_signal_mask(tid, self.signal_mask).context(ACTION)

@@ -32,13 +32,9 @@ struct Timer {
 
 impl Resource for Timers {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
-        let listing = procfs::read_text(process.pid, "timers")?;
+        let listing = format!("\n{}", procfs::read_text(process.pid, "timers")?);
         let parse = |text| Timer::parse(text).filter(|it| it.id <= TIMER_ID_MAX);
-        let timers: Option<Vec<_>> = format!("\n{listing}")
-            .split("\nID: ")
-            .skip(1)
-            .map(parse)
-            .collect();
+        let timers: Option<Vec<_>> = listing.split("\nID: ").skip(1).map(parse).collect();
         let Some(mut timers) = timers else {
             return unsupported("has created too many timers");
         };
@@ -74,11 +70,8 @@ impl Resource for Timers {
         let (mut next_id, created) = (0, batch.put(&0_u64));
         for timer in &self.timers {
             for unused in next_id..timer.id {
-                batch.call(
-                    ACTION,
-                    SYS_timer_create,
-                    &[CLOCK_MONOTONIC as u64, 0, created],
-                );
+                let arguments = [CLOCK_MONOTONIC as u64, 0, created];
+                batch.call(ACTION, SYS_timer_create, &arguments);
                 batch.call(ACTION, SYS_timer_delete, &[unused]);
             }
             let thread = restored(timer.event.thread);
@@ -87,11 +80,8 @@ impl Resource for Timers {
                 ..timer.event
             });
             let setting = batch.put(&timer.setting);
-            batch.call(
-                ACTION,
-                SYS_timer_create,
-                &[map_cpu_clock(timer.clock, restored) as u64, event, created],
-            );
+            let clock = map_cpu_clock(timer.clock, restored) as u64;
+            batch.call(ACTION, SYS_timer_create, &[clock, event, created]);
             batch.call(ACTION, SYS_timer_settime, &[timer.id, 0, setting]);
             next_id = timer.id + 1;
         }
@@ -109,10 +99,9 @@ impl Timer {
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
             self.clock = -2;
         }
-        let mut owner = if self.clock < 0 {
-            !(self.clock >> 3)
-        } else {
-            0
+        let mut owner = match self.clock {
+            ..0 => !(self.clock >> 3),
+            0.. => 0,
         };
         if self.clock < 0 && owner == 0 && self.clock & PER_THREAD != 0 {
             // The kernel does not show the creator. Profilers signal the thread that they measure.
@@ -131,10 +120,8 @@ impl Timer {
     /// Parses an entry of `/proc/PID/timers`, without its leading `ID: `.
     fn parse(text: &str) -> Option<Self> {
         let mut values = text.lines().filter_map(|it| it.rsplit(' ').next());
-        let (id, (signal, value)) = (
-            values.next()?.parse().ok()?,
-            values.next()?.split_once('/')?,
-        );
+        let id = values.next()?.parse().ok()?;
+        let (signal, value) = values.next()?.split_once('/')?;
         let (kind, target) = values.next()?.split_once('.')?;
         let notification = match kind {
             "none/pid" => SIGEV_NONE,

@@ -42,18 +42,14 @@ impl Vdso {
     /// Finds the vDSO among the `maps` of a new process. The range is empty if there is none.
     pub(crate) fn find(tracee: Tracee, maps: &[Vma]) -> Result<Self> {
         const ACTION: &str = "read the vDSO";
-        let Some(range) = maps
-            .iter()
-            .find(|it| it.is_named("[vdso]"))
-            .map(|it| it.range.clone())
-        else {
+        let Some(vma) = maps.iter().find(|it| it.is_named("[vdso]")) else {
             return Ok(Self::default());
         };
+        let range = vma.range.clone();
         let mut bytes = vec![0; (range.end - range.start) as usize];
         tracee.read_bytes(range.start, &mut bytes).context(ACTION)?;
-        let file = object::File::parse(&bytes[..])
-            .map_err(io::Error::other)
-            .context(ACTION)?;
+        let file = object::File::parse(&bytes[..]).map_err(io::Error::other);
+        let file = file.context(ACTION)?;
         let offsets = file.dynamic_symbols().filter_map(|symbol| {
             let (_, call) = FUNCTIONS.iter().find(|it| symbol.name() == Ok(it.0))?;
             Some((*call, symbol.address()))
@@ -72,16 +68,13 @@ impl Vdso {
         }
         let [old_code, new_code] = [self, new].map(|Self { range, .. }| {
             let mut bytes = vec![0; (range.end - range.start) as usize];
-            main.read_bytes(range.start, &mut bytes)
-                .ok()
-                .map(|()| bytes)
+            main.read_bytes(range.start, &mut bytes).ok()?;
+            Some(bytes)
         });
-        let start = self
-            .range
-            .start
-            .saturating_sub(new.range.start.saturating_sub(VDSO));
-        let is_taken =
-            (maps.iter()).any(|it| it.range.start < self.range.start && start < it.range.end);
+        let data_bytes = new.range.start.saturating_sub(VDSO);
+        let start = self.range.start.saturating_sub(data_bytes);
+        let data = start..self.range.start;
+        let is_taken = maps.iter().any(|it| it.overlaps(&data));
         if old_code != new_code || is_taken {
             return self.redirect(main, new);
         }
@@ -102,48 +95,31 @@ impl Vdso {
         let start = self.range.end - FUNCTIONS.len() as u64 * TRAMPOLINE_BYTES - code.len() as u64;
         tracee.write(start, &code[..]).context("patch the vDSO")?;
         let offsets = [(libc::SYS_clock_gettime, 0)].into();
-        self.redirect(
-            tracee,
-            &Self {
-                range: start..self.range.end,
-                offsets,
-            },
-        )
+        let range = start..self.range.end;
+        self.redirect(tracee, &Self { range, offsets })
     }
 
     /// Makes the functions in the restored copy of this vDSO call those of `new`.
     pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
+        const ACTION: &str = "redirect the vDSO";
         for (index, (call, offset)) in (1..).zip(&self.offsets) {
             // `getrandom` keeps a state whose layout depends on the kernel.
-            let target = new
-                .offsets
-                .get(call)
-                .filter(|_| *call != libc::SYS_getrandom);
+            let target = new.offsets.get(call);
+            let target = target.filter(|_| *call != libc::SYS_getrandom);
+            let number = (*call as u32).to_le_bytes();
             let code = match target.map(|offset| new.range.start + offset) {
                 // jmp [rip]; .quad target
                 Some(target) => [&[0xff, 0x25, 0, 0, 0, 0][..], &target.to_le_bytes()].concat(),
                 // mov eax, call; syscall; ret
-                None => [
-                    &[0xb8][..],
-                    &(*call as u32).to_le_bytes(),
-                    &[0x0f, 0x05, 0xc3],
-                ]
-                .concat(),
+                None => [&[0xb8][..], &number, &[0x0f, 0x05, 0xc3]].concat(),
             };
             // A function may be as short as one relative jump, so the code goes to the end.
-            let (entry, trampoline) = (
-                self.range.start + offset,
-                self.range.end - index * TRAMPOLINE_BYTES,
-            );
-            let jump = [
-                &[0xe9][..],
-                &((trampoline - (entry + 5)) as u32).to_le_bytes(),
-            ]
-            .concat();
+            let entry = self.range.start + offset;
+            let trampoline = self.range.end - index * TRAMPOLINE_BYTES;
+            let distance = (trampoline - (entry + 5)) as u32;
+            let jump = [&[0xe9][..], &distance.to_le_bytes()].concat();
             for (address, code) in [(trampoline, code), (entry, jump)] {
-                tracee
-                    .write(address, &code[..])
-                    .context("redirect the vDSO")?;
+                tracee.write(address, &code[..]).context(ACTION)?;
             }
         }
         Ok(())

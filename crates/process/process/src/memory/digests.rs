@@ -36,10 +36,8 @@ impl Default for Digests {
 }
 
 fn position(address: u64) -> (u64, usize) {
-    (
-        address / BLOCK_BYTES,
-        (address % BLOCK_BYTES / PAGE_BYTES) as usize,
-    )
+    let index = address % BLOCK_BYTES / PAGE_BYTES;
+    (address / BLOCK_BYTES, index as usize)
 }
 
 impl Digests {
@@ -99,11 +97,9 @@ impl Digests {
 
     /// Forgets the aligned blocks of 256 KiB that have none of the `needed` pages.
     pub fn retain(&mut self, needed: &RangeSet) {
-        let first = |block| {
-            needed
-                .within(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES)
-                .next()
-        };
-        self.blocks.retain(|block, _| first(*block).is_some());
+        self.blocks.retain(|block, _| {
+            let addresses = block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES;
+            needed.within(addresses).next().is_some()
+        });
     }
 }

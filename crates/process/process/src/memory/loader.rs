@@ -93,16 +93,10 @@ impl Progress {
         };
         // Treat every argument as a pointer to at most one page of data.
         let pointers = call.arguments.map(|it| it..it.saturating_add(PAGE_BYTES));
-        let ranges: Vec<_> = pointers
-            .into_iter()
-            .chain([extra])
-            .map(whole_pages)
-            .collect();
+        let ranges = Vec::from_iter(pointers.into_iter().chain([extra]).map(whole_pages));
         let is_waiting = |state: &mut State| {
-            let mut missing = ranges
-                .iter()
-                .flat_map(|it| state.missing.within(it.clone()));
-            missing.next().is_some() && !state.is_complete
+            let is_missing = |it: &Range<u64>| state.missing.within(it.clone()).next().is_some();
+            ranges.iter().any(is_missing) && !state.is_complete
         };
         let mut state = self.state();
         if is_waiting(&mut state) {
@@ -146,9 +140,8 @@ impl Loader {
         stored: &RangeSet,
     ) -> Result<Self> {
         for range in &mappings {
-            userfault
-                .register(range, UFFDIO_REGISTER_MODE_MISSING)
-                .context(ACTION)?;
+            let registered = userfault.register(range, UFFDIO_REGISTER_MODE_MISSING);
+            registered.context(ACTION)?;
         }
         let state = State {
             missing: mappings.iter().cloned().collect(),
@@ -196,9 +189,9 @@ impl Loader {
             // The read fails if no wake-up is pending.
             let _ = rustix::io::read(&self.progress.wake, &mut [0; 8]);
             let wanted = std::mem::take(&mut self.progress.state().wanted);
-            wanted
-                .into_iter()
-                .try_for_each(|it| self.fetch(source, it))?;
+            for range in wanted {
+                self.fetch(source, range)?;
+            }
             while self.outstanding < WINDOW_BYTES
                 && let Some(address) = self.next_unrequested()
             {
@@ -223,12 +216,7 @@ impl Loader {
 
     /// Requests the missing pages in `range`, and fills those that have no contents with zeros.
     fn fetch(&mut self, source: &mut dyn PageSource, range: Range<u64>) -> Result<()> {
-        let missing: RangeSet = self
-            .progress
-            .state()
-            .missing
-            .within(range.clone())
-            .collect();
+        let missing = RangeSet::from_iter(self.progress.state().missing.within(range.clone()));
         let stored: RangeSet = self.stored.within(range).collect();
         for zeros in missing.difference(&stored).iter() {
             self.install(zeros, &[]).context(ACTION)?;
@@ -263,10 +251,8 @@ impl Loader {
 
     fn install(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
         // One request must not span several mappings.
-        let overlapping = self
-            .mappings
-            .iter()
-            .filter(|it| it.start < range.end && range.start < it.end);
+        let mappings = self.mappings.iter();
+        let overlapping = mappings.filter(|it| it.start < range.end && range.start < it.end);
         for part in overlapping.map(|it| it.start.max(range.start)..it.end.min(range.end)) {
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
             let fill = bytes.get(offsets).map_or(Fill::Zeros, Fill::Bytes);
@@ -298,9 +284,8 @@ mod tests {
             scope.spawn(|| {
                 rustix::io::read(&progress.wake, &mut [0; 8]).unwrap();
                 let mut state = progress.state();
-                state.missing = state
-                    .missing
-                    .difference(&state.wanted.iter().cloned().collect());
+                let wanted = state.wanted.iter().cloned().collect();
+                state.missing = state.missing.difference(&wanted);
                 progress.changed.notify_all();
             });
             assert!(progress.admit(&call));

@@ -42,21 +42,19 @@ impl ObjectId {
         Ok(Self {
             device: metadata.dev(),
             inode: metadata.ino(),
-            name: if self.name.is_empty() {
-                OsString::new()
-            } else {
-                path.into()
+            name: match self.name.is_empty() {
+                true => OsString::new(),
+                false => path.into(),
             },
         })
     }
 
     /// Shared memory may have been mapped under several names.
     pub(crate) fn of_shared(vma: &Vma) -> Self {
-        let (device, inode, name) = (vma.device, vma.inode, OsString::new());
         Self {
-            device,
-            inode,
-            name,
+            device: vma.device,
+            inode: vma.inode,
+            name: OsString::new(),
         }
     }
 }
@@ -74,9 +72,8 @@ impl CodeFiles {
     pub(crate) fn open(&mut self, id: &ObjectId) -> Option<()> {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 4;
         let file = File::open(&id.name).ok()?;
-        let is_same = file
-            .metadata()
-            .is_ok_and(|it| it.is_file() && it.ino() == id.inode);
+        let metadata = file.metadata().ok()?;
+        let is_same = metadata.is_file() && metadata.ino() == id.inode;
         (is_same && (self.0.len() as u64) < limit)
             .then(|| _ = self.0.insert(id.clone(), file.into()))
     }
@@ -106,14 +103,11 @@ impl Objects {
     /// Starts with the `addresses` of a restored job.
     pub(super) fn new(addresses: &BTreeMap<ObjectId, Range<u64>>, code: &CodeFiles) -> Self {
         let modified = |id| code.0.get(id)?.metadata().ok()?.modified().ok();
-        let places = addresses
-            .iter()
-            .map(|(id, it)| (id.clone(), (it.clone(), modified(id))));
-        let end = addresses
-            .values()
-            .fold(FIRST_OBJECT, |end, it| end.max(it.end));
+        let place = |(id, it): (_, &Range<u64>)| (ObjectId::clone(id), (it.clone(), modified(id)));
+        let ends = addresses.values().map(|it| it.end);
+        let end = ends.fold(FIRST_OBJECT, u64::max);
         Self {
-            places: places.collect(),
+            places: addresses.iter().map(place).collect(),
             allocated: end.next_multiple_of(PAGE_BYTES) - FIRST_OBJECT,
             ..Self::default()
         }
@@ -181,10 +175,7 @@ impl Objects {
     }
 
     pub(super) fn addresses(&self) -> BTreeMap<ObjectId, Range<u64>> {
-        (self
-            .places
-            .iter()
-            .map(|(id, it)| (id.clone(), it.0.clone())))
-        .collect()
+        let places = self.places.iter();
+        places.map(|(id, it)| (id.clone(), it.0.clone())).collect()
     }
 }

@@ -88,20 +88,16 @@ impl Pool {
         address: u64,
         buffer: &mut [u8],
     ) -> Option<usize> {
-        spaces
-            .filter(|it| it.family == self.family)
-            .find_map(|member| {
-                let mut pooled = member.pooled.within(address..address + buffer.len() as u64);
-                let range = pooled.next().filter(|it| it.start == address)?;
-                let buffer = &mut buffer[..(range.end - address) as usize];
-                member.read(std::slice::from_ref(&range), buffer);
-                let pages = range
-                    .step_by(PAGE_BYTES as usize)
-                    .zip(buffer.chunks(PAGE_BYTES as usize));
-                let count = pages
-                    .take_while(|(it, bytes)| self.digests.matches(*it, bytes))
-                    .count();
-                (count > 0).then_some(count * PAGE_BYTES as usize)
-            })
+        let mut members = spaces.filter(|it| it.family == self.family);
+        members.find_map(|member| {
+            let mut pooled = member.pooled.within(address..address + buffer.len() as u64);
+            let range = pooled.next().filter(|it| it.start == address)?;
+            let buffer = &mut buffer[..(range.end - address) as usize];
+            member.read(std::slice::from_ref(&range), buffer);
+            let addresses = range.step_by(PAGE_BYTES as usize);
+            let pages = addresses.zip(buffer.chunks(PAGE_BYTES as usize));
+            let unchanged = pages.take_while(|(it, bytes)| self.digests.matches(*it, bytes));
+            Some(unchanged.count() * PAGE_BYTES as usize).filter(|it| *it > 0)
+        })
     }
 }

@@ -140,10 +140,8 @@ impl SnapshotForks {
     /// Ends the snapshot if it keeps the executable at `path` busy, which the job wants to change.
     pub(crate) fn release_executable(&mut self, events: &mut Events, path: &Path) {
         let id = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
-        let mut busy = self
-            .0
-            .iter()
-            .filter_map(|it| id(format!("/proc/{it}/exe").as_ref()));
+        let executable = |pid| id(format!("/proc/{pid}/exe").as_ref());
+        let mut busy = self.0.iter().filter_map(executable);
         if busy.any(|it| Some(it) == id(path)) {
             self.end(events);
         }

@@ -202,12 +202,8 @@ impl Space {
         };
         pagemap::scan(&self.pagemap, range.clone(), query, |_, _| {})?;
         // That query skips the addresses without a page table.
-        pagemap::scan(
-            &self.pagemap,
-            range.clone(),
-            Query { all_of: 0, ..query },
-            |_, _| {},
-        )
+        let query = Query { all_of: 0, ..query };
+        pagemap::scan(&self.pagemap, range.clone(), query, |_, _| {})
     }
 
     /// Returns the pages in `range` that are not write-protected.
@@ -277,11 +273,9 @@ impl Space {
             .difference(&self.remote)
             .union(&std::mem::take(&mut self.changed_remotely));
         (self.needed, self.private) = (private.union(&complete).union(&self.remote), private);
-        self.pooled = self
-            .pooled
-            .difference(&changed)
-            .intersection(&self.poolable);
-        self.pooled = self.pooled.intersection(&self.needed);
+        let unchanged = self.pooled.difference(&changed);
+        let poolable = unchanged.intersection(&self.poolable);
+        self.pooled = poolable.intersection(&self.needed);
         Ok(changed)
     }
 
@@ -304,11 +298,8 @@ impl Space {
             (false, false) => self.poolable.intersection(&self.untracked),
         };
         let mut shared = RangeSet::default();
-        for range in mappings
-            .intersection(&self.needed)
-            .difference(&self.pooled.union(&self.remote))
-            .iter()
-        {
+        let needed = mappings.intersection(&self.needed);
+        for range in needed.difference(&self.pooled.union(&self.remote)).iter() {
             self.read_pagemap(&range, |page, flags| {
                 if flags.contains(Page::FILE) || !flags.contains(Page::MMAP_EXCLUSIVE) {
                     shared.insert(page);
@@ -350,11 +341,8 @@ impl Space {
             ..Query::default()
         };
         let mut next = range.start;
-        for dense in self
-            .private
-            .within(range.clone())
-            .filter(|it| it.end - it.start >= DENSE_BYTES_MIN)
-        {
+        let private = self.private.within(range.clone());
+        for dense in private.filter(|it| it.end - it.start >= DENSE_BYTES_MIN) {
             self.scan_private(next..dense.start, 0, &mut visit)?;
             visit(dense.clone(), false);
             next = dense.end;

@@ -10,7 +10,7 @@ use plurix_undo::Survey;
 
 use super::space::Space;
 use crate::files::Location;
-use crate::image::Mapping;
+use crate::image::{Mapping, Mappings};
 use crate::sys::Pid;
 use crate::tracer::Process;
 
@@ -31,10 +31,9 @@ pub(super) struct Stores {
     views: Vec<View>,
 }
 
-fn views(job: &Process, mappings: &BTreeMap<Pid, Vec<Mapping>>) -> Vec<View> {
-    let all = mappings
-        .iter()
-        .flat_map(|(pid, all)| all.iter().map(move |it| (*pid, it)));
+fn views(job: &Process, mappings: &Mappings) -> Vec<View> {
+    let processes = mappings.iter();
+    let all = processes.flat_map(|(pid, all)| all.iter().map(move |it| (*pid, it)));
     let view = |(pid, it): (Pid, &Mapping)| {
         let program = &job.programs.by_id[&pid];
         Some(View {
@@ -53,16 +52,15 @@ impl Stores {
     pub(super) fn begin(
         job: &mut Process,
         spaces: &BTreeMap<u64, Space>,
-        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+        mappings: &Mappings,
         is_new_epoch: bool,
     ) -> Option<Self> {
         let views = views(job, mappings);
         for pid in mappings.keys() {
             job.events.mapped.release_unmapped(*pid, 0..0);
         }
-        let survey = job
-            .files
-            .begin_survey(views.iter().map(|it| &it.file), is_new_epoch);
+        let files = views.iter().map(|it| &it.file);
+        let survey = job.files.begin_survey(files, is_new_epoch);
         for view in views.iter().filter(|it| survey.covers(&it.file)) {
             let space = spaces.values().find(|it| it.pid == view.pid)?;
             space.protect_shared(&view.addresses).ok()?;
@@ -71,11 +69,7 @@ impl Stores {
     }
 
     /// Returns whether the survey can continue, given the `mappings` of the paused `job`.
-    pub(super) fn is_valid(
-        &self,
-        job: &mut Process,
-        mappings: &BTreeMap<Pid, Vec<Mapping>>,
-    ) -> bool {
+    pub(super) fn is_valid(&self, job: &mut Process, mappings: &Mappings) -> bool {
         self.views == views(job, mappings) && self.validate(job)
     }
 
@@ -94,7 +88,7 @@ impl Stores {
         mut self,
         job: &mut Process,
         spaces: &BTreeMap<u64, Space>,
-        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+        mappings: &Mappings,
     ) -> Option<Survey> {
         if self.views != views(job, mappings) {
             return None;
@@ -103,9 +97,8 @@ impl Stores {
         self.validate(job);
         self.views.retain(|it| self.survey.covers(&it.file));
         for view in self.views {
-            let space = spaces
-                .values()
-                .find(|it| it.pid == view.pid && it.can_precopy)?;
+            let is_tracked = |it: &&Space| it.pid == view.pid && it.can_precopy;
+            let space = spaces.values().find(is_tracked)?;
             let offset = |address| address - view.addresses.start + view.offset;
             let pages = space.find_unprotected(&view.addresses).ok()?;
             let pages = pages.iter().map(|it| offset(it.start)..offset(it.end));

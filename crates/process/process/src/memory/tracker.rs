@@ -24,8 +24,7 @@ use super::{
 use crate::RangeSet;
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::{self, SharedInventory};
-use crate::image::Mapping;
-use crate::sys::Pid;
+use crate::image::Mappings;
 use crate::tracer::Process;
 
 const SCAN: &str = "scan the program's memory";
@@ -61,9 +60,8 @@ fn find_or_insert<T>(
     if let Some((base, _)) = entries.iter().find(|it| is_wanted(it.1)) {
         return Ok(*base);
     }
-    let mut bases = former
-        .into_iter()
-        .chain(region.step_by(SPACE_BYTES as usize));
+    let all = region.step_by(SPACE_BYTES as usize);
+    let mut bases = former.into_iter().chain(all);
     let Some(base) = bases.find(|it| !entries.contains_key(it)) else {
         return unsupported(format!("has more than {} processes", entries.len()));
     };
@@ -87,19 +85,12 @@ impl Tracker {
     }
 
     /// Tracks the `mappings` of all processes of a paused job.
-    pub(crate) fn update(
-        &mut self,
-        job: &mut Process,
-        mappings: &BTreeMap<Pid, Vec<Mapping>>,
-    ) -> Result<()> {
+    pub(crate) fn update(&mut self, job: &mut Process, mappings: &Mappings) -> Result<()> {
         const ACTION: &str = "track the program's memory";
         let programs = &job.programs.by_id;
         (self.spaces).retain(|_, old| programs.get(&old.pid).is_some_and(|it| it.space == old.id));
-        (self.pools).retain(|_, old| {
-            programs
-                .values()
-                .any(|it| it.executable.family == old.family)
-        });
+        let families = || programs.values().map(|it| it.executable.family);
+        (self.pools).retain(|_, old| families().any(|it| it == old.family));
         // Pages that have not changed since a restore must keep their addresses.
         let restored = std::mem::take(&mut job.restored);
         let mut ids = Vec::from_iter(mappings.keys().copied());
@@ -108,24 +99,17 @@ impl Tracker {
             let family = job.programs.get(pid).executable.family;
             let pools = (&mut self.pools, FIRST_POOL..FIRST_OBJECT);
             let former = restored.pools.get(&family).copied();
-            let pool = find_or_insert(
-                pools,
-                former,
-                |it| it.family == family,
-                || Ok(Pool::new(family)),
-            )?;
+            let create = || Ok(Pool::new(family));
+            let pool = find_or_insert(pools, former, |it| it.family == family, create)?;
             let create = || {
-                self.pools
-                    .entry(pool)
-                    .and_modify(|it| it.has_new_members = true);
+                if let Some(pool) = self.pools.get_mut(&pool) {
+                    pool.has_new_members = true;
+                }
                 Space::new(&mut job.target(pid))
             };
-            find_or_insert(
-                (&mut self.spaces, 0..FIRST_POOL),
-                restored.spaces.get(&pid).map(|it| it.0),
-                |it| it.pid == pid,
-                create,
-            )?;
+            let spaces = (&mut self.spaces, 0..FIRST_POOL);
+            let former = restored.spaces.get(&pid).map(|it| it.0);
+            find_or_insert(spaces, former, |it| it.pid == pid, create)?;
         }
         for space in self.spaces.values_mut() {
             // A device may still write to a page after it has been protected.
@@ -159,14 +143,11 @@ impl Tracker {
     pub(crate) fn begin_survey(
         &mut self,
         job: &mut Process,
-        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+        mappings: &Mappings,
         is_new_epoch: bool,
     ) {
-        if !self
-            .stores
-            .as_ref()
-            .is_some_and(|it| it.is_valid(job, mappings))
-        {
+        let stores = self.stores.as_ref();
+        if !stores.is_some_and(|it| it.is_valid(job, mappings)) {
             self.stores = Stores::begin(job, &self.spaces, mappings, is_new_epoch);
         }
     }
@@ -181,7 +162,7 @@ impl Tracker {
     pub(crate) fn end_survey(
         &mut self,
         job: &mut Process,
-        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+        mappings: &Mappings,
     ) -> Option<plurix_undo::Survey> {
         self.stores.take()?.end(job, &self.spaces, mappings)
     }
@@ -200,10 +181,8 @@ impl Tracker {
             add(&mut changed, &space.scan(is_running).context(SCAN)?, base);
         }
         for (&base, pool) in &mut self.pools {
-            let members = self
-                .spaces
-                .values_mut()
-                .filter(|it| it.family == pool.family);
+            let spaces = self.spaces.values_mut();
+            let members = spaces.filter(|it| it.family == pool.family);
             let updated = pool.update(&mut Vec::from_iter(members), is_running);
             let (used, replaced) = updated.context(SCAN)?;
             add(&mut index.pages, &used, base);
@@ -269,9 +248,8 @@ impl Tracker {
             unreadable.extend(space.read(&ranges, part).iter().map(|it| shift(it, base)));
         }
         for range in pages.within(FIRST_POOL..u64::MAX) {
-            let (part, read) = (take(range.end - range.start), |at, it: &mut _| {
-                self.read_some(at, it)
-            });
+            let part = take(range.end - range.start);
+            let read = |at, it: &mut _| self.read_some(at, it);
             read_pages(range.start, part, &mut unreadable, read)
                 .context("read a file of the program")?;
         }

@@ -17,10 +17,12 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt};
+use std::path::Path;
 use std::sync::LazyLock;
 
 use libc::{c_int, c_long};
 use plurix_sys::userfault::Userfault;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 /// A process or thread id, as the companion sees it.
@@ -69,6 +71,11 @@ pub(crate) fn prlimit(pid: Pid, resource: u32, new: Option<&Limit>) -> io::Resul
     // SAFETY: `Limit` has the layout of `struct rlimit64`, and `new` may be null.
     check(unsafe { libc::syscall(libc::SYS_prlimit64, pid, resource, new, &raw mut old) })?;
     Ok(old)
+}
+
+/// Opens an existing file with the given `flags` and `O_CLOEXEC`.
+pub(crate) fn open(path: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
+    Ok(rustix::fs::open(path.as_ref(), flags | OFlags::CLOEXEC, 0.into())?.into())
 }
 
 /// Opens a pseudoterminal. Returns its master and its slave side.
@@ -150,10 +157,8 @@ fn iovec(address: u64, length: u64) -> libc::iovec {
 #[must_use]
 pub fn resident_buffer(bytes: usize) -> Vec<u8> {
     let mut buffer = vec![0_u8; bytes];
-    let offset = buffer
-        .as_ptr()
-        .align_offset(crate::PAGE_BYTES as usize)
-        .min(bytes);
+    let offset = buffer.as_ptr().align_offset(crate::PAGE_BYTES as usize);
+    let offset = offset.min(bytes);
     let (start, length) = (buffer.as_mut_ptr().wrapping_add(offset), bytes - offset);
     // SAFETY: the advice does not change the contents of any memory.
     unsafe { libc::madvise(start.cast(), length, libc::MADV_HUGEPAGE) };
@@ -217,9 +222,8 @@ pub fn signal_name(signal: i32) -> String {
     // SAFETY: the call accepts any number.
     let name = unsafe { libc::strsignal(signal) };
     // SAFETY: the result is a string that is valid until this thread's next call.
-    unsafe { std::ffi::CStr::from_ptr(name) }
-        .to_string_lossy()
-        .into_owned()
+    let name = unsafe { std::ffi::CStr::from_ptr(name) };
+    name.to_string_lossy().into_owned()
 }
 
 /// Returns where this CPU stores each XSAVE component that the kernel has enabled, from AVX on.
@@ -238,8 +242,6 @@ pub(crate) fn xsave_components() -> std::collections::BTreeMap<u32, Range<usize>
         let leaf = cpuid(0xd, index);
         (index, leaf.ebx as usize..(leaf.ebx + leaf.eax) as usize)
     };
-    (2..64)
-        .filter(|it| enabled >> it & 1 == 1)
-        .map(locate)
-        .collect()
+    let indexes = (2..64).filter(|it| enabled >> it & 1 == 1);
+    indexes.map(locate).collect()
 }

@@ -226,9 +226,8 @@ pub(crate) fn mount_terminals() -> io::Result<()> {
 
 fn exit_like_child() -> ! {
     if let Ok(Some((_, status))) = process::wait(WaitOptions::empty())
-        && let Some(code) = status
-            .exit_status()
-            .filter(|it| *it != Namespaces::EXIT_KILLED)
+        && let Some(code) = status.exit_status()
+        && code != Namespaces::EXIT_KILLED
     {
         std::process::exit(code);
     }
@@ -291,11 +290,8 @@ pub(crate) fn shift_clocks(shifts: [i64; 2]) -> io::Result<()> {
         let clock = words.next().unwrap_or_default();
         let mut number = || words.next().and_then(|it| it.parse().ok()).unwrap_or(0_i64);
         let total = number() * SECOND + number() + shift;
-        offsets += &format!(
-            "{clock} {} {}\n",
-            total.div_euclid(SECOND),
-            total.rem_euclid(SECOND)
-        );
+        let (seconds, nanoseconds) = (total.div_euclid(SECOND), total.rem_euclid(SECOND));
+        offsets += &format!("{clock} {seconds} {nanoseconds}\n");
     }
     fs::write(path, offsets)
 }

@@ -131,14 +131,10 @@ pub(crate) enum Stop {
 impl Stop {
     /// Returns the stop that has the given [`signal_info`].
     pub(crate) fn of(info: &SignalInfo) -> Self {
-        match info.code {
-            code if code > 0
-                && code & 0x7f == info.signal
-                && (code > 0xff || code == SYSCALL_STOP) =>
-            {
-                Self::decode(code << 8 | 0x7f)
-            }
-            _ => Self::Signal(info.signal),
+        let SignalInfo { code, signal, .. } = *info;
+        match code > 0 && code & 0x7f == signal && (code > 0xff || code == SYSCALL_STOP) {
+            true => Self::decode(code << 8 | 0x7f),
+            false => Self::Signal(signal),
         }
     }
 
@@ -298,14 +294,9 @@ fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
     if intended.orig_rax != -1 || !is_syscall_stop() || syscall(tid)?.has_returned() {
         return Ok(false);
     }
-    let orig_rax = libc::SYS_sched_yield;
-    set_registers(
-        tid,
-        Registers {
-            orig_rax,
-            ..intended
-        },
-    )?;
+    let mut harmless = intended;
+    harmless.orig_rax = libc::SYS_sched_yield;
+    set_registers(tid, harmless)?;
     control(libc::PTRACE_SYSCALL, tid, 0, 0)?;
     while !has_stopped(tid)? {
         std::thread::yield_now();
@@ -337,14 +328,8 @@ pub(crate) fn skip_syscall(tid: Pid, result: i64) -> io::Result<()> {
 
 /// Changes an argument of the system call at which a thread has stopped.
 pub(crate) fn set_argument(tid: Pid, index: usize, value: u64) -> io::Result<()> {
-    let words = [
-        libc::RDI,
-        libc::RSI,
-        libc::RDX,
-        libc::R10,
-        libc::R8,
-        libc::R9,
-    ];
+    use libc::{R8, R9, R10, RDI, RDX, RSI};
+    let words = [RDI, RSI, RDX, R10, R8, R9];
     control(libc::PTRACE_POKEUSER, tid, 8 * words[index] as u64, value)
 }
 
@@ -374,10 +359,9 @@ pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
         operation: operation.to_ne_bytes(),
         instruction: registers.rip,
         stack: registers.rsp,
-        number: if is_in_call {
-            registers.orig_rax
-        } else {
-            registers.rax
+        number: match is_in_call {
+            true => registers.orig_rax,
+            false => registers.rax,
         },
         arguments: registers.arguments(),
     })

@@ -63,10 +63,8 @@ pub(crate) struct Peeked {
 /// Copies a message of a Unix or UDP socket. `rustix` cannot represent a sender with the id 0.
 pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
     let (mut sender, mut control) = ([0_u8; size_of::<sockaddr_storage>()], [0_u64; 512]);
-    let mut data = [super::iovec(
-        buffer.as_mut_ptr() as u64,
-        buffer.len() as u64,
-    )];
+    let address = buffer.as_mut_ptr() as u64;
+    let mut data = [super::iovec(address, buffer.len() as u64)];
     let mut header = message_header(&mut data);
     (header.msg_name, header.msg_namelen) = (sender.as_mut_ptr().cast(), sender.len() as u32);
     header.msg_control = control.as_mut_ptr().cast();

@@ -89,10 +89,8 @@ impl Allocations {
     pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
         // `brk` returns the end of the new memory, and the other calls return its start.
         let address = result.saturating_sub(u64::from(caller.orig_rax == SYS_brk));
-        let found = self
-            .ranges
-            .overlapping(0..address.saturating_add(1))
-            .next_back();
+        let below = 0..address.saturating_add(1);
+        let found = self.ranges.overlapping(below).next_back();
         if let Some((range, Origin::Block { registers, stack })) = found
             && RESERVED.contains(&registers[0])
         {

@@ -85,11 +85,8 @@ impl Batch {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         let flags = (flags | libc::MAP_FIXED_NOREPLACE) as u64;
         let (length, access) = (range.end - range.start, (access | libc::PROT_READ) as u64);
-        self.call(
-            action,
-            libc::SYS_mmap,
-            &[range.start, length, access, flags, !0],
-        );
+        let arguments = [range.start, length, access, flags, !0];
+        self.call(action, libc::SYS_mmap, &arguments);
     }
 
     /// Returns the address at which the calls find `value`.
@@ -197,9 +194,8 @@ impl Events {
         while let Some(event) = self.receive(false)? {
             self.deferred.push_back(event);
         }
-        Ok(threads
-            .iter()
-            .all(|tid| self.deferred.iter().any(|it| it.0 == *tid)))
+        let has_event = |tid: &Pid| self.deferred.iter().any(|it| it.0 == *tid);
+        Ok(threads.iter().all(has_event))
     }
 
     /// Returns the next event of any thread.
@@ -306,10 +302,8 @@ impl Events {
         // afterwards.
         registers.rax = 0;
         ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-        let (code, table) = (
-            registers.rip & !(PAGE_BYTES - 1),
-            registers.rsp - PAGE_BYTES,
-        );
+        let code = registers.rip & !(PAGE_BYTES - 1);
+        let table = registers.rsp - PAGE_BYTES;
         let original: [u8; stub::BYTES] = tracee.read(code).context(ACTION)?;
         let memory = tracee.open_memory().context(ACTION)?;
         let write = |address, bytes: &[u8]| memory.write_all_at(bytes, address).context(ACTION);
@@ -334,11 +328,8 @@ impl Events {
         }
         let (mut before, mut after) = (Batch::default(), Batch::default());
         before.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
-        after.call(
-            ACTION,
-            libc::SYS_munmap,
-            &[OVERFLOW.start, end - OVERFLOW.start],
-        );
+        let span = [OVERFLOW.start, end - OVERFLOW.start];
+        after.call(ACTION, libc::SYS_munmap, &span);
         run(&mut before)?;
         run(batch).and(run(&mut after))
     }

@@ -211,17 +211,11 @@ pub(crate) fn install_filter(
         address: batch.put(filter),
     };
     let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-    let arguments = [
-        libc::SECCOMP_SET_MODE_FILTER.into(),
-        flags,
-        batch.put(&program),
-    ];
+    let mode = libc::SECCOMP_SET_MODE_FILTER.into();
+    let arguments = [mode, flags, batch.put(&program)];
     const ACTION: &str = "install a seccomp filter";
-    batch.call(
-        ACTION,
-        libc::SYS_prctl,
-        &[libc::PR_SET_NO_NEW_PRIVS as u64, 1],
-    );
+    let no_new_privileges = [libc::PR_SET_NO_NEW_PRIVS as u64, 1];
+    batch.call(ACTION, libc::SYS_prctl, &no_new_privileges);
     batch.call(ACTION, libc::SYS_seccomp, &arguments);
     events.run(Tracee::main(pid), &mut batch)
 }
@@ -273,24 +267,14 @@ fn create(
         let file = rustix::io::fcntl_dupfd_cloexec(file, first_free);
         Ok((number, file.context("pass a descriptor to the program")?))
     };
+    let c_strings = |all: &[OsString]| all.iter().map(c_string).collect::<Result<_>>();
+    let descriptors = skeleton.descriptors.iter().map(duplicate);
     let spawn = Spawn {
         pid: skeleton.pid,
         path: c_string(procfs::path_of(&launch.executable))?,
-        arguments: launch
-            .arguments
-            .iter()
-            .map(c_string)
-            .collect::<Result<_>>()?,
-        environment: launch
-            .environment
-            .iter()
-            .map(c_string)
-            .collect::<Result<_>>()?,
-        descriptors: skeleton
-            .descriptors
-            .iter()
-            .map(duplicate)
-            .collect::<Result<_>>()?,
+        arguments: c_strings(&launch.arguments)?,
+        environment: c_strings(&launch.environment)?,
+        descriptors: descriptors.collect::<Result<_>>()?,
         directory: skeleton.directory,
         umask: skeleton.umask,
         starts_session: true,

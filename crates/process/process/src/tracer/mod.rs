@@ -228,10 +228,8 @@ impl Process {
         ];
         let limit = self.home.as_ref().and_then(|it| it.retry_delay());
         let limit = limit.or(self.report_orphans_at.map(|_| ORPHAN_GRACE));
-        let limit = [limit, self.files.settle_delay(), self.events.output_delay()]
-            .into_iter()
-            .flatten()
-            .min();
+        let limits = [limit, self.files.settle_delay(), self.events.output_delay()];
+        let limit = limits.into_iter().flatten().min();
         let limit = limit.and_then(|it| it.try_into().ok());
         let timeout = (!should_block).then(Default::default).or(limit);
         rustix::io::retry_on_intr(|| poll(&mut fds, timeout.as_ref())).context("poll")?;
@@ -285,17 +283,17 @@ impl Process {
         &mut self,
         mut action: impl FnMut(&mut Target<'_>) -> Result<T>,
     ) -> Result<BTreeMap<Pid, T>> {
-        let results = self
-            .ids()
-            .into_iter()
-            .map(|pid| match action(&mut self.target(pid)) {
+        let mut results = BTreeMap::new();
+        for pid in self.ids() {
+            match action(&mut self.target(pid)) {
                 Err(Error::Unsupported(reason)) if pid != self.pid => {
                     let name = procfs::name(pid);
-                    unsupported(format!("has a process ({name}, id {pid}) that {reason}"))
+                    return unsupported(format!("has a process ({name}, id {pid}) that {reason}"));
                 }
-                result => Ok((pid, result?)),
-            });
-        results.collect()
+                result => results.insert(pid, result?),
+            };
+        }
+        Ok(results)
     }
 
     pub(crate) fn target(&mut self, pid: Pid) -> Target<'_> {
@@ -388,16 +386,11 @@ impl Process {
     fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
         let tid = tracee.tid;
         let call = ptrace::syscall(tid).context("read a system call")?;
-        self.tasks
-            .get(tid)
-            .timed_wait
-            .take_if(|it| it.is_over(&call));
+        let task = self.tasks.get(tid);
+        task.timed_wait.take_if(|it| it.is_over(&call));
         if call.has_returned() {
-            let task = self.tasks.get(tid);
             let translated = task.translated.take();
-            translated
-                .iter()
-                .try_for_each(|it| it.restore_arguments())?;
+            translated.map_or(Ok(()), |it| it.restore_arguments())?;
             if let Some(transfer) = task.transfer.take_if(|it| it.is_result(&call)) {
                 transfer.end(tracee, Some(call.number))?;
             }
@@ -414,14 +407,9 @@ impl Process {
             self.start_times
                 .follow_stat_file(&mut self.tasks, &mut self.programs, tracee)?;
             self.on_syscall_return(tracee, call.number)?;
-            translated
-                .iter()
-                .try_for_each(|it| it.finish(call.number))?;
-        } else if self
-            .tasks
-            .loading
-            .as_ref()
-            .is_some_and(|it| !it.admit(&call))
+            translated.map_or(Ok(()), |it| it.finish(call.number))?;
+        } else if let Some(loading) = &self.tasks.loading
+            && !loading.admit(&call)
         {
             self.tasks.held.push((tid, 0));
             return Ok(());
@@ -451,11 +439,8 @@ impl Process {
     }
 
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
-        let is_sandboxed = self
-            .tasks
-            .by_id
-            .remove(&tid)
-            .is_some_and(|it| it.obstacle.is_some());
+        let task = self.tasks.by_id.remove(&tid);
+        let is_sandboxed = task.is_some_and(|it| it.obstacle.is_some());
         self.stop_signals.on_exit(tid);
         self.snapshot_forks.on_exit(tid);
         let Some(program) = self.programs.on_exit(tid) else {

@@ -132,11 +132,8 @@ enum Object {
 }
 
 fn inode(pid: Pid, descriptor: c_int) -> Option<u64> {
-    Some(
-        fs::metadata(format!("/proc/{pid}/fd/{descriptor}"))
-            .ok()?
-            .ino(),
-    )
+    let metadata = fs::metadata(format!("/proc/{pid}/fd/{descriptor}"));
+    Some(metadata.ok()?.ino())
 }
 
 impl Object {
@@ -183,9 +180,8 @@ impl Observed {
         }
         match call.number {
             SYS_madvise if third as c_int == abi::MADV_GUARD_INSTALL => {
-                self.memory
-                    .guards
-                    .insert(whole_pages(first..first.saturating_add(second)));
+                let guard = whole_pages(first..first.saturating_add(second));
+                self.memory.guards.insert(guard);
             }
             SYS_madvise | SYS_process_madvise | SYS_mlock | SYS_mlock2 | SYS_mseal => {
                 self.memory.has_flags = true;
@@ -223,9 +219,8 @@ impl Observed {
     /// Fails while process `pid` has a kernel object that cannot be restored.
     pub(super) fn check_objects(&self, pid: Pid) -> Result<()> {
         if self.memory.inherits_priority && !sys::namespaces::is_isolated() {
-            return unsupported(format!(
-                "uses a priority-inheritance mutex{NAMESPACE_REMEDY}"
-            ));
+            let text = format!("uses a priority-inheritance mutex{NAMESPACE_REMEDY}");
+            return unsupported(text);
         }
         let existing = self.objects.iter().find_map(|it| it.describe(pid));
         existing.map_or(Ok(()), unsupported)
@@ -311,13 +306,8 @@ fn obstacle(call: &Syscall) -> Option<(String, bool)> {
 
 /// Returns the user ids, group ids and capabilities of a thread.
 pub(super) fn credentials(tid: Pid) -> Result<String> {
-    let is_credential = |line: &&str| {
-        ["Uid", "Gid", "Groups", "Cap"]
-            .iter()
-            .any(|it| line.starts_with(it))
-    };
-    Ok(procfs::read_text(tid, "status")?
-        .lines()
-        .filter(is_credential)
-        .collect())
+    const NAMES: [&str; 4] = ["Uid", "Gid", "Groups", "Cap"];
+    let is_credential = |line: &&str| NAMES.iter().any(|it| line.starts_with(it));
+    let status = procfs::read_text(tid, "status")?;
+    Ok(status.lines().filter(is_credential).collect())
 }

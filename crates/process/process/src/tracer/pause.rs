@@ -162,10 +162,8 @@ impl Process {
         if let Stop::Interrupted | Stop::Suspended = stop {
             let tracee = self.on_stop(tid, stop)?;
             let program = self.programs.get(tracee.pid);
-            let (registers, vdso) = (
-                ptrace::registers(tid).context(ACTION)?,
-                &program.kernel_code,
-            );
+            let registers = ptrace::registers(tid).context(ACTION)?;
+            let vdso = &program.kernel_code;
             if stop == Stop::Suspended || !vdso.contains(&registers.rip) {
                 if program.borrows_memory_since.is_none() {
                     self.tasks.get(tid).is_paused = true;

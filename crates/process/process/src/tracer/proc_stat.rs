@@ -65,10 +65,8 @@ fn is_corrected(path: &Path) -> bool {
 
 /// Converts the real id in `text` to the visible one.
 fn translate(text: &str) -> String {
-    text.parse().map_or_else(
-        |_| text.to_owned(),
-        |it| translation::visible(it).to_string(),
-    )
+    let visible = text.parse().map(translation::visible);
+    visible.map_or_else(|_| text.to_owned(), |it| it.to_string())
 }
 
 /// Translates the ids in the contents of a `status` file.
@@ -210,10 +208,8 @@ impl StartTimes {
                 *field = (field.parse::<i64>().ok()? + ticks).to_string();
             }
         }
-        let (id, name) = (
-            translation::visible(id).to_string(),
-            &head[head.iter().position(|it| *it == b' ')?..],
-        );
+        let id = translation::visible(id).to_string();
+        let name = &head[head.iter().position(|it| *it == b' ')?..];
         Some([id.as_bytes(), name, fields.join(" ").as_bytes()].concat())
     }
 }

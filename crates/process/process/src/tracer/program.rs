@@ -120,9 +120,8 @@ impl Program {
         let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
         // A program that executes itself again runs the in-memory copy of its file.
         let name = Path::new(&former).file_name().unwrap_or_default().display();
-        let path = path
-            .ok()
-            .filter(|it| *it != *format!("/memfd:{name} (deleted)"));
+        let copy = format!("/memfd:{name} (deleted)");
+        let path = path.ok().filter(|it| *it != *copy);
         let vdso = Vdso::find(main, &maps)?;
         if super::translation::shifts_clocks() {
             vdso.shift_clocks(main)?;

@@ -35,30 +35,26 @@ impl Programs {
 
     /// Adds process `pid`, which is a copy of `parent`, unless it is known.
     pub(crate) fn on_forked(&mut self, parent: Pid, pid: Pid) {
-        let mut child = self.by_id.get(&parent).map_or_else(
-            || Program {
+        let mut child = match self.by_id.get(&parent) {
+            Some(parent) => parent.inherit(),
+            None => Program {
                 obstacle: Some("has lost its parent during its creation".to_owned()),
                 expects_kill: true,
                 ..Program::default()
             },
-            Program::inherit,
-        );
+        };
         super::fast_path::set_pid(Tracee::main(pid), 0);
         let shares = |kind| super::is_shared([parent, pid], kind, [0; 2]).unwrap_or(false);
         child.borrows_memory_since = shares(abi::KCMP_VM).then(Instant::now);
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         self.last_space += 1;
         (child.pid, child.parent, child.space) = (pid, parent, self.last_space);
-        let (family, is_copy) = (
-            child.executable.family,
-            child.borrows_memory_since.is_none(),
-        );
+        let family = child.executable.family;
+        let is_copy = child.borrows_memory_since.is_none();
         // With `CLONE_PARENT`, the child's first event has led to the wrong creator.
         if is_copy && self.by_id.get(&pid).is_none_or(|it| it.parent != parent) {
-            let relatives = self
-                .by_id
-                .values_mut()
-                .filter(|it| it.executable.family == family);
+            let all = self.by_id.values_mut();
+            let relatives = all.filter(|it| it.executable.family == family);
             relatives.for_each(|it| it.forks += 1);
         }
         self.by_id.entry(pid).or_insert(child);
@@ -97,26 +93,16 @@ impl Programs {
         let arguments = &call.arguments[usize::from(call.number == libc::SYS_readlinkat)..];
         let path = tracee.read_path(arguments[0]).unwrap_or_default();
         let result = || {
-            let pid = match path
-                .to_str()?
-                .strip_prefix("/proc/")?
-                .strip_suffix("/exe")?
-            {
+            let path = path.to_str()?.strip_prefix("/proc/")?;
+            let pid = match path.strip_suffix("/exe")? {
                 "self" => tracee.pid,
                 id => id.parse().ok()?,
             };
-            let target = self
-                .by_id
-                .get(&pid)
-                .filter(|it| it.obstacle.is_none())?
-                .executable
-                .path
-                .as_encoded_bytes();
+            let program = self.by_id.get(&pid).filter(|it| it.obstacle.is_none())?;
+            let target = program.executable.path.as_encoded_bytes();
             let target = &target[..target.len().min(arguments[2] as u32 as usize)];
-            tracee
-                .write(arguments[1], target)
-                .ok()
-                .map(|()| target.len() as i64)
+            tracee.write(arguments[1], target).ok()?;
+            Some(target.len() as i64)
         };
         result().map_or(Outcome::Proceed, Outcome::Return)
     }
@@ -155,9 +141,7 @@ mod tests {
         // No real process has such a large id.
         let ids = [1, 2].map(|it| (1 << 30) + it);
         let (mut programs, mut call) = (Programs::default(), Syscall::new_zeroed());
-        programs
-            .by_id
-            .extend(ids.map(|it| (it, Program::default())));
+        programs.by_id = ids.map(|it| (it, Program::default())).into();
         (call.number, call.arguments) = (libc::SYS_kill, [ids[1] as u64, 9, 0, 0, 0, 0]);
         programs.before_send(Tracee::main(ids[0]), &call);
         assert_eq!(ids.map(|it| programs.get(it).expects_kill), [false, true]);

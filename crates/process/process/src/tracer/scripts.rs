@@ -54,20 +54,14 @@ impl Script {
         let is_inline =
             |it: &str| it.starts_with('-') && !it.starts_with("--") && it.contains(['c', 's']);
         let arguments = arguments.iter().copied();
-        let paths: Vec<_> = match name {
-            "R" => arguments
-                .filter_map(|it| it.strip_prefix("--file="))
-                .collect(),
+        let mut paths: Vec<_> = match name {
+            "R" => Vec::from_iter(arguments.filter_map(|it| it.strip_prefix("--file="))),
             "perl" => arguments.filter(|it| *it != "-w").take(1).collect(),
             _ if SHELLS.contains(&name) => arguments.take_while(|it| !is_inline(it)).collect(),
             _ => return None,
         };
-        let paths = Vec::from_iter(
-            paths
-                .iter()
-                .filter(|it| !it.starts_with('-'))
-                .map(PathBuf::from),
-        );
+        paths.retain(|it| !it.starts_with('-'));
+        let paths = Vec::from_iter(paths.into_iter().map(PathBuf::from));
         (!paths.is_empty()).then_some(Self::Expected { paths, calls: 0 })
     }
 }
@@ -85,9 +79,8 @@ impl Task {
                 Some(path) if paths.contains(&path) => {
                     files::check_paths(files, host, tracee, &call)?;
                     let copy = host.script(&path)?.or_else(|| copy(tracee, &call));
-                    copy.map(|it| redirect(tracee, &call, it))
-                        .transpose()
-                        .context(ACTION)?
+                    let opening = copy.map(|it| redirect(tracee, &call, it));
+                    opening.transpose().context(ACTION)?
                 }
                 _ => {
                     let calls = calls + u32::from(call.has_returned());
@@ -124,14 +117,10 @@ fn opened_path(tracee: Tracee, call: &Syscall) -> Option<PathBuf> {
 
 /// Copies the file that `call` opens, if that is a readable regular file.
 fn copy(tracee: Tracee, call: &Syscall) -> Option<File> {
-    let path = files::translate(
-        tracee,
-        libc::AT_FDCWD as u64,
-        call.arguments[path_index(call)],
-    )?;
-    path.metadata()
-        .ok()
-        .filter(|it| it.is_file() && it.len() <= SCRIPT_BYTES_MAX)?;
+    let address = call.arguments[path_index(call)];
+    let path = files::translate(tracee, libc::AT_FDCWD as u64, address)?;
+    let metadata = path.metadata().ok();
+    metadata.filter(|it| it.is_file() && it.len() <= SCRIPT_BYTES_MAX)?;
     let mut copy = File::from(memfd_create(path.file_name()?, MemfdFlags::CLOEXEC).ok()?);
     io::copy(&mut File::open(path).ok()?, &mut copy).ok()?;
     Some(copy)

@@ -58,10 +58,8 @@ impl StopSignals {
 
     /// Returns the state for the restored processes.
     pub(crate) fn restored(&self) -> Self {
-        let signalfds = self
-            .signalfds
-            .iter()
-            .map(|((pid, number), mask)| ((restored(*pid), *number), *mask));
+        let all = self.signalfds.iter();
+        let signalfds = all.map(|((pid, number), mask)| ((restored(*pid), *number), *mask));
         Self {
             signalfds: signalfds.collect(),
             ..Self::new(restored(self.pid))
@@ -95,11 +93,8 @@ impl StopSignals {
     /// Prepares for a stop signal from within the job, which a signalfd must accept.
     pub(super) fn before_send(&mut self, tasks: &Tasks, call: &Syscall) {
         let target = call.arguments[0] as i32;
-        if !matches!(
-            call.arguments[signal_argument(call.number)] as i32,
-            libc::SIGTERM | libc::SIGINT | libc::SIGHUP
-        ) || !*HAS_PIDFD_GETFD
-        {
+        let signal = call.arguments[signal_argument(call.number)] as i32;
+        if !matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP) || !*HAS_PIDFD_GETFD {
             return;
         }
         for (&(creator, number), mask) in &self.signalfds {

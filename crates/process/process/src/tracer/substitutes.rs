@@ -34,12 +34,8 @@ pub(crate) static HAS_KCMP: LazyLock<bool> =
 /// The socket to which the program sends its descriptors. It has an abstract name.
 static RECEIVER: LazyLock<rustix::io::Result<(OwnedFd, Vec<u8>)>> = LazyLock::new(|| {
     let flags = net::SocketFlags::CLOEXEC | net::SocketFlags::NONBLOCK;
-    let socket = net::socket_with(
-        net::AddressFamily::UNIX,
-        net::SocketType::DGRAM,
-        flags,
-        None,
-    )?;
+    let (family, kind) = (net::AddressFamily::UNIX, net::SocketType::DGRAM);
+    let socket = net::socket_with(family, kind, flags, None)?;
     net::sockopt::set_socket_passcred(&socket, true)?;
     net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
     let address = SocketAddrUnix::try_from(net::getsockname(&socket)?)?;
@@ -64,14 +60,8 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
     let limit = sys::prlimit(tracee.pid, RLIMIT_NOFILE, None)?;
     let mut sent = at_stop(tracee, |events| send(events, tracee, number, address));
     if matches!(&sent, Err(Error::System { source, .. }) if source.raw_os_error() == Some(EMFILE)) {
-        sys::prlimit(
-            tracee.pid,
-            RLIMIT_NOFILE,
-            Some(&Limit {
-                soft: limit.hard,
-                ..limit
-            }),
-        )?;
+        let soft = limit.hard;
+        sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&Limit { soft, ..limit }))?;
         sent = at_stop(tracee, |events| send(events, tracee, number, address));
         sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&limit))?;
     }
@@ -94,9 +84,8 @@ pub(crate) fn is_in_epoll(pid: Pid, epoll: u64, number: u64) -> bool {
     let (events, mut batch) = (&mut Events::of_thread(pid), Batch::default());
     let event = batch.put(&[0_u32; 3]);
     let call = batch.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_ADD as u64, number, event]);
-    let result = events
-        .run(Tracee::main(pid), &mut batch)
-        .map(|()| batch.result(call));
+    let ran = events.run(Tracee::main(pid), &mut batch);
+    let result = ran.map(|()| batch.result(call));
     if let Ok(Ok(_)) = result {
         batch = Batch::default();
         batch.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_DEL as u64, number]);
@@ -108,9 +97,8 @@ pub(crate) fn is_in_epoll(pid: Pid, epoll: u64, number: u64) -> bool {
 
 /// Returns an error that becomes an [`Error::Unsupported`] when it gets a context.
 fn refusal(reason: &str) -> io::Error {
-    io::Error::other(Error::Unsupported(format!(
-        "{reason} on a host without pidfd_getfd"
-    )))
+    let reason = format!("{reason} on a host without pidfd_getfd");
+    io::Error::other(Error::Unsupported(reason))
 }
 
 fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> Result<()> {
@@ -125,16 +113,10 @@ fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> R
         ..MessageHeader::default()
     };
     let header = batch.put(&header);
-    batch.call(
-        ACTION,
-        SYS_socket,
-        &[AF_UNIX as u64, (SOCK_DGRAM | SOCK_CLOEXEC) as u64],
-    );
-    batch.call(
-        ACTION,
-        SYS_sendmsg,
-        &[stub::OPENED, header, MSG_DONTWAIT as u64],
-    );
+    let kind = (SOCK_DGRAM | SOCK_CLOEXEC) as u64;
+    batch.call(ACTION, SYS_socket, &[AF_UNIX as u64, kind]);
+    let arguments = [stub::OPENED, header, MSG_DONTWAIT as u64];
+    batch.call(ACTION, SYS_sendmsg, &arguments);
     batch.try_call(SYS_close, &[stub::OPENED]);
     events.run(tracee, &mut batch)
 }
@@ -143,12 +125,8 @@ fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> R
 fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    net::recvmsg(
-        socket,
-        &mut [IoSliceMut::new(&mut [])],
-        &mut control,
-        RecvFlags::CMSG_CLOEXEC,
-    )?;
+    let mut data = [IoSliceMut::new(&mut [])];
+    net::recvmsg(socket, &mut data, &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let (mut file, mut is_genuine) = (None, false);
     for message in control.drain() {
         match message {
@@ -168,10 +146,8 @@ fn at_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()>) -> Re
     let info = ptrace::signal_info(tid).context(ACTION)?;
     let stop = Stop::of(&info);
     let call = matches!(stop, Stop::Seccomp | Stop::Syscall).then(|| ptrace::syscall(tid));
-    let call = call
-        .transpose()
-        .context(ACTION)?
-        .filter(|it| !it.has_returned());
+    let call = call.transpose().context(ACTION)?;
+    let call = call.filter(|it| !it.has_returned());
     let result = inject(events);
     if let Some(call) = call {
         let mask = ptrace::signal_mask(tid).context(ACTION)?;

@@ -43,6 +43,10 @@ impl Tasks {
         self.by_id.values()
     }
 
+    fn of_process(&self, pid: Pid) -> impl Iterator<Item = &Task> {
+        self.iter().filter(move |it| it.id.pid == pid)
+    }
+
     /// Makes thread `tid` stop, unless its process borrows the memory of its parent.
     pub(super) fn interrupt(&mut self, programs: &mut Programs, tid: Pid) -> Result<()> {
         match self.by_id.get_mut(&tid) {
@@ -56,12 +60,9 @@ impl Tasks {
 
     /// Returns the ids of the threads of process `pid`. The main thread is first.
     pub(crate) fn threads(&self, pid: Pid) -> Vec<Pid> {
-        let others = self
-            .iter()
-            .filter(|it| it.id.pid == pid && it.id.tid != pid);
-        std::iter::once(pid)
-            .chain(others.map(|it| it.id.tid))
-            .collect()
+        let threads = self.of_process(pid).map(|it| it.id.tid);
+        let others = threads.filter(|tid| *tid != pid);
+        std::iter::once(pid).chain(others).collect()
     }
 
     /// Resumes a stopped thread, and delivers `signal` unless it is zero.
@@ -112,36 +113,30 @@ impl Tasks {
         let obstacle = self.get(caller).obstacle.take();
         self.by_id
             .retain(|tid, it| it.id.pid != pid && *tid != caller);
-        let id = Tracee::main(pid);
-        self.by_id.insert(
-            pid,
-            Task {
-                id,
-                obstacle,
-                ..Task::default()
-            },
-        );
+        let task = Task {
+            id: Tracee::main(pid),
+            obstacle,
+            ..Task::default()
+        };
+        self.by_id.insert(pid, task);
     }
 
     pub(super) fn check_loaded(&self) -> Result<()> {
-        self.loading
-            .as_ref()
-            .map_or(Ok(()), |_| unsupported("is still being restored"))
+        let loading = self.loading.as_ref();
+        loading.map_or(Ok(()), |_| unsupported("is still being restored"))
     }
 
     /// Fails if a thread prevents a checkpoint of process `pid`.
     pub(super) fn check(&self, pid: Pid) -> Result<()> {
-        let mut threads = self.iter().filter(|it| it.id.pid == pid);
-        threads
-            .find_map(|it| it.obstacle.as_ref())
-            .map_or(Ok(()), unsupported)
+        let obstacle = self.of_process(pid).find_map(|it| it.obstacle.as_ref());
+        obstacle.map_or(Ok(()), unsupported)
     }
 
     /// Fails if the paused process `pid` is between running and being stopped by a signal. The
     /// stub's SIGSTOP would interfere with that transition.
     pub(super) fn check_job_control(&self, pid: Pid) -> Result<()> {
         let status = procfs::status(pid)?;
-        let threads = self.iter().filter(|it| it.id.pid == pid);
+        let threads = self.of_process(pid);
         let [stop, resume] = [libc::SIGSTOP, libc::SIGCONT].map(|it| 1 << (it - 1));
         let is_changing = match threads.filter(|it| it.is_suspended).count() as u64 {
             0 => status.shdpnd & !status.sigblk & (stop | resume) != 0,

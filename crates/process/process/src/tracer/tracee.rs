@@ -4,9 +4,10 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use rustix::fs::OFlags;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
@@ -41,12 +42,9 @@ impl Tracee {
     pub(crate) fn read_unprotected(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
         if !*sys::HAS_PROCESS_VM && !buffer.is_empty() {
             let end = address.saturating_add(buffer.len() as u64);
-            let mut mappings = procfs::maps(self.tid).map_err(io::Error::other)?;
-            mappings.retain(|it| it.range.start < end && address < it.range.end);
-            if mappings
-                .iter()
-                .any(|it| it.protection & libc::PROT_READ == 0)
-            {
+            let maps = procfs::maps(self.tid).map_err(io::Error::other)?;
+            let mut overlapping = maps.iter().filter(|it| it.overlaps(&(address..end)));
+            if overlapping.any(|it| it.protection & libc::PROT_READ == 0) {
                 return Err(io::Error::from_raw_os_error(libc::EFAULT));
             }
         }
@@ -91,19 +89,15 @@ impl Tracee {
 
     /// Opens the address space for writing, which is cheaper for several changes to code.
     pub(crate) fn open_memory(self) -> io::Result<File> {
-        File::options()
-            .write(true)
-            .open(format!("/proc/{}/mem", self.tid))
+        let path = format!("/proc/{}/mem", self.tid);
+        File::options().write(true).open(path)
     }
 
     /// Like [`descriptor`](Self::descriptor), but may only identify a file that is not regular.
     pub(crate) fn inspect(self, number: i32) -> io::Result<File> {
         let link = format!("/proc/{}/fd/{number}", self.tid);
         match !*HAS_PIDFD_GETFD && std::fs::metadata(&link).is_ok_and(|it| !it.is_file()) {
-            true => File::options()
-                .read(true)
-                .custom_flags(libc::O_PATH)
-                .open(link),
+            true => sys::open(link, OFlags::PATH),
             false => self.descriptor(number),
         }
     }

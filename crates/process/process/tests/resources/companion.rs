@@ -50,13 +50,8 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         None => (Process::start(namespaces, &launch, files)?, None),
         Some(image) => {
             replies.write_all(b".")?;
-            image.restore(
-                namespaces,
-                &launch,
-                files,
-                &pages.needed.clone(),
-                &mut pages,
-            )?
+            let index = pages.needed.clone();
+            image.restore(namespaces, &launch, files, &index, &mut pages)?
         }
     };
     if let Some(mut loader) = loader {
@@ -80,11 +75,8 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         process.resume()?;
         match (request.split_once(' ').unwrap_or_default(), result) {
             (("restore", count), Ok(image)) => {
-                assert_eq!(
-                    count.parse(),
-                    Ok(generation),
-                    "the program has started over"
-                );
+                let count = count.parse();
+                assert_eq!(count, Ok(generation), "the program has started over");
                 let saved =
                     postcard::to_allocvec(&(Some(image), pages, (&host.records, host.log_end)))?;
                 return Ok(fs::write(SAVED, saved)?);
@@ -167,9 +159,8 @@ impl Pages {
         let mut bytes = vec![0; pages.len() as usize];
         read(&mut bytes);
         let addresses = pages.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
-        let contents = bytes
-            .chunks(PAGE_BYTES as usize)
-            .map(Bytes::copy_from_slice);
+        let contents = bytes.chunks(PAGE_BYTES as usize);
+        let contents = contents.map(Bytes::copy_from_slice);
         self.contents.extend(addresses.zip(contents));
     }
 }

@@ -11,7 +11,7 @@ use std::net::TcpListener;
 use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::{env, fs};
 
 use libtest_mimic::{Arguments, Failed, Trial};
@@ -42,19 +42,14 @@ fn main() -> Result<(), Failed> {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         for (profile, excluded) in PROFILES {
-            if let Some(name) = name
-                .strip_suffix(".c")
-                .filter(|it| !excluded.split(' ').any(|name| name == *it))
+            if let Some(name) = name.strip_suffix(".c")
+                && !excluded.split(' ').any(|it| it == name)
             {
-                let (name, path) = (
-                    format!("{profile} {name}").trim().replace(' ', "::"),
-                    entry.path(),
-                );
+                let name = format!("{profile} {name}").trim().replace(' ', "::");
+                let path = entry.path();
+                let trial = Trial::test(name, move || test(&path, profile));
                 let is_supported = cfg!(all(target_os = "linux", target_arch = "x86_64"));
-                trials.push(
-                    Trial::test(name, move || test(&path, profile))
-                        .with_ignored_flag(!is_supported),
-                );
+                trials.push(trial.with_ignored_flag(!is_supported));
             }
         }
     }
@@ -69,10 +64,8 @@ fn test(source: &Path, profile: &str) -> Result<(), Failed> {
     let mut companion = Command::new("/proc/self/exe");
     if !profile.is_empty() {
         let [restrict, copy] = ["restrict", "companion"].map(|it| job.path().join(it));
-        run(Command::new("cc")
-            .arg(source.with_file_name("../restrict.c"))
-            .arg("-o")
-            .arg(&restrict))?;
+        let source = source.with_file_name("../restrict.c");
+        run(Command::new("cc").arg(source).arg("-o").arg(&restrict))?;
         // The build directory may not be accessible to other users.
         if fs::hard_link(env::current_exe()?, &copy).is_err() {
             run(Command::new("cp").arg(env::current_exe()?).arg(&copy))?;
@@ -91,19 +84,15 @@ fn test(source: &Path, profile: &str) -> Result<(), Failed> {
     let _local = (UnixListener::bind(&service)?, UnixDatagram::bind(&log)?);
     let _ = give_away(&service).and(give_away(&log));
     let remote = TcpListener::bind("127.0.0.1:0")?;
-    fs::write(
-        job.path().join("port"),
-        remote.local_addr()?.port().to_ne_bytes(),
-    )?;
+    let port = remote.local_addr()?.port();
+    fs::write(job.path().join("port"), port.to_ne_bytes())?;
     for generation in 0..=RESTORES {
         if !run(companion.env(GENERATION, generation.to_string()))? {
             return Ok(());
         }
     }
-    run(Command::new(&program)
-        .stdin(std::process::Stdio::piped())
-        .current_dir(&native))
-    .map(drop)
+    let mut command = Command::new(&program);
+    run(command.stdin(Stdio::piped()).current_dir(&native)).map(drop)
 }
 
 /// Runs a command that must succeed. Returns `false` after reporting a skip.

@@ -66,16 +66,13 @@ impl Deleted {
     pub(crate) fn open(&self, root: &Root) -> io::Result<File> {
         let name = format!("{BACKUP_PREFIX}{:x}", RandomState::new().hash_one(0));
         let spare = |parent: PathBuf| self.open_at(&parent.join(&name));
-        let original = self
-            .backup
-            .as_ref()
-            .and_then(|it| self.open_at(&root.resolve(it)).ok());
+        let backup = self.backup.as_ref().map(|it| root.resolve(it));
+        let original = backup.and_then(|it| self.open_at(&it).ok());
         // On NFS, a deleted directory is stale.
-        let original = original.filter(|it| it.metadata().is_ok());
-        original.map_or_else(
-            || spare("/dev/shm".into()).or_else(|_| spare(std::env::temp_dir())),
-            Ok,
-        )
+        match original.filter(|it| it.metadata().is_ok()) {
+            Some(file) => Ok(file),
+            None => spare("/dev/shm".into()).or_else(|_| spare(std::env::temp_dir())),
+        }
     }
 
     fn open_at(&self, path: &Path) -> io::Result<File> {
@@ -85,13 +82,9 @@ impl Deleted {
             FileType::Symlink => rustix::fs::symlink(&self.target, path)?,
             _ => rustix::fs::mknodat(CWD, path, kind, 0.into(), 0)?,
         }
-        let opened = rustix::fs::open(
-            path,
-            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-            0.into(),
-        );
+        let opened = crate::sys::open(path, OFlags::PATH | OFlags::NOFOLLOW);
         fs::remove_file(path).or_else(|_| fs::remove_dir(path))?;
-        let file = File::from(opened?);
+        let file = opened?;
         if kind != FileType::Symlink {
             fs::set_permissions(procfs::path_of(&file), PermissionsExt::from_mode(self.mode))?;
         }

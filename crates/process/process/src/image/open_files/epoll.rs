@@ -124,11 +124,8 @@ impl Interest {
         }
         let epoll = if epoll == added_as { spare } else { epoll };
         let event = batch.put(&self.event);
-        batch.call(
-            ACTION,
-            SYS_epoll_ctl,
-            &[epoll, EPOLL_CTL_ADD as u64, added_as, event],
-        );
+        let arguments = [epoll, EPOLL_CTL_ADD as u64, added_as, event];
+        batch.call(ACTION, SYS_epoll_ctl, &arguments);
         if is_reused {
             renumber(batch, spare, added_as);
         } else if is_moved {

@@ -76,10 +76,8 @@ mod tests {
             let event = File::from(create(count, mode).unwrap());
             assert_eq!(is_semaphore(&event, count).unwrap(), mode);
             let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", event.as_raw_fd()));
-            assert_eq!(
-                procfs::field(&info.unwrap(), "eventfd-count", 16),
-                Some(count)
-            );
+            let shown = procfs::field(&info.unwrap(), "eventfd-count", 16);
+            assert_eq!(shown, Some(count));
         }
     }
 }

@@ -49,9 +49,8 @@ impl Kind for Fifo {
         // After a restore, the loss of that process would look like the end of the data.
         if has_outside_peer(file, &end, process).context(CAPTURE)? {
             let path = file.path.display();
-            return unsupported(format!(
-                "shares the FIFO {path} with a process outside the job"
-            ));
+            let text = format!("shares the FIFO {path} with a process outside the job");
+            return unsupported(text);
         }
         let (root, mode) = (process.files.root(), file.metadata.mode());
         let node = match is_unlinked(&file.path) {
@@ -78,12 +77,10 @@ impl Kind for Fifo {
                 .context(RESTORE)?,
             Node::Named { file, mode } => {
                 // The FIFO exists unless it was on the disk of another host.
-                let _ =
-                    rustix::fs::mkfifoat(CWD, context.root.resolve(&file.location), (*mode).into());
-                file.open(
-                    context.root,
-                    libc::O_RDWR | libc::O_NONBLOCK | libc::O_NOFOLLOW,
-                )?
+                let path = context.root.resolve(&file.location);
+                let _ = rustix::fs::mkfifoat(CWD, path, (*mode).into());
+                let flags = libc::O_RDWR | libc::O_NONBLOCK | libc::O_NOFOLLOW;
+                file.open(context.root, flags)?
             }
         };
         // A process outside the job may have retained data from before the failure.
@@ -112,10 +109,8 @@ fn has_outside_peer(file: &OpenFile, end: &File, process: &Target<'_>) -> io::Re
         _ if readiness(end).intersects(PollFlags::HUP | PollFlags::ERR) => return Ok(false),
         libc::O_RDONLY => {
             let ((_reader, sink), flags) = (io::pipe()?, rustix::pipe::SpliceFlags::NONBLOCK);
-            (
-                rustix::pipe::tee(end, sink, 1, flags) != Ok(0),
-                libc::S_IWUSR,
-            )
+            let has_writer = rustix::pipe::tee(end, sink, 1, flags) != Ok(0);
+            (has_writer, libc::S_IWUSR)
         }
         mode => (mode == libc::O_WRONLY, libc::S_IRUSR),
     };

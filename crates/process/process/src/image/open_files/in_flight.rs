@@ -50,10 +50,8 @@ impl Collector {
             || it.flags & libc::O_ASYNC != 0
             || file.info.contains("\nlock:")
         {
-            return unsupported(format!(
-                "is passing {} through a socket",
-                file.path.display()
-            ));
+            let path = file.path.display();
+            return unsupported(format!("is passing {path} through a socket"));
         }
         self.in_flight.push(peeked);
         Ok(index)

@@ -13,13 +13,14 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 
 use super::deleted::Deleted;
-use super::{CAPTURE, Creation, Kind, OpenFile};
+use super::{CAPTURE, Creation, Kind, OpenFile, take};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::files::{NamedFile, is_unlinked};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::descriptors::set_next_watch;
-use crate::tracer::{Target, Tracee};
+use crate::tracer::Target;
+use crate::tracer::translation::restored;
 
 const ACTION: &str = "restore an inotify instance within the limits in fs.inotify";
 
@@ -72,11 +73,7 @@ impl Inotify {
         for Watch { id, mask, file } in &self.0 {
             let file = match file {
                 Watched::Named(it) => it.open(root, libc::O_PATH).ok(),
-                Watched::Open(pid, number) => {
-                    Tracee::main(crate::tracer::translation::restored(*pid))
-                        .descriptor(*number)
-                        .ok()
-                }
+                Watched::Open(pid, number) => take((restored(*pid), *number)).ok(),
                 Watched::Deleted => None,
             };
             // Closing a substitute reports the deletion of a file that is gone.
@@ -98,38 +95,27 @@ impl Watch {
         let fields = line.replace(' ', "\n");
         let [id, inode, device, mask] =
             ["wd", "ino", "sdev", "mask"].map(|it| procfs::field(&fields, it, 16));
-        let (inode, device) = (
-            inode?,
-            libc::makedev(device? as u32 >> 20, device? as u32 & 0xf_ffff),
-        );
+        let (inode, device) = (inode?, device? as u32);
+        let device = libc::makedev(device >> 20, device & 0xf_ffff);
         // On Btrfs and overlayfs, `stat` reports another device than `fdinfo`.
         let devices = process.file_calls.watched.get(&inode)?;
         let only = devices.first_key_value().filter(|_| devices.len() == 1);
         let (device, path) = devices.get_key_value(&device).or(only)?;
 
+        let (files, root) = (&*process.files, process.files.root());
         let is_watched = |it: &Metadata| (it.dev(), it.ino()) == (*device, inode);
         let at = |path: PathBuf| match fs::symlink_metadata(&path).is_ok_and(|it| is_watched(&it)) {
             false => None,
             true if is_unlinked(&path) => Some(Watched::Deleted),
-            true => Some(Watched::Named(NamedFile::new(
-                process.files.root().locate(&path),
-            ))),
+            true => Some(Watched::Named(NamedFile::new(root.locate(&path)))),
         };
         let open = || OpenFile::of_job(process).find(|it| is_watched(&it.metadata));
+        let siblings = || fs::read_dir(path.parent()?).ok();
         let file = at(path.clone())
             .or_else(|| open().map(|it| Watched::Open(it.pid, it.number)))
-            .or_else(|| {
-                fs::read_dir(path.parent()?)
-                    .ok()?
-                    .find_map(|it| at(it.ok()?.path()))
-            })
+            .or_else(|| siblings()?.find_map(|it| at(it.ok()?.path())))
             // If the directory has been deleted as well, the backup is inside another backup.
-            .or_else(|| {
-                process
-                    .files
-                    .has_backup(*device, inode)
-                    .then_some(Watched::Deleted)
-            })?;
+            .or_else(|| files.has_backup(*device, inode).then_some(Watched::Deleted))?;
         Some(Self {
             id: id?,
             mask: mask? as u32,

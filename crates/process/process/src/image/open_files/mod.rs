@@ -80,7 +80,7 @@ trait Kind: Sized {
 }
 
 fn reopen(file: &File, flags: OFlags) -> io::Result<File> {
-    Ok(rustix::fs::open(procfs::path_of(file), flags | OFlags::CLOEXEC, 0.into())?.into())
+    sys::open(procfs::path_of(file), flags)
 }
 
 /// What [`Kind::create`] may need.

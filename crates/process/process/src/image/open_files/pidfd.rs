@@ -34,13 +34,7 @@ pub(super) enum Pidfd {
 
 impl Kind for Pidfd {
     fn is_inode(&self) -> bool {
-        matches!(
-            self,
-            Self::Reaped {
-                has_inode: true,
-                ..
-            }
-        )
+        matches!(*self, Self::Reaped { has_inode, .. } if has_inode)
     }
 
     fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {

@@ -42,9 +42,8 @@ impl Kind for Pipe {
         let writer = File::from(OwnedFd::from(writer));
         self.fill(&writer)?;
         let original = OwnedFd::from(reader.try_clone().context(RESTORE)?).into();
-        context
-            .originals
-            .set(vec![(libc::O_RDONLY, original), (libc::O_WRONLY, writer)]);
+        let originals = vec![(libc::O_RDONLY, original), (libc::O_WRONLY, writer)];
+        context.originals.set(originals);
         Ok(reader.into())
     }
 }

@@ -66,9 +66,8 @@ impl Proc {
         } else if path.exists() {
             open(&path, flags).ok().map(|_| Self::Existing(path))
         } else {
-            Some(Self::Reaped {
-                is_directory: metadata.is_dir(),
-            })
+            let is_directory = metadata.is_dir();
+            Some(Self::Reaped { is_directory })
         }
     }
 

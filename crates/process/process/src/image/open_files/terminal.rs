@@ -38,11 +38,9 @@ impl Kind for Terminal {
     }
 
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        let side = file.duplicate().context(CAPTURE)?;
         // The request returns the slave's device for both sides.
-        match TIOCGDEV
-            .get(file.duplicate().context(CAPTURE)?)
-            .map(u64::from)
-        {
+        match TIOCGDEV.get(side).map(u64::from) {
             Ok(it) if file.metadata.rdev() == DEV_PTMX => {
                 Ok(Self::Master(minor(it), (file.pid, file.number)))
             }

@@ -47,10 +47,8 @@ impl Kind for Timerfd {
         // This call counts the expirations of a periodic timer, which `fdinfo` does not.
         let timer = file.duplicate().context(CAPTURE)?;
         let setting = timerfd_gettime(&timer).context(CAPTURE)?;
-        let info = procfs::read_text(
-            std::process::id() as _,
-            &format!("fdinfo/{}", timer.as_raw_fd()),
-        )?;
+        let name = format!("fdinfo/{}", timer.as_raw_fd());
+        let info = procfs::read_text(std::process::id() as _, &name)?;
         let mut ticks = procfs::field(&info, "ticks", 10).unwrap_or(0);
         let [mut remaining, interval] = [setting.it_value, setting.it_interval].map(duration);
         if remaining.is_zero() && ticks > 0 {
@@ -71,30 +69,19 @@ impl Kind for Timerfd {
     }
 
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
-        let (clock, flags) = (
-            CLOCKS[self.clock],
-            TimerfdTimerFlags::from_bits_retain(self.flags),
-        );
+        let clock = CLOCKS[self.clock];
+        let flags = TimerfdTimerFlags::from_bits_retain(self.flags);
         let (missed, value) = match flags.contains(TimerfdTimerFlags::ABSTIME) {
             true if !self.remaining.is_zero() => self.next_deadline(clock.0),
             _ => (0, self.remaining),
         };
-        let convert = |it| {
-            Timespec::try_from(it)
-                .map_err(io::Error::other)
-                .context(RESTORE)
+        let convert = |it| Timespec::try_from(it).map_err(io::Error::other);
+        let setting = Itimerspec {
+            it_value: convert(value).context(RESTORE)?,
+            it_interval: convert(self.interval).context(RESTORE)?,
         };
-        let (it_value, it_interval) = (convert(value)?, convert(self.interval)?);
         let timer = timerfd_create(clock.1, TimerfdFlags::CLOEXEC).context(RESTORE)?;
-        timerfd_settime(
-            &timer,
-            flags,
-            &Itimerspec {
-                it_interval,
-                it_value,
-            },
-        )
-        .context(RESTORE)?;
+        timerfd_settime(&timer, flags, &setting).context(RESTORE)?;
         if let ticks @ 1.. = self.ticks + missed {
             TFD_IOC_SET_TICKS.call(&timer, ticks).context(RESTORE)?;
         }
@@ -106,10 +93,8 @@ impl Timerfd {
     /// Returns the number of expirations since the checkpoint, and the next one, if any, on the
     /// companion's `clock`. The kernel cannot count them, because they may precede the boot.
     fn next_deadline(&self, clock: ClockId) -> (u64, Duration) {
-        let (elapsed, period) = (
-            self.captured_at.elapsed().unwrap_or_default(),
-            self.interval.as_nanos(),
-        );
+        let elapsed = self.captured_at.elapsed().unwrap_or_default();
+        let period = self.interval.as_nanos();
         let now = duration(clock_gettime(clock));
         match elapsed.checked_sub(self.remaining).map(|it| it.as_nanos()) {
             None => (0, now + self.remaining - elapsed),

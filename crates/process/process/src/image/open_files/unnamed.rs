@@ -76,9 +76,8 @@ impl Kind for Unnamed {
         // The file was allocated earlier, because mappings need it.
         let (_, file) = &context.unnamed[context.unnamed.partition_point(|it| it.0 < self.index)];
         if let Origin::Memfd { .. } = self.origin {
-            context
-                .originals
-                .set(vec![(libc::O_RDWR, file.try_clone().context(RESTORE)?)]);
+            let original = file.try_clone().context(RESTORE)?;
+            context.originals.set(vec![(libc::O_RDWR, original)]);
         }
         Ok(file.try_clone().context(RESTORE)?.into())
     }
@@ -113,16 +112,12 @@ impl Unnamed {
         let in_memory = |name: &OsStr| {
             // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
             let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-            memfd_create(name, flags | MemfdFlags::EXEC)
-                .or_else(|_| memfd_create(name, flags))
-                .map(File::from)
+            let file = memfd_create(name, flags | MemfdFlags::EXEC);
+            file.or_else(|_| memfd_create(name, flags)).map(File::from)
         };
         let mut options = File::options();
-        options
-            .read(true)
-            .write(true)
-            .custom_flags(libc::O_TMPFILE)
-            .mode(0o600);
+        options.read(true).write(true);
+        options.custom_flags(libc::O_TMPFILE).mode(0o600);
         let file = match &self.origin {
             Origin::Memfd { name, .. } => in_memory(name)?,
             Origin::Directory(it) => options
@@ -135,16 +130,12 @@ impl Unnamed {
 
     /// Sets the times, the mode and the seals, once `file` has been mapped, filled and opened.
     pub(crate) fn protect(&self, file: &File) -> io::Result<()> {
-        let [last_access, last_modification] = self
-            .times
-            .map(|[tv_sec, tv_nsec]| Timespec { tv_sec, tv_nsec });
-        rustix::fs::futimens(
-            file,
-            &Timestamps {
-                last_access,
-                last_modification,
-            },
-        )?;
+        let time = |[tv_sec, tv_nsec]: [i64; 2]| Timespec { tv_sec, tv_nsec };
+        let times = Timestamps {
+            last_access: time(self.times[0]),
+            last_modification: time(self.times[1]),
+        };
+        rustix::fs::futimens(file, &times)?;
         file.set_permissions(PermissionsExt::from_mode(self.mode))?;
         if let Origin::Memfd { seals, .. } = self.origin {
             let add = |seals| fcntl_add_seals(file, SealFlags::from_bits_retain(seals));

@@ -63,11 +63,8 @@ impl Tree {
         let own = procfs::stat(std::process::id() as Pid)?;
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
-            let parent = if stat.ppid == own.pid {
-                INIT
-            } else {
-                stat.ppid
-            };
+            let is_top = stat.ppid == own.pid;
+            let parent = if is_top { INIT } else { stat.ppid };
             let (group, session) = (stat.pgrp, stat.session);
             let state = match job.programs.by_id.get(&pid) {
                 // The companion and its own children are in its session, or in one outside.
@@ -91,24 +88,19 @@ impl Tree {
                 }
                 Some(_) => State::Running,
             };
-            let exit_signal = stat.exit_signal.unwrap_or(SIGCHLD);
-            members.insert(
-                pid,
-                Member {
-                    parent,
-                    group,
-                    session,
-                },
-            );
-            nodes.insert(
-                pid,
-                Node {
-                    parent,
-                    exit_signal,
-                    start_time: job.start_times.get(pid, stat.starttime),
-                    state,
-                },
-            );
+            let member = Member {
+                parent,
+                group,
+                session,
+            };
+            let node = Node {
+                parent,
+                exit_signal: stat.exit_signal.unwrap_or(SIGCHLD),
+                start_time: job.start_times.get(pid, stat.starttime),
+                state,
+            };
+            members.insert(pid, member);
+            nodes.insert(pid, node);
         }
         let root = job.id();
         match plan::plan(root, &members) {
@@ -192,11 +184,10 @@ impl Tree {
             Action::JoinGroup(group) => {
                 batch.call(ACTION, SYS_setpgid, &[0, restored(group) as u64])
             }
-            Action::SetSubreaper(it) => batch.call(
-                ACTION,
-                SYS_prctl,
-                &[PR_SET_CHILD_SUBREAPER as u64, it.into()],
-            ),
+            Action::SetSubreaper(it) => {
+                let arguments = [PR_SET_CHILD_SUBREAPER as u64, it.into()];
+                batch.call(ACTION, SYS_prctl, &arguments)
+            }
         };
         events.run(Tracee::main(pid), &mut batch)
     }
@@ -209,22 +200,15 @@ fn namespaces(pid: Pid) -> impl PartialEq {
 /// Makes `parent` call `waitid(2)` without blocking. Returns the status of `child`, if any.
 fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<Option<c_int>> {
     let mut batch = Batch::default();
-    let arguments = [
-        P_PID.into(),
-        child as u64,
-        0,
-        (flags | WNOHANG | __WALL) as u64,
-    ];
+    let flags = (flags | WNOHANG | __WALL) as u64;
+    let arguments = [P_PID.into(), child as u64, 0, flags];
     let info = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
     if parent as u32 != std::process::id() {
         events.run(Tracee::main(parent), &mut batch)?;
     }
-    let SignalInfo {
-        sender,
-        rest: [_user, status, ..],
-        ..
-    } = batch.get(info);
-    Ok((sender == child).then_some(status as c_int))
+    let info: SignalInfo = batch.get(info);
+    let [_user, status, ..] = info.rest;
+    Ok((info.sender == child).then_some(status as c_int))
 }
 
 /// Makes a new process a zombie with the given `status` and `name`.
@@ -251,9 +235,8 @@ fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
     // Only SIGSTOP is certain to have an effect, because the process group may be orphaned.
     let own = procfs::stat(pid)?;
     let mut ancestors = std::iter::successors(Some(own.clone()), |it| procfs::stat(it.ppid).ok());
-    let is_controlled = ancestors
-        .find(|it| it.pgrp != own.pgrp)
-        .is_some_and(|it| it.session == own.session);
+    let controller = ancestors.find(|it| it.pgrp != own.pgrp);
+    let is_controlled = controller.is_some_and(|it| it.session == own.session);
     let signal = signal.filter(|_| is_controlled).unwrap_or(SIGSTOP);
     ptrace::set_signal_mask(pid, !(1 << (signal - 1))).context(ACTION)?;
     sys::kill(pid, SIGSTOP).context(ACTION)?;

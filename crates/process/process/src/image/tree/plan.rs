@@ -72,11 +72,8 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
     let order = planner.fork_all()?;
     planner.join_groups()?;
     // Descendants exit first, so that each helper is still below its adopter.
-    for pid in order
-        .into_iter()
-        .rev()
-        .filter(|it| !members.contains_key(it))
-    {
+    let helpers = order.into_iter().filter(|it| !members.contains_key(it));
+    for pid in helpers.rev() {
         planner.remove_helper(pid)?;
     }
     Some(planner.actions)
@@ -121,10 +118,8 @@ impl Planner<'_> {
                 return Some(());
             }
         }
-        let (leader, adopter) = (
-            session.unwrap_or(self.root),
-            (parent != INIT).then_some(parent),
-        );
+        let leader = session.unwrap_or(self.root);
+        let adopter = (parent != INIT).then_some(parent);
         if !self.members.contains_key(&leader) {
             self.add(leader, adopter.unwrap_or(self.root));
         }
@@ -162,11 +157,8 @@ impl Planner<'_> {
         waiting.retain(|_, it| it.group != it.session);
         let mut founded = BTreeSet::from_iter(waiting.values().map(|it| it.group));
         (self.actions).extend(founded.iter().map(|it| (*it, Action::JoinGroup(*it))));
-        waiting.extend(
-            founded
-                .iter()
-                .filter_map(|it| Some((*it, *self.members.get(it)?))),
-        );
+        let member = |pid: &Pid| Some((*pid, *self.members.get(pid)?));
+        waiting.extend(founded.iter().filter_map(member));
         while !waiting.is_empty() {
             // The founder of a group may leave only after a member has joined.
             let can_move =
@@ -180,9 +172,7 @@ impl Planner<'_> {
     }
 
     fn remove_helper(&mut self, pid: Pid) -> Option<()> {
-        let Origin {
-            creator, adopter, ..
-        } = self.origins[&pid];
+        let (creator, adopter) = (self.origins[&pid].creator, self.origins[&pid].adopter);
         let mut ancestors =
             std::iter::successors(Some(pid), |it| Some(self.origins.get(it)?.creator));
         ancestors.find(|it| *it == adopter.unwrap_or(INIT))?;
@@ -206,19 +196,12 @@ mod tests {
 
     impl Kernel {
         fn new() -> Self {
-            let (parent, group, session) = (INIT, ROOT, ROOT);
-            Self(
-                [(
-                    ROOT,
-                    Member {
-                        parent,
-                        group,
-                        session,
-                    },
-                )]
-                .into(),
-                BTreeSet::new(),
-            )
+            let root = Member {
+                parent: INIT,
+                group: ROOT,
+                session: ROOT,
+            };
+            Self([(ROOT, root)].into(), BTreeSet::new())
         }
 
         /// Returns `None` if the action is not permitted.

@@ -55,9 +55,10 @@ pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop 
         // `execve` ends the main thread without a report.
         Stop::Exited(_) | Stop::Killed(_) | Stop::Executed => Some((stop, None)),
         // After an error, the thread's next event is its death.
-        _ => leave_handler(Tracee::main(tid), stop)
-            .unwrap_or(None)
-            .map(|it| (it.0, Some(it.1))),
+        _ => match leave_handler(Tracee::main(tid), stop) {
+            Ok(Some((stop, owner))) => Some((stop, Some(owner))),
+            _ => None,
+        },
     };
     if let (Some(shared), Some((_, owner))) = (shared, rewound) {
         // A thread can end in the handler only with its process, whose own event comes last.
@@ -95,11 +96,9 @@ fn leave_handler(tracee: Tracee, stop: Stop) -> io::Result<Option<(Stop, u64)>> 
     let mut is_done = offset == handler::BUFFERED;
     if offset > handler::DONE || (offset == handler::DONE && stop != Stop::Seccomp) {
         let [saved, length] = tracee.read::<[i64; 2]>(r.rsp - handler::RESULT)?;
-        result = if offset == handler::DONE {
-            result
-        } else {
-            saved
-        };
+        if offset > handler::DONE {
+            result = saved;
+        }
         // The repeated call stops, which lets the companion free the space of backups.
         let is_withdrawn = (GRANTS..GRANTS + GrantTable::BYTES).contains(&lock)
             && ([ENOSPC, EDQUOT].map(i64::from).contains(&-result)
@@ -118,10 +117,8 @@ fn leave_handler(tracee: Tracee, stop: Stop) -> io::Result<Option<(Stop, u64)>> 
     // The original call reports an invalid buffer as `EFAULT`.
     let is_fault =
         matches!(stop, Stop::Signal(SIGSEGV | SIGBUS)) && ptrace::signal_info(tracee.tid)?.code > 0;
-    Ok(Some((
-        if is_fault { Stop::Interrupted } else { stop },
-        owner,
-    )))
+    let stop = if is_fault { Stop::Interrupted } else { stop };
+    Ok(Some((stop, owner)))
 }
 
 /// Makes a write repeatable that was cut short after `count` bytes, under the slot at `grant`.
@@ -131,10 +128,8 @@ fn withdraw(mut tracee: Tracee, call: &Registers, grant: u64, count: i64) -> Opt
     let mut file = tracee.descriptor(call.rdi as c_int).ok()?;
     let words: [u64; slot::WORDS] = tracee.read(grant).ok()?;
     let previous = words[slot::PREVIOUS_SIZE];
-    if rustix::fs::fcntl_getfl(&file)
-        .ok()?
-        .contains(rustix::fs::OFlags::APPEND)
-    {
+    let flags = rustix::fs::fcntl_getfl(&file).ok()?;
+    if flags.contains(rustix::fs::OFlags::APPEND) {
         // Another process may have appended as well.
         let is_last = file.metadata().ok()?.len() == previous + count as u64;
         is_last.then(|| file.set_len(previous))?.ok()?;

@@ -90,9 +90,8 @@ impl OutputBuffer {
             self.deliver(host, is_alone)?;
         }
         let is_congested = host.is_congested();
-        let is_locked = self.words[LOCK]
-            .compare_exchange(0, !0, Acquire, Relaxed)
-            .is_ok();
+        let locked = self.words[LOCK].compare_exchange(0, !0, Acquire, Relaxed);
+        let is_locked = locked.is_ok();
         let delivered = self.deliver(host, is_alone);
         if is_congested || (is_due && !is_bulk) {
             self.words[LIMIT].store(0, Relaxed);

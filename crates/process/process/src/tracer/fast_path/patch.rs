@@ -98,19 +98,16 @@ pub(super) fn leave_trampoline(tracee: Tracee, mut registers: Registers) -> io::
 
 /// Turns the handler off in a process whose own seccomp filter could forbid the handler's calls.
 pub(in crate::tracer) fn disable(tracee: Tracee) -> Result<()> {
-    tracee
-        .write(HANDLER + handler::STATE, &DISABLED)
-        .context(ACTION)
+    let state = HANDLER + handler::STATE;
+    tracee.write(state, &DISABLED).context(ACTION)
 }
 
 /// Sets [`handler::PID`]. It must be zero in a new process, and while processes share their memory.
 pub(in crate::tracer) fn set_pid(tracee: Tracee, pid: i32) {
-    if tracee
-        .read(HANDLER + handler::PID)
-        .is_ok_and(|it: i32| it != pid)
-    {
+    let address = HANDLER + handler::PID;
+    if tracee.read(address).is_ok_and(|it: i32| it != pid) {
         // This fails only for a process that has been killed.
-        let _ = tracee.write(HANDLER + handler::PID, &pid);
+        let _ = tracee.write(address, &pid);
     }
 }
 
@@ -121,9 +118,7 @@ pub(in crate::tracer) fn is_disabled(tracee: Tracee) -> bool {
 
 /// Returns a free page near `site` into which neither the heap nor the stack is likely to grow.
 pub(crate) fn free_page(maps: &[Vma], site: u64) -> Option<u64> {
-    let ends = [1 << 16]
-        .into_iter()
-        .chain(maps.iter().map(|it| it.range.end));
+    let ends = std::iter::once(1 << 16).chain(maps.iter().map(|it| it.range.end));
     let gaps = ends.zip(maps).filter(|(end, next)| *end < next.range.start);
     let pages = gaps.map(|(end, next)| match next.is_named("[stack]") {
         true => end,
@@ -145,24 +140,14 @@ impl Process {
         if !CALLS.contains(&call.number) || only_opens || !call.is_64_bit() || self.home.is_some() {
             return Ok(false);
         }
-        let is_borrowed = self
-            .programs
-            .by_id
-            .values()
-            .any(|it| it.borrows_memory_since.is_some());
-        let (program, site) = (
-            self.programs.get(tracee.pid),
-            call.instruction - SYSCALL_BYTES,
-        );
+        let mut programs = self.programs.by_id.values();
+        let is_borrowed = programs.any(|it| it.borrows_memory_since.is_some());
+        let program = self.programs.get(tracee.pid);
+        let site = call.instruction - SYSCALL_BYTES;
         let (stops, learned) = (program.stops.entry(site).or_default(), &mut self.hot_sites);
         // Randomization preserves the offset within a page.
-        let key = || {
-            (
-                program.executable.path.clone(),
-                call.number,
-                site % PAGE_BYTES,
-            )
-        };
+        let offset = site % PAGE_BYTES;
+        let key = || (program.executable.path.clone(), call.number, offset);
         *stops += 1;
         if *stops == 1 && learned.contains(&key()) {
             *stops = STOPS_MIN;
@@ -178,11 +163,8 @@ impl Process {
             || !stops.is_power_of_two()
             || program.obstacle.is_some()
             || program.borrows_memory_since.is_some()
-            || self
-                .tasks
-                .check_loaded()
-                .and(self.tasks.check(tracee.pid))
-                .is_err()
+            || self.tasks.check_loaded().is_err()
+            || self.tasks.check(tracee.pid).is_err()
         {
             return Ok(false);
         }
@@ -219,9 +201,9 @@ impl Process {
         if self.tasks.iter().any(|it| it.is_paused) {
             return Ok(false);
         }
-        others
-            .iter()
-            .try_for_each(|it| self.tasks.interrupt(&mut self.programs, *it))?;
+        for tid in &others {
+            self.tasks.interrupt(&mut self.programs, *tid)?;
+        }
         let start = Instant::now();
         while !self.events.has_events_of(&others)? {
             if start.elapsed() > STOP_TIMEOUT {
@@ -241,29 +223,16 @@ impl Process {
                 output: OutputBuffer::new(&self.streams[1..]).context(ACTION)?,
             }),
         };
-        let (access, flags) = (
-            (PROT_READ | PROT_WRITE) as u64,
-            (MAP_SHARED | MAP_FIXED) as u64,
-        );
-        for (path, address, length) in [
-            (
-                procfs::path_of(&shared.grants.file),
-                GRANTS,
-                GrantTable::BYTES,
-            ),
-            (
-                procfs::path_of(&shared.output.file),
-                OUTPUT,
-                output_buffer::BYTES,
-            ),
+        let access = (PROT_READ | PROT_WRITE) as u64;
+        let flags = (MAP_SHARED | MAP_FIXED) as u64;
+        for (file, address, length) in [
+            (&shared.grants.file, GRANTS, GrantTable::BYTES),
+            (&shared.output.file, OUTPUT, output_buffer::BYTES),
         ] {
-            let path = batch.put(format!("{}\0", path.display()).as_bytes());
+            let path = batch.put(format!("{}\0", procfs::path_of(file).display()).as_bytes());
             batch.call(ACTION, SYS_open, &[path, O_RDWR as u64]);
-            batch.call(
-                ACTION,
-                SYS_mmap,
-                &[address, length, access, flags, stub::OPENED],
-            );
+            let arguments = [address, length, access, flags, stub::OPENED];
+            batch.call(ACTION, SYS_mmap, &arguments);
             batch.call(ACTION, SYS_close, &[stub::OPENED]);
         }
         Ok(())
@@ -300,10 +269,8 @@ impl Process {
 
 /// Returns an unused address for the trampoline of `site`. If necessary, `batch` maps its page.
 fn allocate_trampoline(tracee: Tracee, maps: &[Vma], site: u64, batch: &mut Batch) -> Option<u64> {
-    let code = || {
-        maps.iter()
-            .filter(|it| it.protection == PROT_READ | PROT_EXEC && !it.is_shared)
-    };
+    let is_code = |it: &&Vma| it.protection == PROT_READ | PROT_EXEC && !it.is_shared;
+    let code = || maps.iter().filter(is_code);
     code().find(|it| it.range.contains(&site))?;
     let pages = code().filter(|it| it.inode == 0).map(|it| it.range.start);
     let unused = pages

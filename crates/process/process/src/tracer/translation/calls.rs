@@ -76,11 +76,8 @@ impl Process {
             return Ok(Err(result));
         }
         // The kernel copies an argument when the call starts, so only a few buffers are needed.
-        let is_free = |it: &u64| {
-            self.tasks
-                .iter()
-                .all(|task| task.translated.is_none_or(|other| other.buffer != *it))
-        };
+        let translated = || self.tasks.iter().filter_map(|it| it.translated.as_ref());
+        let is_free = |buffer: &u64| translated().all(|it| it.buffer != *buffer);
         let buffer = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free);
         let fallback = ARGUMENTS.start
             + tracee.tid as u64 * ARGUMENT_BYTES % (ARGUMENTS.end - ARGUMENTS.start);

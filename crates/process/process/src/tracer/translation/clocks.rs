@@ -4,6 +4,7 @@
 use std::io;
 
 use libc::*;
+use zerocopy::IntoBytes as _;
 
 use super::{CLOCK_SHIFTS, Translated};
 use crate::procfs;
@@ -24,9 +25,8 @@ pub(in crate::tracer) const DEADLINE_CALLS: [c_long; 3] =
 
 /// Returns by how many nanoseconds the job's `clock` is ahead of the kernel's.
 pub(crate) fn clock_shift(clock: clockid_t) -> i64 {
-    let shifts = CLOCK_SHIFTS
-        .get()
-        .filter(|_| SHIFTED_CLOCKS.contains(&clock));
+    let is_shifted = SHIFTED_CLOCKS.contains(&clock);
+    let shifts = CLOCK_SHIFTS.get().filter(|_| is_shifted);
     shifts.map_or(0, |it| it[usize::from(clock >= CLOCK_BOOTTIME)])
 }
 
@@ -52,19 +52,15 @@ pub(super) fn before(call: &mut Translated) -> io::Result<()> {
         }
         _ if flags & TIMER_ABSTIME == 0 => return Ok(()),
         SYS_clock_nanosleep => (Some(first as u64), 2, 1),
-        SYS_timerfd_settime => (
-            procfs::field(&read(&format!("fdinfo/{first}")), "clockid", 10),
-            2,
-            2,
-        ),
+        SYS_timerfd_settime => {
+            let info = read(&format!("fdinfo/{first}"));
+            (procfs::field(&info, "clockid", 10), 2, 2)
+        }
         SYS_timer_settime => {
             let timers = format!("\n{}", read("timers"));
             let timer = timers.split_once(&format!("\nID: {first}\n"));
-            (
-                timer.and_then(|it| procfs::field(it.1, "ClockID", 10)),
-                2,
-                2,
-            )
+            let clock = timer.and_then(|it| procfs::field(it.1, "ClockID", 10));
+            (clock, 2, 2)
         }
         _ => return Ok(()),
     };
@@ -73,10 +69,7 @@ pub(super) fn before(call: &mut Translated) -> io::Result<()> {
         return Ok(());
     }
     let mut times = [Time::default(); 2];
-    tracee.read_bytes(
-        arguments[index],
-        zerocopy::IntoBytes::as_mut_bytes(&mut times[..count]),
-    )?;
+    tracee.read_bytes(arguments[index], times[..count].as_mut_bytes())?;
     let deadline = &mut times[count - 1];
     // The kernel rejects an invalid time, and zero disarms a timer.
     if deadline.seconds >= 0
@@ -91,15 +84,10 @@ pub(super) fn before(call: &mut Translated) -> io::Result<()> {
 /// Converts the time that `call` has read.
 pub(super) fn after(call: &Translated, result: i64) -> io::Result<()> {
     let [clock, address, mark, ..] = call.original.arguments;
-    match clock_shift(clock as clockid_t) {
-        shift
-            if (call.original.number, result) == (SYS_clock_gettime, 0)
-                && shift != 0
-                && mark != SHIFTED.into() =>
-        {
-            call.tracee
-                .write(address, &shifted(call.tracee.read(address)?, shift))
-        }
-        _ => Ok(()),
+    let (tracee, shift) = (call.tracee, clock_shift(clock as clockid_t));
+    let has_read = (call.original.number, result) == (SYS_clock_gettime, 0);
+    if has_read && shift != 0 && mark != SHIFTED.into() {
+        tracee.write(address, &shifted(tracee.read(address)?, shift))?;
     }
+    Ok(())
 }

@@ -119,9 +119,8 @@ fn output(call: &Syscall) -> Option<u64> {
 
 /// Returns the address of the `siginfo_t` that `call` fills in.
 fn signal_output(call: &Syscall) -> Option<u64> {
-    let index = [SYS_rt_sigtimedwait, SYS_waitid]
-        .iter()
-        .position(|it| *it == call.number)?;
+    let calls = [SYS_rt_sigtimedwait, SYS_waitid];
+    let index = calls.iter().position(|it| *it == call.number)?;
     Some(call.arguments[1 + index]).filter(|it| *it != 0)
 }
 
@@ -199,10 +198,8 @@ pub(crate) fn has_sender(info: &SignalInfo) -> bool {
 /// Converts the sender of the signal that thread `tid` is about to receive.
 pub(in crate::tracer) fn correct_sender(tid: Pid, info: SignalInfo) -> Result<()> {
     let sender = visible(info.sender);
-    match sender != info.sender && has_sender(&info) {
-        true => {
-            ptrace::set_signal_info(tid, SignalInfo { sender, ..info }).context("change a signal")
-        }
-        false => Ok(()),
+    if sender != info.sender && has_sender(&info) {
+        ptrace::set_signal_info(tid, SignalInfo { sender, ..info }).context("change a signal")?;
     }
+    Ok(())
 }

@@ -27,11 +27,8 @@ pub(crate) fn map_proc_path(
     let (mut parent, mut mapped) = (directory.to_owned(), PathBuf::new());
     for name in path {
         let has_ids = parent == *"/proc" || parent.starts_with("/proc") && parent.ends_with("task");
-        match name
-            .to_str()
-            .and_then(|it| it.parse().ok())
-            .filter(|_| has_ids)
-        {
+        let id = name.to_str().and_then(|it| it.parse().ok());
+        match id.filter(|_| has_ids) {
             Some(id) => mapped.push(convert(id).to_string()),
             None => mapped.push(name),
         }
@@ -98,10 +95,8 @@ mod tests {
             ("/proc/5/fd", "5", "5"),
             ("/proc", "/tmp/task/5", "/tmp/task/5"),
         ] {
-            assert_eq!(
-                map_proc_path(directory.as_ref(), path.as_ref(), |it| 10 * it),
-                *expected
-            );
+            let mapped = map_proc_path(directory.as_ref(), path.as_ref(), |it| 10 * it);
+            assert_eq!(mapped, *expected);
         }
     }
 }

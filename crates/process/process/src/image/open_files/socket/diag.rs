@@ -77,18 +77,17 @@ pub(super) fn inet(protocol: c_int, port: u16) -> Result<Vec<InetStatus>> {
         request[..3].copy_from_slice(&[(family | protocol << 8) as u32, !0, port.to_be().into()]);
         let replies = query(NLM_F_DUMP, &request);
         let replies = replies.or_else(|error| unavailable("tcp_diag or udp_diag", &error))?;
-        all.extend(replies.iter().map(|it| {
-            InetStatus {
+        for it in replies {
+            let values = attributes(&it[72..]);
+            all.push(InetStatus {
                 state: it[1],
-                shutdown: attributes(&it[72..])
-                    .get(&INET_DIAG_SHUTDOWN)
-                    .map_or(0, |it| it[0]),
+                shutdown: values.get(&INET_DIAG_SHUTDOWN).map_or(0, |it| it[0]),
                 name: parse_inet(family, &it[8..], &it[4..]),
                 peer_name: parse_inet(family, &it[24..], &it[6..]),
-                unread: word(it, 14).saturating_sub((it[1] == state::CLOSE_WAIT).into()),
-                inode: word(it, 17),
-            }
-        }));
+                unread: word(&it, 14).saturating_sub((it[1] == state::CLOSE_WAIT).into()),
+                inode: word(&it, 17),
+            });
+        }
     }
     all.retain(|it| it.name.port() == port);
     Ok(all)
@@ -110,12 +109,8 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
         protocol: NETLINK_SOCK_DIAG,
     };
     let (mut socket, length) = (File::from(class.open()?), HEADER + size_of_val(request));
-    let header = [
-        length as c_int,
-        SOCK_DIAG_BY_FAMILY | (NLM_F_REQUEST | flags) << 16,
-        0,
-        0,
-    ];
+    let kind_and_flags = SOCK_DIAG_BY_FAMILY | (NLM_F_REQUEST | flags) << 16;
+    let header = [length as c_int, kind_and_flags, 0, 0];
     socket.write_all(&[header.as_bytes(), request.as_bytes()].concat())?;
     let (mut buffer, mut replies) = (vec![0; 32 << 10], Vec::new());
     while flags == NLM_F_DUMP || replies.is_empty() {

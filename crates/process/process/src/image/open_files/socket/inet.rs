@@ -32,17 +32,13 @@ impl Class {
     /// Creates a socket at `address`. For TCP, the port remains available to the job's other
     /// sockets.
     pub(super) fn open_at(self, address: SocketAddr) -> io::Result<OwnedFd> {
-        let family = if address.is_ipv6() {
-            AF_INET6
-        } else {
-            self.family
+        let family = match address {
+            SocketAddr::V6(_) => AF_INET6,
+            SocketAddr::V4(_) => self.family,
         };
         let socket = Self { family, ..self }.open()?;
-        options::set(
-            &socket,
-            (SOL_SOCKET, SO_REUSEADDR),
-            (self.kind == SOCK_STREAM).into(),
-        )?;
+        let is_tcp = self.kind == SOCK_STREAM;
+        options::set(&socket, (SOL_SOCKET, SO_REUSEADDR), is_tcp.into())?;
         let _ = options::set(&socket, (SOL_IPV6, IPV6_V6ONLY), 0);
         net::bind(&socket, &self.address(address))?;
         Ok(socket)
@@ -61,19 +57,13 @@ impl Restorer<'_> {
                  addresses"
             ));
         }
-        let options = Override::new(
-            &socket,
-            &[
-                ((SOL_IP, IP_FREEBIND), 1),
-                ((SOL_IP, IP_BIND_ADDRESS_NO_PORT), 1),
-            ],
-        );
+        let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|it| ((SOL_IP, it), 1));
+        let options = Override::new(&socket, &enabled);
         let start = Instant::now();
         while let Err(error) = net::bind(&socket, &it.class.address(name)) {
-            let timeout = if end_time_wait(it.class, name.port()) {
-                LINGER_TIMEOUT
-            } else {
-                EXIT_TIMEOUT
+            let timeout = match end_time_wait(it.class, name.port()) {
+                true => LINGER_TIMEOUT,
+                false => EXIT_TIMEOUT,
             };
             if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
                 return Err(error.into());

@@ -67,9 +67,8 @@ impl Kind for Socket {
     }
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
-        context.sockets.handles[&self.0]
-            .try_clone()
-            .context(RESTORE)
+        let socket = &context.sockets.handles[&self.0];
+        socket.try_clone().context(RESTORE)
     }
 }
 
@@ -114,12 +113,7 @@ impl Class {
         let family = AddressFamily::from_raw(self.family as u16);
         let kind = SocketType::from_raw(self.kind as u32);
         let protocol = std::num::NonZero::new(self.protocol as u32).map(net::Protocol::from_raw);
-        Ok(net::socket_with(
-            family,
-            kind,
-            SocketFlags::CLOEXEC,
-            protocol,
-        )?)
+        net::socket_with(family, kind, SocketFlags::CLOEXEC, protocol).map_err(Into::into)
     }
 }
 
@@ -225,9 +219,8 @@ impl Sockets {
         while let Some((inode, holder)) = collector.sockets.pop() {
             // A restore may also hold a stand-in and a file for each socket.
             if 3 * (handles.len() + collector.in_flight.len()) as u64 > limit {
-                return unsupported(
-                    "has too many sockets for the limit on open files (ulimit -Hn)",
-                );
+                let text = "has too many sockets for the limit on open files (ulimit -Hn)";
+                return unsupported(text);
             }
             let socket = super::take(holder).context(CAPTURE)?.into();
             let mut endpoint = Endpoint::new(&socket)?;
@@ -243,10 +236,8 @@ impl Sockets {
         all.capture_udp(&handles)?;
         all.capture_netlink(&handles)?;
         all.capture_tcp(&handles)?;
-        let outside = all
-            .endpoints
-            .values()
-            .filter(|it| it.state == State::Outside);
+        let endpoints = all.endpoints.values();
+        let outside = endpoints.filter(|it| it.state == State::Outside);
         all.warnings.extend(outside.map(outside_warning));
         Ok(all)
     }
@@ -274,10 +265,9 @@ impl Sockets {
 }
 
 fn outside_warning(it: &Endpoint) -> String {
-    let fate = if it.class.kind == SOCK_DGRAM {
-        "interrupted"
-    } else {
-        "reset"
+    let fate = match it.class.kind {
+        SOCK_DGRAM => "interrupted",
+        _ => "reset",
     };
     format!(
         "the program's connection to {} was {fate}, because the peer is not part of the job; \
@@ -287,17 +277,14 @@ fn outside_warning(it: &Endpoint) -> String {
 }
 
 fn unaccepted_warning(listener: &Endpoint) -> String {
-    format!(
-        "unaccepted connections from outside the job to {} were lost",
-        listener.name
-    )
+    let name = &listener.name;
+    format!("unaccepted connections from outside the job to {name} were lost")
 }
 
 /// Refuses a checkpoint because only `accept` gives access to the data, and cannot be undone.
 fn refuse_unaccepted<T>(listener: &Address) -> Result<T> {
-    unsupported(format!(
-        "has not yet accepted a connection to {listener} that may hold data"
-    ))
+    let text = format!("has not yet accepted a connection to {listener} that may hold data");
+    unsupported(text)
 }
 
 /// Holds the sockets of a job during a restore.
@@ -375,9 +362,6 @@ fn unread(socket: &OwnedFd) -> usize {
 
 /// Returns the 32-bit word `index` of a kernel structure, or 0 if the structure is shorter.
 fn word(bytes: &[u8], index: usize) -> u32 {
-    bytes
-        .as_chunks()
-        .0
-        .get(index)
-        .map_or(0, |it| u32::from_ne_bytes(*it))
+    let word = bytes.as_chunks().0.get(index);
+    word.map_or(0, |it| u32::from_ne_bytes(*it))
 }

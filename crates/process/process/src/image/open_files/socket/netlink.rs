@@ -32,14 +32,8 @@ impl Restorer<'_> {
     pub(super) fn restore_netlink(&mut self) -> io::Result<()> {
         for (inode, it) in self.saved.of(Transport::Netlink) {
             let socket = it.class.open()?;
-            if let Address::Netlink {
-                port: port @ 1..,
-                groups,
-            }
-            | Address::Netlink {
-                port,
-                groups: groups @ 1..,
-            } = it.name
+            if let Address::Netlink { port, groups } = it.name
+                && (port != 0 || groups != 0)
             {
                 let bind = |port| net::bind(&socket, &SocketAddrNetlink::new(port, groups));
                 bind(port).or_else(|_| bind(0))?;

@@ -68,10 +68,8 @@ impl Options {
         let Ok(filter) = option(socket, (SOL_SOCKET, SO_GET_FILTER), BPF_MAXINSNS as u32) else {
             return unsupported("has a socket with an eBPF filter");
         };
-        let (new, locks) = (
-            class.open().context(CAPTURE)?,
-            get(socket, BUFFER_LOCK).unwrap_or(0),
-        );
+        let new = class.open().context(CAPTURE)?;
+        let locks = get(socket, BUFFER_LOCK).unwrap_or(0);
         let is_chosen = |id, value: &Vec<u8>| match id {
             SEND_BUFFER if is_tcp(class) => locks & 1 != 0,
             RECEIVE_BUFFER if is_tcp(class) => locks & 2 != 0,
@@ -83,14 +81,10 @@ impl Options {
             }
             _ => read(&new, id).as_ref() != Some(value),
         };
-        let all = after_bind()
-            .chain(BEFORE_BIND)
-            .filter_map(|id| Some((id, read(socket, id)?)));
+        let ids = after_bind().chain(BEFORE_BIND);
+        let all = ids.filter_map(|id| Some((id, read(socket, id)?)));
         let changed = all.filter(|(id, value)| is_chosen(*id, value)).collect();
-        Ok(Self {
-            changed,
-            filter: filter.as_slice().into(),
-        })
+        Ok(Self { changed, filter })
     }
 
     pub(super) fn restore_before_bind(&self, socket: &OwnedFd) -> io::Result<()> {
@@ -102,11 +96,9 @@ impl Options {
     /// value that this host rejects.
     pub(super) fn restore(&self, socket: &OwnedFd, class: Class) -> io::Result<Vec<String>> {
         if !self.filter.is_empty() {
+            let length = self.filter.len() / size_of::<sock_filter>();
             // This is a `sock_fprog`.
-            let program = [
-                self.filter.len() / size_of::<sock_filter>(),
-                self.filter.as_ptr() as usize,
-            ];
+            let program = [length, self.filter.as_ptr() as usize];
             set_option(socket, (SOL_SOCKET, SO_ATTACH_FILTER), program.as_bytes())?;
         }
         let mut warnings = Vec::new();
@@ -119,9 +111,8 @@ impl Options {
                 (None, _) => continue,
             };
             if let Err(error) = write(socket, id, value) {
-                warnings.push(format!(
-                    "cannot restore socket option {name} at level {level}: {error}"
-                ));
+                let text = format!("cannot restore socket option {name} at level {level}: {error}");
+                warnings.push(text);
             }
         }
         Ok(warnings)
@@ -133,9 +124,8 @@ fn is_tcp(class: Class) -> bool {
 }
 
 fn after_bind() -> impl Iterator<Item = OptionId> {
-    AFTER_BIND
-        .iter()
-        .flat_map(|(level, names)| names.iter().map(|it| (*level, *it)))
+    let levels = AFTER_BIND.iter();
+    levels.flat_map(|(level, names)| names.iter().map(|it| (*level, *it)))
 }
 
 fn read(socket: &OwnedFd, id: OptionId) -> Option<Vec<u8>> {

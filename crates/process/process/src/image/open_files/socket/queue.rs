@@ -36,14 +36,12 @@ pub(super) fn capture(
     // Only the owner of a PID namespace can send a message in the name of another process.
     let loses_credentials = !is_isolated()
         && options::get(socket, (SOL_SOCKET, SO_PASSCRED)).is_ok_and(|it: c_int| it != 0);
-    let _options = Override::new(
-        socket,
-        &[
-            (PEEK_OFFSET, -1),
-            ((SOL_SOCKET, SO_PASSCRED), 1),
-            ((SOL_SOCKET, SO_PASSPIDFD), 0),
-        ],
-    );
+    let options = [
+        (PEEK_OFFSET, -1),
+        ((SOL_SOCKET, SO_PASSCRED), 1),
+        ((SOL_SOCKET, SO_PASSPIDFD), 0),
+    ];
+    let _options = Override::new(socket, &options);
     let parts = match class.kind {
         SOCK_STREAM => peek_stream(socket),
         // Peeking would consume a pending error.
@@ -67,19 +65,15 @@ pub(super) fn capture(
 
     let describe = |(data, it): (Vec<u8>, Peeked)| {
         if it.sender_pid.is_some_and(|it| it != 0) && loses_credentials {
-            return unsupported(format!(
-                "has a queued message with credentials{NAMESPACE_REMEDY}"
-            ));
+            let text = format!("has a queued message with credentials{NAMESPACE_REMEDY}");
+            return unsupported(text);
         }
-        let files = it
-            .files
-            .into_iter()
-            .map(|it| collector.add_in_flight(it, job));
+        let add = |file| collector.add_in_flight(file, job);
         Ok(Message {
             data: data.into(),
             sender: Address::parse(&it.sender),
             sender_pid: it.sender_pid.unwrap_or(0),
-            files: files.collect::<Result<_>>()?,
+            files: it.files.into_iter().map(add).collect::<Result<_>>()?,
         })
     };
     parts.into_iter().map(describe).collect()

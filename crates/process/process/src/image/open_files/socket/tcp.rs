@@ -39,10 +39,7 @@ impl Info {
     }
 
     fn has_sent_fin(&self) -> bool {
-        matches!(
-            self.state,
-            FIN_WAIT1 | FIN_WAIT2 | CLOSING | LAST_ACK | CLOSE
-        )
+        [FIN_WAIT1, FIN_WAIT2, CLOSING, LAST_ACK, CLOSE].contains(&self.state)
     }
 }
 
@@ -55,16 +52,11 @@ impl Sockets {
             }
         }
         for (names, inode) in &connections {
-            states.extend(
-                connections
-                    .get(&(names.1, names.0))
-                    .map(|it| (*inode, State::Connected(*it))),
-            );
+            let peer = connections.get(&(names.1, names.0));
+            states.extend(peer.map(|it| (*inode, State::Connected(*it))));
         }
-        let others: Vec<_> = self
-            .of(Transport::Tcp)
-            .filter(|it| !states.contains_key(&it.0))
-            .collect();
+        let all = self.of(Transport::Tcp);
+        let others = Vec::from_iter(all.filter(|it| !states.contains_key(&it.0)));
         let mut warnings = Vec::new();
         for (inode, it) in others {
             let (socket, info) = (&handles[&inode], Info::of(&handles[&inode])?);
@@ -74,11 +66,8 @@ impl Sockets {
             states.insert(inode, self.classify_tcp(it, socket, &info)?);
         }
         self.warnings.extend(warnings);
-        for (inode, it) in self
-            .endpoints
-            .iter_mut()
-            .filter(|it| states.contains_key(it.0))
-        {
+        let endpoints = self.endpoints.iter_mut();
+        for (inode, it) in endpoints.filter(|it| states.contains_key(it.0)) {
             it.state = states[inode];
             capture_stream(it, &handles[inode], handles)?;
         }
@@ -87,13 +76,9 @@ impl Sockets {
 
     /// Returns the state of a socket whose peer, if any, the job has no descriptor for.
     fn classify_tcp(&self, it: &Endpoint, socket: &OwnedFd, info: &Info) -> Result<State> {
-        let (name, peer_name) = (it.name.inet(), it.peer_name.inet());
+        let (name, peer_name, backlog) = (it.name.inet(), it.peer_name.inet(), info.backlog);
         match info.state {
-            LISTEN => {
-                return Ok(State::Listening {
-                    backlog: info.backlog,
-                });
-            }
+            LISTEN => return Ok(State::Listening { backlog }),
             CLOSE if is_ready(socket, PollFlags::ERR) => return Ok(State::Reset),
             CLOSE if is_ready(socket, PollFlags::RDHUP) => return Ok(State::Closed),
             CLOSE => return Ok(State::Unconnected),
@@ -130,15 +115,11 @@ impl Sockets {
     fn has_outside_clients(&self, listener: &Endpoint) -> Result<bool> {
         let mut queue = diag::inet(IPPROTO_TCP, listener.name.inet().port())?;
         queue.retain(|it| is_unaccepted(it) && serves(&listener.name, it.name));
-        queue.retain(|it| {
-            self.of(Transport::Tcp)
-                .all(|own| own.1.name.inet() != it.peer_name)
-        });
+        let own = || self.of(Transport::Tcp).map(|it| it.1.name.inet());
+        queue.retain(|it| own().all(|name| name != it.peer_name));
         // A closed client on this host may have been part of the job.
-        match queue
-            .iter()
-            .any(|it| it.state == CLOSE_WAIT && it.unread > 0 && is_local(it.peer_name.ip()))
-        {
+        let mut closed = queue.iter().filter(|it| it.state == CLOSE_WAIT);
+        match closed.any(|it| it.unread > 0 && is_local(it.peer_name.ip())) {
             true => refuse_unaccepted(&listener.name),
             false => Ok(!queue.is_empty()),
         }
@@ -208,10 +189,8 @@ impl Restorer<'_> {
                 let server = it.class.address(localize(it.peer_name.inet()));
                 // The listener may have an address that this host lacks.
                 if net::connect(&self.handles[inode], &server).is_err() {
-                    self.warnings.insert(format!(
-                        "the program's connection to {} was reset",
-                        it.peer_name
-                    ));
+                    let text = format!("the program's connection to {} was reset", it.peer_name);
+                    self.warnings.insert(text);
                     self.restore_connection(*inode, it).context(RESTORE)?;
                 }
             }
@@ -231,9 +210,8 @@ impl Restorer<'_> {
         let [own, other] =
             pair(classes, [name, peer_name]).or_else(|_| pair(classes, [any_port; 2]))?;
         let fill = |sender, receiver, it: &Endpoint| {
-            it.queue
-                .iter()
-                .try_for_each(|it| tcp_queue::fill(sender, receiver, &it.data))
+            let mut queue = it.queue.iter();
+            queue.try_for_each(|it| tcp_queue::fill(sender, receiver, &it.data))
         };
         fill(&other, &own, it)?;
         match it.state {
@@ -247,10 +225,8 @@ impl Restorer<'_> {
             state => {
                 // A reset may discard the data that does not fit. A FIN follows that data.
                 let _ = tcp_queue::flush(&other, &own);
-                sockopt::set_socket_linger(
-                    &other,
-                    (state != State::Closed).then_some(Duration::ZERO),
-                )?;
+                let linger = (state != State::Closed).then_some(Duration::ZERO);
+                sockopt::set_socket_linger(&other, linger)?;
             }
         }
         self.handles.insert(inode, own);
@@ -263,23 +239,18 @@ fn bind_preferably(class: Class, address: SocketAddr) -> io::Result<OwnedFd> {
     let address = localize(address);
     class.open_at(address).or_else(|_| {
         end_time_wait(class, address.port());
-        class
-            .open_at(address)
-            .or_else(|_| class.open_at((address.ip(), 0).into()))
+        let any_port = |_| class.open_at((address.ip(), 0).into());
+        class.open_at(address).or_else(any_port)
     })
 }
 
 /// Creates both ends of a connection.
 fn pair(classes: [Class; 2], names: [SocketAddr; 2]) -> io::Result<[OwnedFd; 2]> {
-    let (listener, client) = (
-        bind_preferably(classes[0], names[0])?,
-        bind_preferably(classes[1], names[1])?,
-    );
+    let listener = bind_preferably(classes[0], names[0])?;
+    let client = bind_preferably(classes[1], names[1])?;
     net::listen(&listener, SOMAXCONN)?;
-    net::connect(
-        &client,
-        &classes[1].address(Address::of(&listener)?[0].inet()),
-    )?;
+    let name = Address::of(&listener)?[0].inet();
+    net::connect(&client, &classes[1].address(name))?;
     loop {
         // Any other process can connect to the listener as well.
         let server = net::accept_with(&listener, SocketFlags::CLOEXEC)?;

@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use libc::*;
+use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::{self, RecvFlags, SendFlags};
 
@@ -36,11 +37,8 @@ static CAPACITY: LazyLock<[usize; 2]> = LazyLock::new(|| {
     ["tcp_rmem", "tcp_wmem"].map(|name| {
         let text =
             std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap_or_default();
-        text.split_whitespace()
-            .nth(2)
-            .and_then(|it| it.parse().ok())
-            .unwrap_or(4 << 20)
-            / 2
+        let maximum = text.split_whitespace().nth(2);
+        maximum.and_then(|it| it.parse().ok()).unwrap_or(4 << 20) / 2
     })
 });
 
@@ -91,10 +89,9 @@ pub(super) fn peek(socket: &OwnedFd) -> io::Result<Vec<u8>> {
 /// Copies the whole receive queue, or refuses the checkpoint.
 pub(super) fn peek_all(socket: &OwnedFd) -> Result<Vec<u8>> {
     let data = peek(socket).context(CAPTURE)?;
-    if data.len() < unread(socket) {
-        refuse()
-    } else {
-        Ok(data)
+    match data.len() < unread(socket) {
+        true => refuse(),
+        false => Ok(data),
     }
 }
 
@@ -122,11 +119,7 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
     transfer(receiver, TRANSFER_TIMEOUT, || {
         while let count @ 1.. = unread(receiver) {
             data.reserve(count);
-            net::recv(
-                receiver,
-                rustix::buffer::spare_capacity(&mut data),
-                RecvFlags::DONTWAIT,
-            )?;
+            net::recv(receiver, spare_capacity(&mut data), RecvFlags::DONTWAIT)?;
         }
         Ok(is_flushed(sender) && unread(receiver) == 0)
     })?;
@@ -153,10 +146,9 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
     })?;
     drop(overrides);
     // Otherwise the program would fill the added room, and the next capture would need more.
-    if room > 0 {
-        limit_unsent(sender)
-    } else {
-        Ok(())
+    match room {
+        0 => Ok(()),
+        _ => limit_unsent(sender),
     }
 }
 
@@ -169,9 +161,8 @@ fn transfer(
     let start = Instant::now();
     while !step()? {
         if start.elapsed() > timeout {
-            return Err(io::Error::other(
-                "its data exceeds net.ipv4.tcp_rmem and tcp_wmem",
-            ));
+            let text = "its data exceeds net.ipv4.tcp_rmem and tcp_wmem";
+            return Err(io::Error::other(text));
         }
         acknowledge(receiver);
         std::thread::sleep(Duration::from_micros(20));
@@ -197,10 +188,8 @@ fn acknowledge(receiver: &OwnedFd) {
 /// beyond `net.core.rmem_max`.
 fn grow(receiver: &OwnedFd, bytes: usize) {
     let mark = bytes.min(CAPACITY[0]) as c_int;
-    Override::new(
-        receiver,
-        &[(BUFFER_LOCK, 0), ((SOL_SOCKET, SO_RCVLOWAT), mark)],
-    );
+    let options = [(BUFFER_LOCK, 0), ((SOL_SOCKET, SO_RCVLOWAT), mark)];
+    Override::new(receiver, &options);
 }
 
 /// Reserves half of the send buffer for captures, unless the program has set a limit.

@@ -20,15 +20,10 @@ use crate::sys::socket::{option, unsent};
 
 impl Sockets {
     pub(super) fn capture_udp(&mut self, handles: &Handles) -> Result<()> {
-        let names: Vec<_> = self
-            .of(Transport::Udp)
-            .map(|(inode, it)| (inode, it.name.clone()))
-            .collect();
-        for (inode, it) in self
-            .endpoints
-            .iter_mut()
-            .filter(|it| it.1.transport == Transport::Udp)
-        {
+        let all = self.of(Transport::Udp);
+        let names = Vec::from_iter(all.map(|(inode, it)| (inode, it.name.clone())));
+        let endpoints = self.endpoints.iter_mut();
+        for (inode, it) in endpoints.filter(|it| it.1.transport == Transport::Udp) {
             let socket = &handles[inode];
             // Memberships cannot be listed, but they use the socket's memory for options.
             let memory = option(socket, (SOL_SOCKET, SO_MEMINFO), 64).context(CAPTURE)?;
@@ -37,15 +32,13 @@ impl Sockets {
             } else if unsent(socket).context(CAPTURE)? > 0 {
                 return unsupported("has an unsent UDP datagram");
             } else if is_ready(socket, PollFlags::ERR) {
-                self.warnings.insert(format!(
-                    "the program's socket at {} has lost a pending error",
-                    it.name
-                ));
+                let name = &it.name;
+                let text = format!("the program's socket at {name} has lost a pending error");
+                self.warnings.insert(text);
             }
             let mut all = diag::inet(IPPROTO_UDP, it.name.inet().port())?.into_iter();
-            it.shutdown |= all
-                .find(|it| it.inode == *inode)
-                .map_or(0, |it| it.shutdown);
+            let status = all.find(|it| it.inode == *inode);
+            it.shutdown |= status.map_or(0, |it| it.shutdown);
             if let Address::Inet(peer) = it.peer_name {
                 let peer = names.iter().find(|it| serves(&it.1, peer));
                 it.state = peer.map_or(State::Outside, |it| State::Connected(it.0));
@@ -66,10 +59,8 @@ impl Restorer<'_> {
             let _buffer = Override::enlarge(socket, RECEIVE_BUFFER);
             for message in &it.queue {
                 if self.resend(socket, it, message).is_err() {
-                    self.warnings.insert(format!(
-                        "unread datagrams from {} were lost",
-                        message.sender
-                    ));
+                    let text = format!("unread datagrams from {} were lost", message.sender);
+                    self.warnings.insert(text);
                 }
             }
             let peer = match it.state {
@@ -79,9 +70,8 @@ impl Restorer<'_> {
             };
             let _broadcast = Override::new(socket, &[((SOL_SOCKET, SO_BROADCAST), 1)]);
             if let Err(error) = net::connect(socket, &it.class.address(peer)) {
-                self.warnings.insert(format!(
-                    "cannot connect the program to {peer} again: {error}"
-                ));
+                let text = format!("cannot connect the program to {peer} again: {error}");
+                self.warnings.insert(text);
             }
             self.check_name(socket, it).context(RESTORE)?;
         }
@@ -108,19 +98,12 @@ impl Restorer<'_> {
         if !is_local(destination.ip()) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
-        let (sender, class) = match self
-            .saved
-            .of(Transport::Udp)
-            .find(|it| serves(&it.1.name, source))
-        {
+        let mut all = self.saved.of(Transport::Udp);
+        let (sender, class) = match all.find(|it| serves(&it.1.name, source)) {
             Some((inode, sender)) => (&self.handles[&inode], sender.class),
             None => (&it.class.open_at(source)?, it.class),
         };
-        Ok(net::sendto(
-            sender,
-            &message.data,
-            SendFlags::empty(),
-            &class.address(destination),
-        )?)
+        let (address, flags) = (class.address(destination), SendFlags::empty());
+        Ok(net::sendto(sender, &message.data, flags, &address)?)
     }
 }

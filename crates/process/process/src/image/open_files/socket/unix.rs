@@ -32,25 +32,18 @@ type Listeners<'a> = BTreeMap<(i32, &'a Address), OwnedFd>;
 
 impl Sockets {
     pub(super) fn capture_unix(&mut self, handles: &Handles, job: &mut Target<'_>) -> Result<()> {
-        let all = self
-            .of(Transport::Unix)
-            .map(|(inode, _)| Ok((inode, diag::unix(inode)?)));
+        let inodes = self.of(Transport::Unix).map(|it| it.0);
+        let all = inodes.map(|inode| Ok((inode, diag::unix(inode)?)));
         let all = all.collect::<Result<BTreeMap<_, _>>>()?;
-        for (inode, it) in self
-            .endpoints
-            .iter_mut()
-            .filter(|it| all.contains_key(it.0))
-        {
+        let endpoints = self.endpoints.iter_mut();
+        for (inode, it) in endpoints.filter(|it| all.contains_key(it.0)) {
             let status = &all[inode];
-            (it.state, it.shutdown) = (
-                classify(*inode, it, &handles[inode], &all)?,
-                status.shutdown,
-            );
+            it.state = classify(*inode, it, &handles[inode], &all)?;
+            it.shutdown = status.shutdown;
             // An accepted socket reports the file of its listener.
             if it.class.kind == SOCK_DGRAM || status.peer.is_none() {
-                it.file = status
-                    .file
-                    .and_then(|file| SocketFile::find(&it.name, file, job));
+                let find = |file| SocketFile::find(&it.name, file, job);
+                it.file = status.file.and_then(find);
             }
             if status.clients.iter().any(|it| !all.contains_key(it)) {
                 self.warnings.insert(super::unaccepted_warning(it));
@@ -60,10 +53,8 @@ impl Sockets {
                 it.queue.clear();
             }
         }
-        match self
-            .of(Transport::Unix)
-            .all(|(inode, it)| self.is_reproducible(inode, it))
-        {
+        let mut sockets = self.of(Transport::Unix);
+        match sockets.all(|(inode, it)| self.is_reproducible(inode, it)) {
             true => Ok(()),
             false => unsupported("has a Unix datagram socket that has changed its peer"),
         }
@@ -174,17 +165,13 @@ impl<'a> Restorer<'a> {
 
     /// Returns the job's abstract listeners, and stand-ins for closed ones whose name is shared.
     fn abstract_listeners(&self) -> Result<Listeners<'a>> {
-        let all = self
-            .saved
-            .of(Transport::Unix)
-            .filter(|it| matches!(it.1.name, Address::Abstract(_)));
+        let all = self.saved.of(Transport::Unix);
+        let all = all.filter(|it| matches!(it.1.name, Address::Abstract(_)));
         let (listening, others): (Vec<_>, Vec<_>) = all.partition(|it| it.1.is_listening());
         let (mut listeners, mut seen) = (Listeners::new(), BTreeSet::new());
         for (inode, it) in listening {
-            listeners.insert(
-                (it.class.kind, &it.name),
-                self.handles[&inode].try_clone().context(RESTORE)?,
-            );
+            let listener = self.handles[&inode].try_clone().context(RESTORE)?;
+            listeners.insert((it.class.kind, &it.name), listener);
         }
         for (_, it) in others {
             let key = (it.class.kind, &it.name);
@@ -207,13 +194,11 @@ impl<'a> Restorer<'a> {
     ) -> io::Result<()> {
         let (socket, stand_in) = (&self.handles[&inode], self.stand_ins.remove(&inode));
         // The stand-in remains unnamed if the real peer still has the abstract name.
-        let _ = stand_in
-            .as_ref()
-            .map(|peer| bind_deleted(peer, &it.peer_name));
-        let route = self
-            .routes
-            .get(&inode)
-            .filter(|_| !self.saved.is_paired(inode));
+        if let Some(peer) = &stand_in {
+            let _ = bind_deleted(peer, &it.peer_name);
+        }
+        let route = self.routes.get(&inode);
+        let route = route.filter(|_| !self.saved.is_paired(inode));
         for message in &it.queue {
             let sender = match (it.state, &stand_in) {
                 (State::Connected(peer), _) => &self.handles[&peer],
@@ -245,16 +230,11 @@ impl<'a> Restorer<'a> {
 
     /// Returns a socket from which `receiver` gets datagrams with the source address `name`.
     fn unix_sender(&self, receiver: &Endpoint, name: &Address) -> io::Result<OwnedFd> {
-        let mut named = self
-            .saved
-            .of(Transport::Unix)
-            .filter(|it| it.1.name != Address::Unnamed);
-        match named.find(|(_, it)| it.class == receiver.class && it.name == *name) {
+        let (all, class) = (self.saved.of(Transport::Unix), receiver.class);
+        let mut named = all.filter(|it| it.1.name != Address::Unnamed);
+        match named.find(|(_, it)| it.class == class && it.name == *name) {
             Some((inode, _)) => self.handles[&inode].try_clone(),
-            None => receiver
-                .class
-                .open()
-                .inspect(|it| drop(bind_deleted(it, name))),
+            None => class.open().inspect(|it| drop(bind_deleted(it, name))),
         }
     }
 }
@@ -286,22 +266,16 @@ fn send(
     control.push(SendAncillaryMessage::ScmRights(&files));
     // The owner of a PID namespace may send in the name of any process that exists in it.
     if let Some(pid) = Pid::from_raw(crate::tracer::translation::restored(message.sender_pid))
-        .filter(|it| {
-            crate::sys::namespaces::is_isolated() && process::test_kill_process(*it).is_ok()
-        })
+        && crate::sys::namespaces::is_isolated()
+        && process::test_kill_process(pid).is_ok()
     {
         let (uid, gid) = (process::getuid(), process::getgid());
-        control.push(SendAncillaryMessage::ScmCredentials(UCred {
-            pid,
-            uid,
-            gid,
-        }));
+        let credentials = UCred { pid, uid, gid };
+        control.push(SendAncillaryMessage::ScmCredentials(credentials));
     }
     let _buffer = Override::enlarge(sender, SEND_BUFFER);
-    let (data, flags) = (
-        [IoSlice::new(&message.data)],
-        SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
-    );
+    let data = [IoSlice::new(&message.data)];
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
     let sent = match receiver {
         Some(address) => net::sendmsg_addr(sender, address, &data, &mut control, flags),
         None => net::sendmsg(sender, &data, &mut control, flags),

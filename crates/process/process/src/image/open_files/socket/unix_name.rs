@@ -39,14 +39,10 @@ struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
     fn new(parent: &Path) -> io::Result<Self> {
-        let path = parent.join(format!(
-            ".plurix-socket-{:x}",
-            RandomState::new().hash_one(0)
-        ));
-        DirBuilder::new()
-            .mode(0o700)
-            .create(&path)
-            .map(|()| Self(path))
+        let name = format!(".plurix-socket-{:x}", RandomState::new().hash_one(0));
+        let path = parent.join(name);
+        DirBuilder::new().mode(0o700).create(&path)?;
+        Ok(Self(path))
     }
 }
 
@@ -74,25 +70,19 @@ impl SocketFile {
         job.file_calls.sockets.directories.retain(|it| it.exists());
         let home = root.path();
         let directories = job.file_calls.sockets.directories.iter().chain(&home);
-        let entries = directories
-            .clone()
-            .flat_map(fs::read_dir)
-            .flatten()
-            .flatten();
-        let renamed = entries
-            .filter(|it| it.ino() as u32 == inode)
-            .map(|it| it.path());
-        directories
-            .map(|it| it.join(name))
-            .chain(renamed)
-            .find_map(|path| {
-                let it = path.symlink_metadata().ok()?;
-                (it.file_type().is_socket() && it.ino() as u32 == inode && !is_unlinked(&path))
-                    .then(|| Self {
-                        location: root.locate(&path),
-                        mode: it.mode(),
-                    })
+        let listings = directories.clone().flat_map(fs::read_dir);
+        let entries = listings.flatten().flatten();
+        let renamed = entries.filter(|it| it.ino() as u32 == inode);
+        let renamed = renamed.map(|it| it.path());
+        let original = directories.map(|it| it.join(name));
+        original.chain(renamed).find_map(|path| {
+            let it = path.symlink_metadata().ok()?;
+            let is_found = it.file_type().is_socket() && it.ino() as u32 == inode;
+            (is_found && !is_unlinked(&path)).then(|| Self {
+                location: root.locate(&path),
+                mode: it.mode(),
             })
+        })
     }
 
     /// Binds `socket`, and replaces the file that its predecessor may have left behind.
@@ -107,10 +97,8 @@ impl SocketFile {
             return Err(io::ErrorKind::AddrInUse.into());
         }
         let parent = path.with_file_name("");
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&parent)?;
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(&parent)?;
         let route = bind_below(&[parent], socket, name)?;
         if let Some((_, directory)) = &route.file {
             fs::rename(directory.0.join(BOUND), &path)?;
@@ -126,11 +114,8 @@ const BOUND: &str = ".plurix-socket";
 
 /// Binds a socket. Its file, if any, is deleted with the route.
 pub(super) fn bind_deleted(socket: &OwnedFd, name: &Address) -> io::Result<Route> {
-    bind_below(
-        &["/dev/shm".into(), "/tmp".into(), std::env::temp_dir()],
-        socket,
-        name,
-    )
+    let parents = ["/dev/shm".into(), "/tmp".into(), std::env::temp_dir()];
+    bind_below(&parents, socket, name)
 }
 
 /// Binds a socket. Its file is created below the first of `parents` that is writable.
@@ -147,18 +132,16 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
         }
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
-    let (is_isolated, existing) = (
-        sys::namespaces::is_isolated(),
-        path.ancestors().skip(1).find(|it| it.exists()),
-    );
-    let own = existing
-        .filter(|_| !is_isolated && path.is_absolute())
-        .map(|it| [it.to_owned()]);
-    let parents = own.as_ref().map_or(parents, |it| it);
-    let directory = parents
-        .iter()
-        .find_map(|it| TemporaryDirectory::new(it).ok());
-    let directory = directory.map_or_else(|| TemporaryDirectory::new(&parents[0]), Ok)?;
+    let is_isolated = sys::namespaces::is_isolated();
+    let ancestors = || path.ancestors().skip(1);
+    let existing = ancestors().find(|it| it.exists());
+    let parents = match existing {
+        Some(own) if !is_isolated && path.is_absolute() => &[own.to_owned()],
+        _ => parents,
+    };
+    let create = |parent: &PathBuf| TemporaryDirectory::new(parent);
+    let directory = parents.iter().find_map(|it| create(it).ok());
+    let directory = directory.map_or_else(|| create(&parents[0]), Ok)?;
     let bind = |bound: &Path| {
         fs::create_dir_all(path.with_file_name(""))?;
         net::bind(socket, &SocketAddrUnix::new(path)?)?;
@@ -171,21 +154,16 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
         let occupant = directory.0.join("occupant");
         let was_taken = fs::rename(path, &occupant).is_ok();
         let result = bind(&bound);
-        let created = path
-            .ancestors()
-            .skip(1)
-            .take_while(|it| Some(*it) != existing);
+        let created = ancestors().take_while(|it| Some(*it) != existing);
         created.for_each(|it| _ = fs::remove_dir(it));
-        was_taken
-            .then(|| fs::rename(&occupant, path))
-            .transpose()
-            .and(result)?;
+        if was_taken {
+            fs::rename(&occupant, path)?;
+        }
+        result?;
     } else {
         // The path may lead upwards. No other thread of the companion uses a relative path.
-        let (former, deep) = (
-            open_path(".".as_ref())?,
-            directory.0.join("d/".repeat(path.iter().count())),
-        );
+        let former = open_path(".".as_ref())?;
+        let deep = directory.0.join("d/".repeat(path.iter().count()));
         let result = fs::create_dir_all(&deep).and_then(|()| std::env::set_current_dir(&deep));
         let result = result.and_then(|()| bind(&bound));
         rustix::process::fchdir(former)?;
@@ -199,11 +177,7 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
 }
 
 fn open_path(path: &Path) -> io::Result<OwnedFd> {
-    Ok(rustix::fs::open(
-        path,
-        OFlags::PATH | OFlags::CLOEXEC,
-        0.into(),
-    )?)
+    Ok(sys::open(path, OFlags::PATH)?.into())
 }
 
 /// Returns whether `path` is the file of a closed socket. An open socket does not notice the probe.
