@@ -144,7 +144,7 @@ pub struct Futexes {
     /// The unanswered requests to each manager, oldest first.
     pending: BTreeMap<NodeId, VecDeque<Pending>>,
     /// The latest wait of each thread that a request of this node has ended.
-    ended: BTreeMap<ThreadId, (Waiter, Outcome)>,
+    ended: BTreeMap<(NodeId, ThreadId), (Waiter, Outcome)>,
     /// The arrivals at a barrier that have not been sent, with its count and their deadline.
     combining: Option<(Vec<Waiter>, usize, Micros)>,
     /// Number of the node's threads that have passed the latest barrier.
@@ -390,7 +390,7 @@ impl Futexes {
         }
         for it in ended {
             // The answers of two managers can overtake each other.
-            let known = self.ended.entry(it.0.thread).or_insert(it);
+            let known = self.ended.entry((it.0.node, it.0.thread)).or_insert(it);
             *known = std::cmp::max_by_key(*known, it, |it| it.0.ticket);
         }
     }

@@ -40,7 +40,8 @@ impl Inode {
 }
 
 pub(super) fn open(path: &Path, flags: OFlags) -> io::Result<File> {
-    Ok(rustix::fs::open(path, flags | OFlags::CLOEXEC, 0.into())?.into())
+    let open = || rustix::fs::open(path, flags | OFlags::CLOEXEC, 0.into());
+    Ok(rustix::io::retry_on_intr(open)?.into())
 }
 
 /// Opens a file even if its mode denies that to its owner, as the call that created it could.

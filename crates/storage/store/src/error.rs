@@ -380,7 +380,8 @@ fn ids(ids: &[CheckpointId]) -> String {
     ids.join(", ")
 }
 
-/// Failure to roll back to a checkpoint. The heap is unchanged.
+/// Failure to roll back to a checkpoint. The heap is unchanged, unless only the write of the
+/// second manifest has failed, in which case the rollback is complete.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {

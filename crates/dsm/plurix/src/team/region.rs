@@ -180,7 +180,11 @@ impl RegionRecord {
             block_pages: (options.block_size / PAGE_BYTES) as u32,
             placement,
             stripe_pages,
-            consistency: options.consistency as u32,
+            consistency: match options.consistency {
+                Consistency::Weak => 0,
+                Consistency::Sequential => 1,
+                Consistency::Transactional => 2,
+            },
         }
     }
 

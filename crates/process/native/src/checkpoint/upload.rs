@@ -88,14 +88,20 @@ impl Checkpointer {
         let pause = paused.elapsed();
 
         let sent = copied.and_then(|(sent, pages, buffer)| {
-            let own = self.send_copies((&pages, buffer), &snapshot, (base, own_bytes), budget)?;
-            Ok(sent + own + self.await_shards(shards - 1)?)
+            Ok(sent + self.send_copies((&pages, buffer), &snapshot, (base, own_bytes), budget)?)
         });
         let (copied, forked) = (rest.len(), snapshot.pages().len());
-        self.main.call(move |process, _| {
+        // Nothing limits the memory of the fork while the other stations finish their uploads.
+        let discarded = self.main.call(move |process, _| {
             snapshot.discard(process);
-            process.end_remote_snapshot()
-        })?;
+            Ok(())
+        });
+        let sent = sent.and_then(|it| Ok(it + self.await_shards(shards - 1)?));
+        let ended = self.main.call(|process, _| process.end_remote_snapshot());
+        // The loss of a node ends the job, and must be reported instead of that end.
+        if !matches!((&ended, &sent), (Err(Error::Gone), Err(_))) {
+            discarded.and(ended)?;
+        }
         let uploaded = precopied + sent?;
         self.commit(state)?;
         let (number, elapsed) = (self.store.count(), start.elapsed());

@@ -69,6 +69,8 @@ pub(super) enum ToNode {
     Return(Pid, i64),
     /// Wakes the waiters of a futex that the node manages, because the kernel has changed its word.
     WakeAll(u64),
+    /// A thread has a signal to handle, so it does not continue after a futex call in this round.
+    Signaled(Pid),
     /// Removes a thread that has exited.
     Exit(Pid),
     /// Removes all threads. The node answers with [`ToHome::Stopped`].

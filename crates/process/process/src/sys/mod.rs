@@ -75,7 +75,8 @@ pub(crate) fn prlimit(pid: Pid, resource: u32, new: Option<&Limit>) -> io::Resul
 
 /// Opens an existing file with the given `flags` and `O_CLOEXEC`.
 pub(crate) fn open(path: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
-    Ok(rustix::fs::open(path.as_ref(), flags | OFlags::CLOEXEC, 0.into())?.into())
+    let open = || rustix::fs::open(path.as_ref(), flags | OFlags::CLOEXEC, 0.into());
+    Ok(rustix::io::retry_on_intr(open)?.into())
 }
 
 /// Opens a pseudoterminal. Returns its master and its slave side.

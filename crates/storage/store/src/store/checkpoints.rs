@@ -100,7 +100,7 @@ impl<D: Disk> Store<D> {
     /// atomic with respect to crashes. Abandoned checkpoints remain until newer ones replace them.
     ///
     /// # Errors
-    /// Returns [`RestoreError`]. The heap is unchanged in that case.
+    /// Returns [`RestoreError`].
     ///
     /// # Panics
     /// If [`base`](Self::base) has already been called.
@@ -116,7 +116,7 @@ impl<D: Disk> Store<D> {
     /// and the superseded pages.
     ///
     /// # Errors
-    /// Returns [`RestoreError`]. The heap is unchanged in that case.
+    /// Returns [`RestoreError`].
     pub fn shrink(mut self) -> Result<(), RestoreError> {
         let config = self.options.segment_config(self.identity.cluster);
         let rollback = self.checkpoints.prepare_shrink(&mut self.disk, config)?;
@@ -140,7 +140,7 @@ impl<D: Disk> Store<D> {
     /// Like [`roll_back`](Self::roll_back), with the latest usable checkpoint as the target.
     ///
     /// # Errors
-    /// Returns [`RestoreError`]. The heap is unchanged in that case.
+    /// Returns [`RestoreError`].
     pub fn roll_back_to_newest_usable(&mut self) -> Result<Checkpoint, RestoreError> {
         let known: Vec<_> = self.checkpoints().iter().map(|known| known.id).collect();
         let mut unusable = None;

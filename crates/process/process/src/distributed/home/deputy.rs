@@ -264,9 +264,10 @@ impl Home {
                 {
                     return self.on_stopped(process, tid);
                 }
-                self.threads
-                    .entry(tid)
-                    .and_modify(|it| it.signals.push(info));
+                let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+                thread.signals.push(info);
+                let node = thread.node;
+                self.send(node, ToNode::Signaled(tid))?;
                 self.schedule(Recall::Signal);
                 return self.on_stopped(process, tid);
             }

@@ -406,6 +406,7 @@ impl Home {
                 process.files.settle_expired(host)?;
                 let is_congested = is_congested || self.snapshot.has_orders();
                 let has_room = is_congested && credit(self.connections()) > 0;
+                let deadline = earliest(deadline, self.report_deadline());
                 return Ok(has_room.then_some(0).or(deadline));
             }
         }

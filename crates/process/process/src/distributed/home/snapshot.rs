@@ -20,7 +20,7 @@ use crate::tracer::{Host, Process};
 
 /// Number of blocks that node 0 may send before the checkpoint has taken one.
 const WINDOW: usize = 4;
-/// Maximum time for which a paused job waits for reports at once.
+/// Time after which a paused job stops waiting for reports, so that its caller can send heartbeats.
 const REPORT_WAIT: Micros = 20_000;
 
 /// The pages of a paused process that are on its nodes, as the process addresses them.
@@ -95,6 +95,11 @@ impl Home {
         let count = std::mem::take(&mut self.snapshot.unanswered);
         let count = count * usize::from(self.snapshot.has_more);
         (0..count).try_for_each(|_| self.send(0, ToNode::SendSaved))
+    }
+
+    /// Returns when a paused job must check again whether its wait for reports is over.
+    pub(super) fn report_deadline(&self) -> Option<Micros> {
+        (self.phase == Phase::Paused && self.snapshot.is_active()).then(|| now() + REPORT_WAIT)
     }
 
     /// Sends orders to the uploaders while the connections have room, so that they do not delay the

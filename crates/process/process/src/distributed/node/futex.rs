@@ -4,7 +4,7 @@ use libc::*;
 use plurix_coherence::{Access, Claim, Fault, FutexCommand, Micros, Outcome, Pages};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::Node;
+use super::{Node, State};
 use crate::distributed::message::{Body, ToHome};
 use crate::distributed::{now, team};
 use crate::error::{Error, Result};
@@ -159,6 +159,12 @@ impl Node {
                 recorder.try_for_each(|it| it.on_barrier())?;
             }
             _ => {}
+        }
+        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+        if thread.has_signal {
+            (thread.registers.rax, thread.registers.orig_rax) = (result_of(outcome), -1);
+            (thread.state, thread.deadline) = (State::Stopped, None);
+            return Ok(());
         }
         self.finish(tid, result_of(outcome))
     }

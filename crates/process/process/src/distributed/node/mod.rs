@@ -69,6 +69,8 @@ struct Thread {
     cpu_time: u64,
     /// The end of the futex wait that the thread is in, which may have begun before it was started.
     deadline: Option<Micros>,
+    /// Set by [`ToNode::Signaled`].
+    has_signal: bool,
     /// Whether the latest sample has found the thread in a spin loop, and it has not faulted since.
     is_spinning: bool,
     /// The CPU time since which all samples have had the same registers.
@@ -301,6 +303,10 @@ impl Node {
             }
             ToNode::Start(id, context, timeout) => self.start(events, id, *context, timeout)?,
             ToNode::Return(id, result) => self.finish_by_id(id, result)?,
+            ToNode::Signaled(id) => {
+                let threads = self.threads.values_mut();
+                threads.for_each(|it| it.has_signal |= it.id == id);
+            }
             ToNode::Exit(id) => {
                 if let Some(tid) = self.find(id) {
                     self.report();
@@ -487,6 +493,7 @@ impl Node {
             deadline: timeout
                 .filter(|_| is_calling)
                 .map(|it| now().saturating_add(it)),
+            has_signal: false,
             is_spinning: false,
             unchanged_since: None,
             vdso_backoff: Backoff::default(),
