@@ -93,7 +93,7 @@ fn fetches_and_write_notices_are_counted() {
     team.barrier();
     assert_eq!(counts(&team, 1), (fetched, 1));
     assert_eq!(team.load(1, P, 0), 2);
-    assert!(team.acquire(0, LOCK));
+    team.wait_for_lock(0, LOCK);
     team.store(0, P, 0, 3);
     team.unlock(0);
     assert!(!team.acquire(1, LOCK));
@@ -196,15 +196,32 @@ fn lock_grant_covers_writes_of_holder_waiting_at_barrier() {
     team.store(2, page, 0, 7);
     team.unlock(2);
     // The writer arrives at the barrier while its diff is still in transit. The reader acquires a
-    // different lock and fetches the old version of the page.
+    // lock that it manages, and fetches the old version of the page.
     team.arrive(2, None);
     while team.deliver_on(writer, reader) {}
-    assert!(team.acquire(0, SyncId(8)));
+    assert!(team.acquire(0, SyncId(9)));
     assert!(!team.access(0, page, Access::Read));
     while team.deliver_on(reader, home) || team.deliver_on(home, reader) {}
     assert_eq!(team.load(0, page, 0), 0);
     team.wait_for_lock(0, LOCK);
     assert_eq!(team.load(0, page, 0), 7);
+}
+
+#[test]
+fn locks_pass_on_earlier_writes_without_the_coordinator() {
+    let (page, first, second) = (PageNumber(PAGES / 4), SyncId(2), SyncId(3));
+    let mut team = team_of(4, Placement::Block, 1);
+    assert_eq!(team.load(3, page, 0), 0);
+    team.wait_for_lock(1, first);
+    team.store(1, page, 0, 7);
+    team.stations[1].unlock(first).unwrap();
+    for lock in [first, second] {
+        team.wait_for_lock(2, lock);
+        team.stations[2].unlock(lock).unwrap();
+    }
+    team.wait_for_lock(3, second);
+    assert_eq!(team.load(3, page, 0), 7);
+    assert!(team.links.keys().all(|(_, to)| *to != Rank(0)));
 }
 
 #[test]
