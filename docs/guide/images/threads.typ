@@ -5,12 +5,12 @@
 
 // The speed on two hosts, and that of one native thread.
 #let speeds = (
-  XSBench: (0.94, 0.51),
-  HPCCG: (0.91, 0.61),
-  CloverLeaf: (0.86, 0.63),
-  "NPB MG": (0.86, 0.72),
-  CoMD: (0.67, 0.59),
-  "NPB BT": (0.61, 0.51),
+  HPCCG: (0.92, 0.73),
+  CloverLeaf: (0.87, 0.59),
+  "NPB MG": (0.84, 0.71),
+  XSBench: (0.81, 0.43),
+  CoMD: (0.74, 0.54),
+  "NPB BT": (0.64, 0.53),
 )
 
 #let draw(x, y) = for (row, (distributed, single)) in speeds.values().enumerate() {
