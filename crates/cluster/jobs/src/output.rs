@@ -1,6 +1,6 @@
 //! Reads a job's output incrementally from the heap.
 //!
-//! A running job publishes its output as [`rust_job`](crate::rust_job) or [`native`](crate::native)
+//! A running job publishes its output as [`rust_job`] or [`native`]
 //! describes. The output that a Rust job has not published when it ends is stored as the *tail*:
 //!
 //! ```text
