@@ -224,15 +224,20 @@ fn threads_of_a_job_script_are_distributed_and_roll_back() {
 fn serial_code_follows_its_pages_and_rolls_back() {
     let sandbox = Sandbox::with_program("serial.c", "-fopenmp");
     let native = sandbox.native("../serial 4");
-    let profiled = sandbox.native("$PLURIX run --stations 2 --profile ../serial 4");
-    profiled.assert_prints(native.text());
     // The sweeps dominate the computation, and half of each is on the second station.
-    let computed = |station| -> Option<f64> {
-        let row = profiled.log.lines().find(|it| it.contains(station))?;
-        row.split_whitespace().next()?.parse().ok()
+    let follows_pages = |_| {
+        let profiled = sandbox.native("$PLURIX run --stations 2 --profile ../serial 4");
+        assert_eq!(profiled.text(), native.text(), "{}", profiled.log);
+        let computed = |station| -> Option<f64> {
+            let row = profiled.log.lines().find(|it| it.contains(station))?;
+            row.split_whitespace().next()?.parse().ok()
+        };
+        let [home, other] = ["worker 0 on", "worker 1 on"].map(|it| computed(it).unwrap());
+        eprintln!("{}", profiled.log);
+        other > home / 4.0
     };
-    let [home, other] = ["worker 0 on", "worker 1 on"].map(|it| computed(it).unwrap());
-    assert!(other > home / 4.0, "{}", profiled.log);
+    // On a busy machine, a move can appear not to pay, which keeps the thread at home for a while.
+    assert!((0..3).any(follows_pages));
 
     let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 ../serial 4"));
     run.advance();
