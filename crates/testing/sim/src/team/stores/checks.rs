@@ -103,12 +103,14 @@ impl World {
         Ok(false)
     }
 
-    /// Closes the stores' connections to stations that have vanished, as TCP keepalive does.
+    /// Closes the connections over which vanished stations have uploaded, as TCP keepalive does.
     pub(in crate::team) fn close_station_sessions(&mut self) {
-        for store in 0..self.team.stores.hosts.len() {
-            for (connection, _) in self.network.open_ends(Lane::Store(store)) {
-                let endpoints = self.network.endpoints(connection);
-                if let Some(Endpoints::Shards(Lane::Station(_), _)) = endpoints {
+        let stores = (0..self.team.stores.hosts.len()).map(Lane::Store);
+        for lane in stores.chain([Lane::Leader]) {
+            for (connection, _) in self.network.open_ends(lane) {
+                if let Some(Endpoints::Shards(Lane::Station(_), _) | Endpoints::TeamCheckpoint(_)) =
+                    self.network.endpoints(connection)
+                {
                     self.break_connection(connection);
                 }
             }
