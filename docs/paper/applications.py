@@ -26,7 +26,7 @@ HOSTS = [f"10.77.0.{number}" for number in (1, 2, 3)]
 TIMEOUT_S = 900
 # The time of a host's loss, as a fraction of the time without failures.
 LOSS_AT = 0.7
-LOG = ["--log", "plurix::jobs=debug"]
+ENVIRONMENT = {"OMP_NUM_THREADS": "2", "PLURIX_LOG": "plurix::jobs=debug"}
 CHECKPOINT = re.compile(r"checkpoint number=.* uploaded=(\d+) pause=(\S+) elapsed=(\S+)")
 RESTORED = "restored the program from checkpoint"
 # With PIN set, each host has one core. The hosts share the file system, as they would through NFS.
@@ -92,7 +92,7 @@ class Run:
         self.log.write_text("")
 
     def start(self, command, **environment):
-        environment = os.environ | {"OMP_NUM_THREADS": "2"} | environment
+        environment = os.environ | ENVIRONMENT | environment
         with self.log.open("a") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             self.child = subprocess.Popen(
@@ -167,7 +167,7 @@ def plurix(run, loss_s=math.inf):
     ssh.chmod(0o755)
     options = ["--hosts", ",".join(HOSTS), "--ssh", ssh] + ["--stations", "2"] * is_distributed
     with hosts():
-        run.start(["plurix", "run", *LOG, *options, *run.command], PIN="1" * is_distributed)
+        run.start(["plurix", "run", *options, *run.command], PIN="1" * is_distributed)
         checkpoints = follow_checkpoints(run, min(loss_s, TIMEOUT_S))
         if run.child.returncode is None:
             lose_host_of_program(run)
@@ -180,24 +180,26 @@ def dmtcp(run, times, loss_s=math.inf):
     """Takes checkpoints at the given `times`. At `loss_s`, kills the program and restarts it."""
     port, checkpoints, restores = ["--coord-port", "7779"], [], 0
     coordinator = subprocess.Popen(
-        ["dmtcp_coordinator", "-q", "-q", *port, "--ckptdir", run.state], stdin=subprocess.PIPE
+        ["dmtcp_coordinator", "-q", "-q", *port], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL
     )
     while subprocess.run(["dmtcp_command", *port, "--status"], capture_output=True).returncode:
         time.sleep(0.01)
     images = lambda: list(run.state.glob("*.dmtcp"))
-    run.start(["dmtcp_launch", "--join-coordinator", *port, "--no-gzip", *run.command])
+    options = ["--join-coordinator", *port, "--ckptdir", run.state]
+    run.start(["dmtcp_launch", *options, "--no-gzip", *run.command])
     paused_s = 0
     for at_s in filter(lambda it: it < loss_s, times):
         if run.runs_until(at_s + paused_s):
             before = run.elapsed()
             shell(f"dmtcp_command {' '.join(port)} --bcheckpoint", timeout=TIMEOUT_S)
             size, pause_s = sum(it.stat().st_size for it in images()), run.elapsed() - before
+            assert size > 0, "DMTCP has written no checkpoint"
             checkpoints.append({"at_s": before, "bytes": size, "pause_s": pause_s})
             paused_s += pause_s
     if loss_s < math.inf and run.runs_until(loss_s + paused_s):
         run.kill()
         restores = int(bool(images()))
-        restart = ["dmtcp_restart", "--join-coordinator", *port, *images()]
+        restart = ["dmtcp_restart", *options, *images()]
         time.sleep(0.2)
         run.start(restart if restores else run.command)
     outcome = run.finish()
@@ -210,7 +212,7 @@ def plurix_with_failures(run, interval_s, failures=()):
     """Runs the program on this machine, and kills its station at each of the `failures`."""
     options = [f"--checkpoint-interval={round(1000 * interval_s)}ms", f"--dir={run.state}/job"]
     options += [f"--kill=1@{math.ceil(1000 * it)}ms" for it in failures]
-    run.start(["plurix", "run", *LOG, *options, *run.command])
+    run.start(["plurix", "run", *options, *run.command])
     checkpoints = follow_checkpoints(run, TIMEOUT_S)
     return run.finish() | {"checkpoints": checkpoints, "interval_s": interval_s}
 
