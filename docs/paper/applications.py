@@ -180,7 +180,10 @@ def dmtcp(run, times, loss_s=math.inf):
     """Takes checkpoints at the given `times`. At `loss_s`, kills the program and restarts it."""
     port, checkpoints, restores = ["--coord-port", "7779"], [], 0
     coordinator = subprocess.Popen(
-        ["dmtcp_coordinator", "-q", "-q", *port], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL
+        ["dmtcp_coordinator", "-q", "-q", *port],
+        cwd=run.state,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
     )
     while subprocess.run(["dmtcp_command", *port, "--status"], capture_output=True).returncode:
         time.sleep(0.01)
