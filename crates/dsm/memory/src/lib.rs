@@ -101,7 +101,6 @@ use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, PageNumber};
 pub use borrows::{BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 pub use error::{AccessError, Error};
 pub use heap::{HeapMemory, HeapSlices};
-pub use sys::TrapBaseline;
 pub use view::{
     Access, Cell, FaultHandler, Mechanism, Number, PageRange, RetainedPages, View, ViewHandle,
     with_fault_stack,

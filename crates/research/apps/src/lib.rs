@@ -30,7 +30,6 @@
 //! - [`matmul`]: matrix multiplication in which all workers read one operand.
 //! - [`tsp`]: traveling salesman search with a work queue under a single lock. Shows the cost of
 //!   locks.
-//! - [`sort`]: sample sort of a file, with one all-to-all exchange. Only the benchmarks run it.
 //! - [`lu`], [`fft`], [`radix`], [`barnes`] and [`water`]: modeled on five SPLASH-2 programs. Their
 //!   access patterns are blocks, transposes, a permutation, a tree and lock-protected updates.
 //! - [`replay`]: replays a trace of another program's memory accesses and synchronization.
@@ -62,7 +61,6 @@ pub mod raytrace;
 pub mod replay;
 mod run_record;
 pub mod sor;
-pub mod sort;
 pub mod team;
 pub mod tsp;
 pub mod water;

@@ -3,8 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use plurix::team::{self, Consistency, TeamOptions};
-use plurix::{Cluster, Options, Plain};
+use plurix::Plain;
+use plurix::team::Consistency;
 use plurix_apps::app::{Validate, Validated};
 use plurix_apps::barnes::BarnesOptions;
 use plurix_apps::fft::FftOptions;
@@ -13,7 +13,6 @@ use plurix_apps::lu::LuOptions;
 use plurix_apps::matmul::MatmulOptions;
 use plurix_apps::radix::RadixOptions;
 use plurix_apps::sor::SorOptions;
-use plurix_apps::sort::{self, Sort};
 use plurix_apps::team::{Placement, SyntheticProgram, TeamAppArgs, TeamArguments};
 use plurix_apps::tsp::TspOptions;
 use plurix_apps::water::WaterOptions;
@@ -124,31 +123,6 @@ fn particle_results_match_serial_results() {
             seed,
         };
         check_program(AppCommand::Water, options);
-    }
-}
-
-#[test]
-fn sort_is_correct_under_every_model() {
-    let directory = tempfile::tempdir().unwrap();
-    let input = directory.path().join("keys");
-    for keys in [0, 7, 150_001] {
-        sort::generate(&input, keys, 5).unwrap();
-        let sort = Sort::new(&input, 4).unwrap();
-        for model in Consistency::ALL {
-            let cluster = Cluster::local(0).unwrap();
-            let address = cluster.address();
-            let mut options = TeamOptions::new("sort").stations(2).workers(2);
-            options.consistency = Some(*model);
-            let station = || {
-                let report = team::run(address, Options::default(), &options, &sort).unwrap();
-                assert!(report.outputs[0].is_correct(), "{keys} keys, {model}");
-                assert_eq!(report.outputs[0].output.keys, keys);
-            };
-            std::thread::scope(|scope| {
-                scope.spawn(station);
-                station();
-            });
-        }
     }
 }
 

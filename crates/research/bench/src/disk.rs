@@ -1,5 +1,4 @@
-//! Direct I/O (`O_DIRECT`) baselines for sequential reads and writes, page cache eviction, and
-//! access to a page server's data directory.
+//! Direct I/O (`O_DIRECT`) baselines for sequential reads and writes, and page cache eviction.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -9,8 +8,6 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use plurix_apps::bank::SplitMix64;
-use plurix_store::{Options, RealDisk, Store, boot_id};
-use plurix_wire::{ClusterId, Durability};
 use rustix::fs::{Advice, OFlags, fadvise};
 
 /// Description of the baseline that [`time_direct_write`] measures.
@@ -59,25 +56,19 @@ pub(crate) fn time_direct_write(directory: &Path, bytes: u64) -> Result<f64> {
     Ok(elapsed.as_secs_f64())
 }
 
-/// Reads the files at `paths` with direct I/O and returns their total length.
-pub(crate) fn read_direct(paths: &[PathBuf]) -> Result<u64> {
-    let mut bytes = 0;
-    for path in paths {
-        let mut memory = Vec::new();
-        let buffer = aligned_buffer(&mut memory);
-        let mut file = open_direct(OpenOptions::new().read(true), path)?;
+/// Reads the files in `directory` with direct I/O. Returns their total length and the time in
+/// seconds.
+pub(crate) fn time_direct_read(directory: &Path) -> Result<(u64, f64)> {
+    let mut memory = Vec::new();
+    let buffer = aligned_buffer(&mut memory);
+    let (started, mut bytes) = (Instant::now(), 0);
+    for path in list_files(directory)? {
+        let mut file = open_direct(OpenOptions::new().read(true), &path)?;
         while let read @ 1.. = file.read(buffer)? {
             bytes += read as u64;
         }
     }
-    Ok(bytes)
-}
-
-/// Opens the store at `path`, and creates it if necessary.
-pub(crate) fn open_store(path: &Path, bytes: u64, mode: Durability) -> Result<Store<RealDisk>> {
-    let mut options = Options::new(bytes, ClusterId([1; 16]), boot_id()?);
-    options.durability = mode;
-    Ok(Store::create_or_open(RealDisk::new(path), options)?)
+    Ok((bytes, started.elapsed().as_secs_f64()))
 }
 
 /// Lists the files in `directory`, recursively.
@@ -94,9 +85,9 @@ pub(crate) fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Evicts the files at `paths` from the kernel's page cache.
-pub(crate) fn drop_from_page_cache(paths: &[PathBuf]) -> Result<()> {
-    paths.iter().try_for_each(|path| {
+/// Evicts the files in `directory` from the kernel's page cache.
+pub(crate) fn drop_from_page_cache(directory: &Path) -> Result<()> {
+    list_files(directory)?.iter().try_for_each(|path| {
         let file = File::open(path)?;
         // The kernel only evicts clean pages.
         file.sync_all()?;

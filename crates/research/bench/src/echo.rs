@@ -5,20 +5,148 @@ use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use plurix::net::Address;
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
 
 use crate::link_emulator;
 use crate::message_sizes::MessageSizes;
-use crate::process::{Affinity, Process, Transport, WaitMode};
+use crate::process::Process;
 use crate::roles::Role;
-use crate::timing::{Latencies, Plan};
+use crate::timing::{Plan, median_latency_us, seconds_of};
+use crate::transport::{Transport, WaitMode};
 
 /// Time that a server needs to reach a steady state before it is paused and after it is resumed.
 const SETTLE_TIME: Duration = Duration::from_millis(2);
+
+/// An echo server in a child process, with a connected client. The server is paused between
+/// measurements, so that it takes no CPU time from others.
+pub(crate) struct Echo {
+    process: Process,
+    client: Connection,
+    sizes: MessageSizes,
+    /// Describes a round trip as a baseline.
+    pub(crate) description: String,
+}
+
+impl Echo {
+    /// Starts a server. A Unix socket stands in for [`Transport::Shared`].
+    pub(crate) fn start(transport: Transport, mode: WaitMode, sizes: MessageSizes) -> Result<Self> {
+        Self::start_with(transport, mode, sizes, None)
+    }
+
+    /// Starts a server that the client reaches through an emulated link with a one-way `delay`.
+    pub(crate) fn start_remote(sizes: MessageSizes, delay: Duration) -> Result<Self> {
+        Self::start_with(Transport::Tcp, WaitMode::Blocking, sizes, Some(delay))
+    }
+
+    fn start_with(
+        transport: Transport,
+        wait_mode: WaitMode,
+        sizes: MessageSizes,
+        delay: Option<Duration>,
+    ) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let server = EchoServer {
+            listen: transport.listen_address(directory.path()),
+            sizes,
+            wait_mode,
+        };
+        let mut process = Role::Echo(server).spawn()?;
+        let mut address = process.read_line()?;
+        if let Some(delay) = delay {
+            address = link_emulator::start(address.parse()?, delay)?.to_string();
+        }
+        let (socket, kind): (Box<dyn Socket>, _) = match address.strip_prefix("unix:") {
+            Some(path) => (Box::new(UnixStream::connect(path)?), "Unix socket"),
+            None => (without_delay(TcpStream::connect(address)?)?, "TCP"),
+        };
+        process.pause()?;
+        let MessageSizes { request, reply } = sizes;
+        Ok(Self {
+            process,
+            client: Connection::new(socket, sizes, wait_mode)?,
+            sizes,
+            description: format!("raw round trip, {kind}, {request} + {reply} bytes"),
+        })
+    }
+
+    /// Measures one round of round trips, and returns their median in microseconds.
+    pub(crate) fn round_trip_us(&mut self, plan: &Plan) -> Result<f64> {
+        self.process.resume()?;
+        let latency_us = median_latency_us(plan.round_trips, || {
+            self.client.send(self.sizes.request)?;
+            self.client.receive(self.sizes.reply)
+        })?;
+        self.process.pause()?;
+        Ok(latency_us)
+    }
+
+    /// Measures one round of `operation`, which sends requests to `server`, and one round of round
+    /// trips, during which `server` is paused. Returns both medians in microseconds.
+    pub(crate) fn compare(
+        &mut self,
+        server: &Process,
+        plan: &Plan,
+        operation: impl FnMut() -> plurix::Result<()>,
+    ) -> Result<(f64, f64)> {
+        let measured = median_latency_us(plan.round_trips, operation)?;
+        // Wait until the page server stops busy-polling before pausing it, and wait again after
+        // resuming it. A server that is paused while polling mistakes the pause for CPU contention.
+        std::thread::sleep(SETTLE_TIME);
+        server.pause()?;
+        let raw = self.round_trip_us(plan)?;
+        server.resume()?;
+        std::thread::sleep(SETTLE_TIME);
+        Ok((measured, raw))
+    }
+
+    /// Returns the seconds that it takes to receive `count` replies with `window` requests in
+    /// flight.
+    pub(crate) fn stream_seconds(mut self, count: u64, window: u64) -> Result<f64> {
+        self.process.resume()?;
+        seconds_of(|| {
+            for index in 0..count + window {
+                if index >= window {
+                    self.client.receive(self.sizes.reply)?;
+                }
+                if index < count {
+                    self.client.send(self.sizes.request)?;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+/// The helper process of an [`Echo`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct EchoServer {
+    listen: String,
+    sizes: MessageSizes,
+    wait_mode: WaitMode,
+}
+
+impl EchoServer {
+    /// Prints the listen address, and serves one client until it disconnects.
+    pub(crate) fn run(self) -> Result<()> {
+        let socket: Box<dyn Socket> = if let Some(path) = self.listen.strip_prefix("unix:") {
+            let listener = UnixListener::bind(path).context("cannot listen")?;
+            println!("{}", self.listen);
+            Box::new(listener.accept()?.0)
+        } else {
+            let listener = TcpListener::bind(&self.listen).context("cannot listen")?;
+            println!("{}", listener.local_addr()?);
+            without_delay(listener.accept()?.0)?
+        };
+        let mut connection = Connection::new(socket, self.sizes, self.wait_mode)?;
+        while connection.receive(self.sizes.request).is_ok() {
+            connection.send(self.sizes.reply)?;
+        }
+        Ok(())
+    }
+}
 
 /// A connected Unix or TCP stream socket.
 trait Socket: Read + Write + AsFd {}
@@ -26,55 +154,22 @@ trait Socket: Read + Write + AsFd {}
 impl<S: Read + Write + AsFd> Socket for S {}
 
 /// Disables Nagle's algorithm, which would delay small messages.
-fn without_delay(stream: TcpStream) -> io::Result<TcpStream> {
-    stream.set_nodelay(true).map(|()| stream)
+fn without_delay(stream: TcpStream) -> io::Result<Box<dyn Socket>> {
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
 }
 
-/// A connection that exchanges requests and replies of fixed sizes.
-pub(crate) struct EchoConnection {
+/// A socket with a buffer for one message.
+struct Connection {
     socket: Box<dyn Socket>,
-    sizes: MessageSizes,
     buffer: Vec<u8>,
 }
 
-impl EchoConnection {
+impl Connection {
     fn new(socket: Box<dyn Socket>, sizes: MessageSizes, wait_mode: WaitMode) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(socket.as_fd(), wait_mode == WaitMode::Spinning)?;
-        Ok(Self {
-            socket,
-            sizes,
-            buffer: vec![7; sizes.request.max(sizes.reply)],
-        })
-    }
-
-    /// Connects to the server at `address`.
-    fn connect(address: &Address, sizes: MessageSizes, wait_mode: WaitMode) -> Result<Self> {
-        let socket: Box<dyn Socket> = match address {
-            Address::Unix(path) => Box::new(UnixStream::connect(path)?),
-            Address::Tcp(text) => Box::new(without_delay(TcpStream::connect(text)?)?),
-            Address::Any(_) => bail!("the echo client needs a single address, not a list"),
-        };
-        Ok(Self::new(socket, sizes, wait_mode)?)
-    }
-
-    /// Sends one request and receives its reply.
-    pub(crate) fn round_trip(&mut self) -> io::Result<()> {
-        self.send(self.sizes.request)?;
-        self.receive(self.sizes.reply)
-    }
-
-    /// Receives `count` replies, with `window` requests in flight.
-    pub(crate) fn stream(&mut self, count: u64, window: u64) -> io::Result<()> {
-        for _ in 0..window {
-            self.send(self.sizes.request)?;
-        }
-        for received in 0..count {
-            self.receive(self.sizes.reply)?;
-            if received + window < count {
-                self.send(self.sizes.request)?;
-            }
-        }
-        Ok(())
+        let buffer = vec![7; sizes.request.max(sizes.reply)];
+        Ok(Self { socket, buffer })
     }
 
     fn send(&mut self, bytes: usize) -> io::Result<()> {
@@ -104,94 +199,4 @@ fn retry(mut operation: impl FnMut() -> io::Result<usize>) -> io::Result<usize> 
             done => return done,
         }
     }
-}
-
-/// An echo server in a child process, with a connected client.
-pub(crate) struct EchoBaseline {
-    pub(crate) process: Process,
-    pub(crate) client: EchoConnection,
-}
-
-impl EchoBaseline {
-    pub(crate) fn start(
-        directory: &Path,
-        transport: Transport,
-        wait_mode: WaitMode,
-        sizes: MessageSizes,
-        affinity: Affinity,
-    ) -> Result<Self> {
-        let role = Role::Echo {
-            listen: transport.listen_address(directory, "echo.sock"),
-            sizes,
-            wait_mode,
-        };
-        let mut process = Process::spawn_role(&role, affinity)?;
-        let address = process.read_line()?.parse()?;
-        let client = EchoConnection::connect(&address, sizes, wait_mode)?;
-        Ok(Self { process, client })
-    }
-
-    /// Like [`start`](Self::start), but connects to the server through an emulated network link.
-    pub(crate) fn start_remote(sizes: MessageSizes, delay: Duration) -> Result<Self> {
-        let wait_mode = WaitMode::Blocking;
-        let role = Role::Echo {
-            listen: "127.0.0.1:0".to_owned(),
-            sizes,
-            wait_mode,
-        };
-        let mut process = Process::spawn_role(&role, Affinity::Any)?;
-        let server = process.read_line()?.parse()?;
-        let address = Address::Tcp(link_emulator::start(server, delay)?.to_string());
-        let client = EchoConnection::connect(&address, sizes, wait_mode)?;
-        Ok(Self { process, client })
-    }
-
-    /// Measures one round of raw round trips.
-    pub(crate) fn measure_raw(&mut self, plan: &Plan) -> io::Result<Latencies> {
-        let round_trip = || self.client.round_trip();
-        Latencies::measure(plan.warm_up(), plan.round_trips, round_trip)
-    }
-
-    /// Measures one round of `operation`, which sends requests to `server`, and then one round of
-    /// raw round trips. Each server is paused while the other is measured.
-    pub(crate) fn measure_round(
-        &mut self,
-        server: &Process,
-        plan: &Plan,
-        operation: impl FnMut() -> plurix::Result<()>,
-    ) -> Result<(Latencies, Latencies)> {
-        let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
-        // Wait until the page server stops busy-polling before pausing it, and wait again after
-        // resuming it. A server that is paused while polling mistakes the pause for CPU contention.
-        std::thread::sleep(SETTLE_TIME);
-        server.pause()?;
-        self.process.resume()?;
-        let raw = self.measure_raw(plan)?;
-        self.process.pause()?;
-        server.resume()?;
-        std::thread::sleep(SETTLE_TIME);
-        Ok((measured, raw))
-    }
-}
-
-/// Serves one client until it disconnects.
-pub(crate) fn serve(listen: &Address, sizes: MessageSizes, wait_mode: WaitMode) -> Result<()> {
-    let socket: Box<dyn Socket> = match listen {
-        Address::Unix(path) => {
-            let listener = UnixListener::bind(path).context("cannot listen")?;
-            println!("{listen}");
-            Box::new(listener.accept()?.0)
-        }
-        Address::Any(_) => bail!("the echo server needs a single address, not a list"),
-        Address::Tcp(text) => {
-            let listener = TcpListener::bind(text).context("cannot listen")?;
-            println!("{}", listener.local_addr()?);
-            Box::new(without_delay(listener.accept()?.0)?)
-        }
-    };
-    let mut echo = EchoConnection::new(socket, sizes, wait_mode)?;
-    while echo.receive(sizes.request).is_ok() {
-        echo.send(sizes.reply)?;
-    }
-    Ok(())
 }

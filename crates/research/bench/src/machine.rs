@@ -1,4 +1,4 @@
-//! Hardware description, background load and CPU pinning of the benchmark machine.
+//! Hardware description, background load, memory use and CPU pinning of the benchmark machine.
 
 use std::fmt;
 use std::fs::read_to_string;
@@ -10,8 +10,12 @@ use anyhow::{Context, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
 
+use crate::threads::with_background;
+
 /// Time over which the background CPU load is sampled before the benchmarks start.
 const LOAD_SAMPLE_TIME: Duration = Duration::from_millis(500);
+/// Time between two samples of the memory use.
+const MEMORY_SAMPLE_PERIOD: Duration = Duration::from_millis(20);
 
 /// Properties of the machine that are reported with the results.
 #[derive(Debug, Clone, Serialize)]
@@ -56,11 +60,30 @@ impl fmt::Display for Machine {
     }
 }
 
-/// Returns the proportional set size (PSS) of process `id`. A sum over processes counts the memory
-/// that they share once.
-pub(crate) fn proportional_bytes(id: u32) -> Result<u64> {
-    let size = read_proc_field(&format!("/proc/{id}/smaps_rollup"), "Pss:")?;
-    Ok(size.trim_end_matches(" kB").parse::<u64>()? << 10)
+/// Returns the total proportional set size (PSS) of `processes`, which counts the memory that they
+/// share once. Skips processes that have exited.
+pub(crate) fn pss_bytes(processes: &[u32]) -> u64 {
+    let kibibytes = |id| {
+        let size = read_proc_field(&format!("/proc/{id}/smaps_rollup"), "Pss:").ok()?;
+        size.trim_end_matches(" kB").parse::<u64>().ok()
+    };
+    processes.iter().filter_map(kibibytes).sum::<u64>() << 10
+}
+
+/// Runs `work`, and returns the peak PSS of the current `processes` during that time, in MB.
+pub(crate) fn peak_pss_mb<T>(
+    processes: impl Fn() -> Vec<u32> + Sync,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<f64> {
+    let (_, peak) = with_background(work, |work| {
+        let mut peak = 0;
+        while work.is_running() {
+            peak = peak.max(pss_bytes(&processes()));
+            std::thread::sleep(MEMORY_SAMPLE_PERIOD);
+        }
+        Ok(peak)
+    })?;
+    Ok(peak as f64 / 1e6)
 }
 
 /// Returns the value of the first `name: value` line in the file at `path`.
@@ -108,30 +131,19 @@ static ALLOWED_CPUS: LazyLock<Vec<usize>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Returns the system id of the allowed CPU at `index`, modulo the number of allowed CPUs.
-pub(crate) fn allowed_cpu(index: usize) -> Option<usize> {
-    let allowed = &*ALLOWED_CPUS;
-    allowed.get(index.checked_rem(allowed.len())?).copied()
-}
-
-/// Pins this thread, and the threads that it spawns, to the CPU with the system id `cpu`.
-pub(crate) fn pin(cpu: usize) -> Result<()> {
-    let mut cpus = CpuSet::new();
-    cpus.set(cpu);
-    sched_setaffinity(None, &cpus).with_context(|| format!("cannot pin the thread to CPU {cpu}"))
-}
-
-/// Pins this thread, and the threads that it spawns, to one CPU. Dropping the guard restores this
-/// thread's affinity.
+/// Pins this thread, and the threads and processes that it spawns, to one CPU. Dropping the guard
+/// restores this thread's affinity.
 #[derive(Debug)]
 pub(crate) struct PinGuard(CpuSet);
 
 impl PinGuard {
-    /// Pins this thread to the allowed CPU at `index`.
+    /// Pins this thread to the allowed CPU at `index`, modulo the number of allowed CPUs.
     pub(crate) fn new(index: usize) -> Result<Self> {
-        let cpu = allowed_cpu(index).context("the CPU affinity mask is empty")?;
         let before = sched_getaffinity(None).context("cannot read the CPU affinity mask")?;
-        pin(cpu)?;
+        let cpu = ALLOWED_CPUS[index % ALLOWED_CPUS.len()];
+        let mut cpus = CpuSet::new();
+        cpus.set(cpu);
+        sched_setaffinity(None, &cpus).with_context(|| format!("cannot pin to CPU {cpu}"))?;
         Ok(Self(before))
     }
 }
@@ -141,4 +153,10 @@ impl Drop for PinGuard {
         // Ignore errors: a thread that stays pinned only makes later results less accurate.
         let _ = sched_setaffinity(None, &self.0);
     }
+}
+
+/// Calls `start` on the second CPU, so that the processes that it spawns stay there.
+pub(crate) fn on_second_cpu<T>(start: impl FnOnce() -> Result<T>) -> Result<T> {
+    let _pinned = PinGuard::new(1)?;
+    start()
 }

@@ -24,15 +24,16 @@ mod plurix_cli;
 mod process;
 mod redis;
 mod roles;
-mod server_events;
+mod server;
 mod threads;
 mod timing;
+mod transport;
 
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 
 use benchmarks::{BENCHMARKS, select_benchmarks};
-use measurement::Measurement;
+use measurement::{MARKDOWN_HEADER, Measurement};
 use timing::{Plan, Scale};
 
 /// Benchmark Plurix against baselines measured on this machine.
@@ -67,10 +68,6 @@ struct MeasureArgs {
     rows: bool,
 }
 
-#[allow(
-    clippy::large_enum_variant,
-    reason = "only one value exists, parsed from the command line"
-)]
 #[derive(Debug, Subcommand)]
 enum Command {
     /// List the benchmarks.
@@ -80,9 +77,8 @@ enum Command {
     /// Run as a helper process of a benchmark.
     #[command(hide = true)]
     Helper {
-        role: roles::Role,
-        #[arg(long)]
-        processor: Option<usize>,
+        /// The role, as JSON.
+        role: String,
     },
 }
 
@@ -95,10 +91,7 @@ fn main() -> Result<()> {
             }
             Ok(())
         }
-        Some(Command::Helper { role, processor }) => {
-            processor.map_or(Ok(()), machine::pin)?;
-            role.run()
-        }
+        Some(Command::Helper { role }) => serde_json::from_str::<roles::Role>(&role)?.run(),
         Some(Command::Page(options)) => page::generate(&options),
         None => measure(&cli.measure),
     }
@@ -116,14 +109,14 @@ fn measure(args: &MeasureArgs) -> Result<()> {
     }
     let machine = machine::Machine::detect()?;
     if !args.json {
-        println!("{machine}\n");
+        println!("{machine}\n\n{MARKDOWN_HEADER}");
     }
     machine::prefault_memory(plan.prefault_bytes);
     let mut measurements = Vec::new();
     for benchmark in selected {
         for measurement in (benchmark.run)(&plan)? {
             if !args.json {
-                println!("{measurement}\n");
+                println!("{}", measurement.markdown_row());
             }
             measurements.push(measurement);
         }
@@ -159,8 +152,8 @@ fn print_summary(measurements: &[Measurement]) {
     let missed = measurements.iter().filter(is_missed);
     let missed: Vec<&str> = missed.map(|it| it.name.as_str()).collect();
     if missed.is_empty() {
-        println!("all measured targets were met");
+        println!("\nall measured targets were met");
     } else {
-        println!("targets missed: {}", missed.join(", "));
+        println!("\ntargets missed: {}", missed.join(", "));
     }
 }

@@ -1,7 +1,5 @@
 //! Benchmark results: the measured value, its baseline, their ratio, and the target.
 
-use std::fmt;
-
 use serde::Serialize;
 
 /// Distribution of a measured quantity over the rounds of a benchmark.
@@ -20,16 +18,18 @@ impl Percentiles {
     pub(crate) fn from_samples(mut samples: Vec<f64>) -> Self {
         assert!(!samples.is_empty(), "percentiles need at least one sample");
         samples.sort_by(f64::total_cmp);
+        let percentile = |percent| samples[(samples.len() - 1) * percent / 100];
         Self {
-            median: percentile(&samples, 50),
-            p10: percentile(&samples, 10),
-            p90: percentile(&samples, 90),
+            median: percentile(50),
+            p10: percentile(10),
+            p90: percentile(90),
         }
     }
 
-    /// Formats the median and the 10th and 90th percentiles.
-    fn formatted(&self) -> [String; 3] {
-        [self.median, self.p10, self.p90].map(format_number)
+    /// Formats the median, followed by the 10th and 90th percentiles in parentheses.
+    fn formatted(&self) -> String {
+        let [median, p10, p90] = [self.median, self.p10, self.p90].map(format_number);
+        format!("{median} ({p10}–{p90})")
     }
 }
 
@@ -41,49 +41,9 @@ pub(crate) fn pair_rounds(values: &[f64], baselines: &[f64]) -> Rounds {
     std::iter::zip(values.to_vec(), baselines.to_vec()).collect()
 }
 
-/// Formats the median of `samples` for use in a note.
-pub(crate) fn format_median(samples: impl IntoIterator<Item = f64>) -> String {
-    format_number(Percentiles::from_samples(samples.into_iter().collect()).median)
-}
-
-/// Returns the nearest-rank percentile of samples that are sorted in ascending order.
-pub(crate) fn percentile(sorted: &[f64], percent: usize) -> f64 {
-    sorted[(sorted.len() - 1) * percent / 100]
-}
-
-/// A 95% confidence interval for a median.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub(crate) struct ConfidenceInterval {
-    pub(crate) lower: f64,
-    pub(crate) upper: f64,
-}
-
-impl ConfidenceInterval {
-    /// Returns the narrowest symmetric pair of order statistics that contains the population median
-    /// with 95% confidence. The number of samples below the median is binomially distributed (sign
-    /// test; Conover, Practical Nonparametric Statistics, 3.2).
-    ///
-    /// Returns `None` for fewer than six samples, where even the extremes give less confidence.
-    fn of_median(mut samples: Vec<f64>) -> Option<Self> {
-        samples.sort_by(f64::total_cmp);
-        let count = samples.len();
-        // `tail` is the probability that at most `rank` samples are below the median.
-        let (mut tail, mut term) = (0.0, 0.5f64.powi(i32::try_from(count).ok()?));
-        let mut from = None;
-        for rank in 0..count / 2 {
-            tail += term;
-            if tail > 0.025 {
-                break;
-            }
-            from = Some(rank);
-            term *= (count - rank) as f64 / (rank + 1) as f64;
-        }
-        let from = from?;
-        Some(Self {
-            lower: samples[from],
-            upper: samples[count - 1 - from],
-        })
-    }
+/// Returns the median of `samples`, which must not be empty.
+pub(crate) fn median(samples: impl IntoIterator<Item = f64>) -> f64 {
+    Percentiles::from_samples(samples.into_iter().collect()).median
 }
 
 /// Performance target for the median of a measurement.
@@ -128,12 +88,9 @@ pub(crate) struct Measurement {
     pub(crate) ratio: Option<Percentiles>,
     /// Value minus baseline, computed per round.
     pub(crate) excess: Option<Percentiles>,
-    /// 95% confidence interval for the median ratio.
-    pub(crate) ratio_interval: Option<ConfidenceInterval>,
     pub(crate) target: Target,
     /// Whether the median meets the target. `None` without a target, or if its baseline is missing.
     pub(crate) target_met: Option<bool>,
-    pub(crate) notes: Vec<String>,
 }
 
 impl Measurement {
@@ -152,10 +109,8 @@ impl Measurement {
             baseline: None,
             ratio: None,
             excess: None,
-            ratio_interval: None,
             target: Target::None,
             target_met: None,
-            notes: Vec::new(),
         }
     }
 
@@ -175,7 +130,6 @@ impl Measurement {
                 description: baseline.into(),
                 value: Percentiles::from_samples(baselines),
             }),
-            ratio_interval: ConfidenceInterval::of_median(ratios.clone()),
             ratio: Some(Percentiles::from_samples(ratios)),
             excess: Some(Percentiles::from_samples(excess.collect())),
             ..Self::new(name, description, unit, values)
@@ -197,30 +151,20 @@ impl Measurement {
         self
     }
 
-    /// Adds a note that is printed below the numbers.
-    pub(crate) fn note(mut self, note: impl Into<String>) -> Self {
-        self.notes.push(note.into());
-        self
-    }
-
     /// Formats the measurement as a row for the table that [`MARKDOWN_HEADER`] starts.
     pub(crate) fn markdown_row(&self) -> String {
-        let format_range = |percentiles: &Percentiles| {
-            let [median, p10, p90] = percentiles.formatted();
-            format!("{median} ({p10}–{p90})")
-        };
         let baseline = self.baseline.as_ref().map_or_else(String::new, |baseline| {
             let value = format_number(baseline.value.median);
             format!("{value} {} ({})", self.unit, baseline.description)
         });
-        let ratio = self.ratio.as_ref().map_or_else(String::new, format_range);
+        let ratio = self.ratio.map(|it| it.formatted()).unwrap_or_default();
         let target = match self.target_met {
             Some(true) => self.target_text(),
             Some(false) => format!("{} (**missed**)", self.target_text()),
             None => String::new(),
         };
         let (name, description, unit) = (&self.name, &self.description, self.unit);
-        let value = format_range(&self.value);
+        let value = self.value.formatted();
         format!("| `{name}`: {description} | {value} {unit} | {baseline} | {ratio} | {target} |")
     }
 
@@ -234,41 +178,6 @@ impl Measurement {
             Target::ExcessAtMost(max) => format!("≤ baseline + {} {unit}", format_number(max)),
             Target::None => "none".to_owned(),
         }
-    }
-}
-
-impl fmt::Display for Measurement {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mark = match self.target_met {
-            Some(true) => "met",
-            Some(false) => "NOT MET",
-            None => "-",
-        };
-        writeln!(f, "{}: {}", self.name, self.description)?;
-        let row = |label: &str, percentiles: &Percentiles, unit: &str| {
-            let [median, p10, p90] = percentiles.formatted();
-            format!("  {label:<9} {median:>12} {unit:<10} ({p10} to {p90})")
-        };
-        writeln!(f, "{}", row("value", &self.value, self.unit))?;
-        if let Some(baseline) = &self.baseline {
-            let baseline_row = row("baseline", &baseline.value, self.unit);
-            writeln!(f, "{baseline_row}  {}", baseline.description)?;
-        }
-        if let Some(ratio) = &self.ratio {
-            write!(f, "{}", row("ratio", ratio, "×"))?;
-            match self.ratio_interval {
-                Some(it) => writeln!(f, "  median 95% CI {:.3}–{:.3}", it.lower, it.upper)?,
-                None => writeln!(f)?,
-            }
-        }
-        if let (Target::ExcessAtMost(_), Some(excess)) = (self.target, &self.excess) {
-            writeln!(f, "{}", row("excess", excess, self.unit))?;
-        }
-        write!(f, "  {:<9} {:>12} {mark}", "target", self.target_text())?;
-        for note in &self.notes {
-            write!(f, "\n  note      {note}")?;
-        }
-        Ok(())
     }
 }
 
@@ -326,18 +235,6 @@ mod tests {
             .target(Target::ExcessAtMost(1.0));
         assert_eq!(measurement.excess.map(|excess| excess.median), Some(1.0));
         assert_eq!(measurement.target_met, Some(true));
-    }
-
-    #[test]
-    fn confidence_interval_matches_sign_test_tables() {
-        // Sign test tables give these ranks for 95% confidence: 1 of 6, 2 of 9, 6 of 20.
-        let samples = |count: u32| (1..=count).map(f64::from).collect();
-        assert_eq!(ConfidenceInterval::of_median(samples(5)), None);
-        for (count, rank) in [(6, 1.0), (8, 1.0), (9, 2.0), (20, 6.0)] {
-            let interval = ConfidenceInterval::of_median(samples(count))
-                .map(|found| (found.lower, found.upper));
-            assert_eq!(interval, Some((rank, f64::from(count) + 1.0 - rank)));
-        }
     }
 
     #[test]

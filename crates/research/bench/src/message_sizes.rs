@@ -13,8 +13,8 @@ use plurix_wire::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::benchmarks::commit::{CACHE_LINE, PAGES};
 use crate::benchmarks::heap_layout::page_number;
+use crate::benchmarks::latency::{CACHE_LINE, PAGES};
 
 /// The commit number and sequence number in the sample messages. The value affects the message
 /// sizes, because integers have a variable-length encoding.

@@ -1,6 +1,6 @@
 //! Runs whole programs through the `plurix` command.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -16,20 +16,20 @@ pub(crate) fn find_executable() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Runs a program on `stations` stations and returns its run time in seconds, excluding process
-/// startup.
-pub(crate) fn run(plurix: &Path, arguments: &[String], stations: u32) -> Result<f64> {
-    let output = Command::new(plurix)
-        .args(["demo", "--json", "--stations"])
-        .arg(stations.to_string())
-        .args(arguments)
+/// Runs `plurix demo` with space-separated `arguments` in a temporary directory. Returns the run
+/// time in seconds, excluding process startup.
+pub(crate) fn demo_seconds(arguments: &str) -> Result<f64> {
+    let directory = tempfile::tempdir()?;
+    let output = Command::new(find_executable()?)
+        .args(["demo", "--json"])
+        .args(arguments.split(' '))
+        .current_dir(&directory)
         .output()
         .context("cannot run plurix")?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "plurix failed: {errors}");
-    let text = String::from_utf8(output.stdout)?;
     let summary: Value =
-        serde_json::from_str(&text).context("the run summary is not valid JSON")?;
+        serde_json::from_slice(&output.stdout).context("the run summary is not valid JSON")?;
     let seconds = summary["work_s"].as_f64();
     seconds.context("the run summary has no `work_s` field")
 }

@@ -1,11 +1,13 @@
 //! Round counts and problem sizes of the benchmarks, and timers.
 
+use std::hint::black_box;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use plurix_wire::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
-use crate::measurement::percentile;
+use crate::measurement::median;
 
 /// Time limit for one round of latency samples. The server that is not being measured is paused
 /// during the round, and must be resumed before it is declared failed, even on a loaded machine.
@@ -80,15 +82,27 @@ impl Plan {
         }
     }
 
-    /// Formats the heap size for reports.
-    pub(crate) fn heap_size_label(&self) -> String {
-        format!("{} MiB", (self.heap_pages * PAGE_BYTES as u64) >> 20)
+    /// Returns the heap size in bytes.
+    pub(crate) fn heap_bytes(&self) -> u64 {
+        self.heap_pages * PAGE_BYTES as u64
     }
 
-    /// Returns the number of warm-up operations at the start of a round.
-    pub(crate) fn warm_up(&self) -> usize {
-        self.round_trips / 10
+    /// Formats the heap size for reports.
+    pub(crate) fn heap_size_label(&self) -> String {
+        format!("{} MiB", self.heap_bytes() >> 20)
     }
+}
+
+/// Calls `round` `count` times and returns its results.
+pub(crate) fn repeat<T>(count: usize, mut round: impl FnMut() -> Result<T>) -> Result<Vec<T>> {
+    (0..count).map(|_| round()).collect()
+}
+
+/// Returns the wall-clock time that `run` takes, in seconds.
+pub(crate) fn seconds_of<T, E>(run: impl FnOnce() -> Result<T, E>) -> Result<f64, E> {
+    let started = Instant::now();
+    black_box(run()?);
+    Ok(started.elapsed().as_secs_f64())
 }
 
 /// Measures the CPU time of this thread, so that other load on the machine does not affect
@@ -129,39 +143,23 @@ pub(crate) fn try_cpu_ns_per_op<E>(
     result.map(|()| elapsed)
 }
 
-/// Latencies of one round, in microseconds.
-#[derive(Debug, Default)]
-pub(crate) struct Latencies(Vec<f64>);
-
-impl Latencies {
-    /// Times `count` calls of `operation` after `warm_up` discarded calls. Stops early after
-    /// [`MAX_ROUND_TIME`].
-    pub(crate) fn measure<E>(
-        warm_up: usize,
-        count: usize,
-        mut operation: impl FnMut() -> Result<(), E>,
-    ) -> Result<Self, E> {
-        let mut samples = Vec::with_capacity(warm_up + count);
-        let started = Instant::now();
-        let mut before = started;
-        while samples.len() < warm_up + count && before.duration_since(started) < MAX_ROUND_TIME {
-            operation()?;
-            let after = Instant::now();
-            samples.push(after.duration_since(before).as_nanos() as f64 / 1e3);
-            before = after;
-        }
-        samples.drain(..warm_up.min(samples.len() / 2));
-        samples.sort_by(f64::total_cmp);
-        Ok(Self(samples))
+/// Returns the median latency of `count` calls of `operation` in microseconds, after a tenth as
+/// many calls for warm-up. Stops early after [`MAX_ROUND_TIME`].
+pub(crate) fn median_latency_us<E>(
+    count: usize,
+    mut operation: impl FnMut() -> Result<(), E>,
+) -> Result<f64, E> {
+    let warm_up = count / 10;
+    let mut samples = Vec::with_capacity(warm_up + count);
+    let started = Instant::now();
+    let mut before = started;
+    while samples.len() < warm_up + count && before.duration_since(started) < MAX_ROUND_TIME {
+        operation()?;
+        let after = Instant::now();
+        samples.push(after.duration_since(before).as_nanos() as f64 / 1e3);
+        before = after;
     }
-
-    pub(crate) fn p50(&self) -> f64 {
-        percentile(&self.0, 50)
-    }
-
-    pub(crate) fn p99(&self) -> f64 {
-        percentile(&self.0, 99)
-    }
+    Ok(median(samples.split_off(warm_up.min(samples.len() / 2))))
 }
 
 /// Returns `CLOCK_MONOTONIC` in nanoseconds. Values are comparable between processes on one

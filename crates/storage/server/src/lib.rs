@@ -225,8 +225,6 @@ pub struct StartupInfo {
     pub checkpoint: Option<Checkpoint>,
     /// Newer checkpoints that were unusable, each with the reason.
     pub skipped_checkpoints: Vec<Skipped>,
-    /// Time taken to load the checkpoint's page index.
-    pub load_time: Duration,
     /// Number of WAL records replayed.
     pub replayed_records: u64,
     /// Time taken to replay the WAL.
@@ -496,7 +494,6 @@ impl StartupInfo {
             heap_size_reduced,
             checkpoint: base.checkpoint,
             skipped_checkpoints: base.skipped,
-            load_time,
             replayed_records: recovered.records,
             replay_time: started.elapsed().saturating_sub(load_time),
             torn_tail: recovered.torn.map(|torn| torn.to_string()),

@@ -65,18 +65,3 @@ impl AlternateStack {
         Ok(Self)
     }
 }
-
-/// Stub for the page fault benchmark, which this platform does not support.
-#[cfg(not(all(target_os = "linux", not(miri))))]
-pub struct TrapBaseline;
-
-#[cfg(not(all(target_os = "linux", not(miri))))]
-impl TrapBaseline {
-    /// Always fails with [`io::ErrorKind::Unsupported`].
-    pub fn new() -> io::Result<Self> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    /// Does nothing, because this platform cannot handle page faults.
-    pub fn trap(&mut self) {}
-}

@@ -18,7 +18,6 @@ use emulated as native;
 #[cfg(all(target_os = "linux", not(miri)))]
 use linux as native;
 
-pub use native::TrapBaseline;
 pub(crate) use native::{AlternateStack, install_fault_handler};
 pub(crate) use plurix_sys::mapping::{Backend, Mapping, heap_bytes_max};
 pub(crate) use view_memory::{AccessControl, ViewMemory};

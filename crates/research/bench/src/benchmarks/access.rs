@@ -1,17 +1,18 @@
-//! Cost of operations that send no messages: reads and writes of cached objects, and read-only
-//! transactions.
+//! Cost of operations that send no messages: reads and writes of cached objects, read-only
+//! transactions, and borrowing a slice of a region.
 
 use std::hint::black_box;
 use std::sync::Mutex;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use plurix::{Cluster, Station, Transaction};
+use plurix_memory::View;
 use plurix_wire::CACHE_LINE_BYTES;
 
 use super::heap_layout::word_at;
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target};
-use crate::timing::{Plan, cpu_ns_per_op, try_cpu_ns_per_op};
+use crate::timing::{Plan, cpu_ns_per_op, repeat, try_cpu_ns_per_op};
 
 /// Number of pages accessed. They fit in the L2 cache.
 const PAGES: u64 = 64;
@@ -54,16 +55,12 @@ fn in_aborted_transaction(
     station: &mut Station,
     mut timed: impl FnMut(&mut Transaction<'_>) -> plurix::Result<f64>,
 ) -> Result<f64> {
-    let mut result = 0.0;
+    let mut result = None;
     let aborted = station.transaction(|tx| {
-        result = timed(tx)?;
+        result = Some(timed(tx)?);
         Err::<(), _>(tx.abort("measured"))
     });
-    match aborted {
-        Err(error) if matches!(error.kind(), plurix::ErrorKind::Aborted(_)) => Ok(result),
-        Err(error) => Err(error.into()),
-        Ok(()) => unreachable!("the transaction always aborts"),
-    }
+    result.with_context(|| format!("the timed transaction failed: {aborted:?}"))
 }
 
 /// Returns the page and cache line to access at `step`, hidden from the optimizer.
@@ -83,8 +80,7 @@ fn local_index((page, line): (u64, u64)) -> usize {
 fn repeated_reads(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     let memory = local_memory(HOT_PAGES);
     let count = plan.operations;
-    let mut rounds = Vec::new();
-    for _ in 0..plan.rounds {
+    let rounds = repeat(plan.rounds, || {
         let baseline = cpu_ns_per_op(count, || {
             let sum = (0..count).fold(0u64, |sum, step| {
                 sum + memory[local_index(hot_location(step))]
@@ -102,8 +98,8 @@ fn repeated_reads(station: &mut Station, plan: &Plan) -> Result<Measurement> {
                 Ok(())
             })
         })?;
-        rounds.push((value, baseline));
-    }
+        Ok((value, baseline))
+    })?;
     let baseline = "the same reads from a Vec";
     let description = "tx.get of a cached object";
     let result = Measurement::with_baseline("get", description, "ns", baseline, &rounds);
@@ -113,8 +109,7 @@ fn repeated_reads(station: &mut Station, plan: &Plan) -> Result<Measurement> {
 fn repeated_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     let mut memory = local_memory(HOT_PAGES);
     let count = plan.operations;
-    let mut rounds = Vec::new();
-    for _ in 0..plan.rounds {
+    let rounds = repeat(plan.rounds, || {
         let baseline = cpu_ns_per_op(count, || {
             (0..count).for_each(|step| memory[local_index(hot_location(step))] += 1);
             black_box(&memory);
@@ -128,8 +123,8 @@ fn repeated_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
                 Ok(())
             })
         })?;
-        rounds.push((value, baseline));
-    }
+        Ok((value, baseline))
+    })?;
     let baseline = "the same increments in a Vec";
     let result =
         Measurement::with_baseline("get_mut", "repeated tx.get_mut", "ns", baseline, &rounds);
@@ -141,8 +136,7 @@ fn first_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     let mut saved = vec![0u64; memory.len()];
     let count = PAGES * CACHE_LINES;
     let words = CACHE_LINE_BYTES / 8;
-    let mut rounds = Vec::new();
-    for _ in 0..plan.rounds * 5 {
+    let rounds = repeat(plan.rounds * 5, || {
         let baseline = cpu_ns_per_op(count, || {
             for line in 0..count as usize {
                 let at = black_box(line * words);
@@ -159,21 +153,19 @@ fn first_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
                 Ok(())
             })
         })?;
-        rounds.push((value, baseline));
-    }
+        Ok((value, baseline))
+    })?;
     let description = "first tx.get_mut of a cache line in a cached page";
-    let note = format!("{count} cache lines in {PAGES} pages, ascending, in one transaction");
     let (name, baseline) = ("first-get_mut", "64-byte copy");
     let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
-    Ok(result.target(Target::ValueAtMost(60.0)).note(note))
+    Ok(result.target(Target::ValueAtMost(60.0)))
 }
 
 fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     let memory = local_memory(HOT_PAGES);
     let mutex = Mutex::new(());
     let count = plan.operations / 8;
-    let mut rounds = Vec::new();
-    for _ in 0..plan.rounds {
+    let rounds = repeat(plan.rounds, || {
         let baseline = cpu_ns_per_op(count, || {
             for step in 0..count {
                 let guard = mutex.lock();
@@ -197,10 +189,36 @@ fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurem
             }
             Ok::<_, anyhow::Error>(())
         })?;
-        rounds.push((value, baseline));
-    }
+        Ok((value, baseline))
+    })?;
     let description = "read-only transaction with 4 cached reads";
     let (name, baseline) = ("read-only-transaction", "4 reads from a Vec under a mutex");
     let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
     Ok(result.target(Target::ValueAtMost(200.0)))
+}
+
+/// Measures borrowing and releasing a slice while several other slices are borrowed.
+pub(crate) fn borrow_slice(plan: &Plan) -> Result<Vec<Measurement>> {
+    let _pinned = PinGuard::new(0)?;
+    let view = View::reserve(2 << 20, None)?;
+    let handle = view.handle();
+    let borrows = (1..=6).map(|index| handle.slice::<u64>(index << 16, 1 << 12));
+    let _borrows: Vec<_> = borrows.collect::<Result<_, _>>()?;
+    let (lock, count) = (Mutex::new(()), plan.operations / 8);
+    let rounds = repeat(plan.rounds, || {
+        let baseline = cpu_ns_per_op(count, || {
+            (0..count).for_each(|_| drop(black_box(lock.lock())));
+        });
+        let value = try_cpu_ns_per_op(count, || {
+            for _ in 0..count {
+                black_box(handle.slice_mut::<u64>(black_box(0), 1 << 12)?.len());
+            }
+            anyhow::Ok(())
+        })?;
+        Ok((value, baseline))
+    })?;
+    let description = "borrow and release a slice, with 6 other borrows active";
+    let baseline = "lock and unlock a mutex";
+    let result = Measurement::with_baseline("borrow-slice", description, "ns", baseline, &rounds);
+    Ok(vec![result.target(Target::ValueAtMost(1_000.0))])
 }

@@ -20,23 +20,20 @@ pub(crate) fn fill(station: &mut Station, pages: u64, seed: u64) -> plurix::Resu
 }
 
 /// Accounts on pages that are evenly distributed over the heap.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Bank {
-    pub(crate) pages: u64,
-    random: SplitMix64,
+    pages: u64,
 }
 
 impl Bank {
     /// Creates a bank in a heap whose first `heap_pages` pages were initialized by [`fill`].
-    pub(crate) fn new(heap_pages: u64, seed: u64) -> Self {
-        Self {
-            pages: heap_pages / PAGE_STRIDE,
-            random: SplitMix64::new(seed),
-        }
+    pub(crate) fn new(heap_pages: u64) -> Self {
+        let pages = heap_pages / PAGE_STRIDE;
+        Self { pages }
     }
 
     /// Fetches all of the bank's pages into the station's cache.
-    pub(crate) fn warm_cache(&self, station: &mut Station) -> plurix::Result<()> {
+    pub(crate) fn warm_cache(self, station: &mut Station) -> plurix::Result<()> {
         (0..self.pages).try_for_each(|page| {
             let page = page_slice(page * PAGE_STRIDE, 1);
             station.transaction(|tx| tx.get(page).map(drop))
@@ -44,10 +41,14 @@ impl Bank {
     }
 
     /// Commits a transfer between two random accounts.
-    pub(crate) fn transfer(&mut self, station: &mut Station) -> plurix::Result<()> {
+    pub(crate) fn transfer(
+        self,
+        station: &mut Station,
+        random: &mut SplitMix64,
+    ) -> plurix::Result<()> {
         let accounts = self.pages * ACCOUNTS_PER_PAGE;
-        let from = self.random.next_below(accounts);
-        let to = (from + 1 + self.random.next_below(accounts - 1)) % accounts;
+        let from = random.next_below(accounts);
+        let to = (from + 1 + random.next_below(accounts - 1)) % accounts;
         station.transaction(|tx| {
             let payer = tx.get_mut(account(from))?;
             // Overdrafts are allowed.

@@ -1,19 +1,21 @@
-//! Heap hash maps and counters: lookup and insert speed against `HashMap`, and the conflict rate
-//! between stations that use different keys.
+//! Heap hash maps: lookup and insert speed against `HashMap`, and the conflict rate between
+//! stations that use different keys.
 
 use std::collections::HashMap;
-use std::time::Instant;
+use std::hint::black_box;
 
 use anyhow::Result;
-use plurix::collections::{Counter, HeapMap};
+use plurix::collections::HeapMap;
 use plurix::{Cluster, Station};
 use plurix_apps::bank::SplitMix64;
 
-use super::ordered_collections::{READS_PER_TX, WRITES_PER_TX, key, measure_reads, measure_writes};
-use crate::measurement::{Measurement, Target, format_median};
-use crate::process::{Server, ServerConfig};
+use crate::measurement::{Measurement, Target};
+use crate::server::{Server, ServerConfig};
 use crate::threads::on_each_station;
-use crate::timing::{Plan, Scale};
+use crate::timing::{Plan, Scale, cpu_ns_per_op, seconds_of, try_cpu_ns_per_op};
+
+const READS_PER_TX: u64 = 1000;
+const WRITES_PER_TX: u64 = 100;
 
 type Map = HeapMap<u64, u64>;
 
@@ -24,12 +26,16 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     }
     measurements.push(inserts_over_shm(plan)?);
     measurements.push(inserts_in_process(plan)?);
-    measurements.push(counter_adds(plan)?);
     let entries = plan.scale.choose(100_000, 1_000_000, 1_000_000);
     for stations in [2, 4] {
         measurements.push(conflicts(plan, stations, entries)?);
     }
     Ok(measurements)
+}
+
+/// Returns a deterministic pseudo-random key for `index`.
+fn key(index: u64) -> u64 {
+    SplitMix64::new(index).next_u64()
 }
 
 fn filled_map(station: &mut Station, size: u64) -> Result<Map> {
@@ -46,13 +52,27 @@ fn gets(plan: &Plan, size: u64) -> Result<Measurement> {
     let station = &mut cluster.stations()[0];
     let map = filled_map(station, size)?;
     let std_map: HashMap<u64, u64> = (0..size).map(|index| (key(index), index)).collect();
-    let random_key = |number: u64| key(SplitMix64::new(number).next_below(size));
-    let rounds = measure_reads(
-        plan,
-        station,
-        |tx, number| Ok(*map.get(tx, random_key(number))?.expect("key was inserted")),
-        |number| std_map[&random_key(number)],
-    )?;
+    let count = plan.operations / READS_PER_TX * READS_PER_TX;
+    let mut rounds = Vec::new();
+    for round in 0..plan.rounds as u64 {
+        let random_key = |step| key(SplitMix64::new(key(round << 32 | step)).next_below(size));
+        let baseline = cpu_ns_per_op(count, || {
+            let values = (0..count).map(|step| std_map[&random_key(step)]);
+            black_box(values.fold(0, u64::wrapping_add));
+        });
+        let value = try_cpu_ns_per_op(count, || {
+            for first in (0..count).step_by(READS_PER_TX as usize) {
+                black_box(station.transaction(|tx| {
+                    (first..first + READS_PER_TX).try_fold(0u64, |sum, step| {
+                        let value = map.get(tx, random_key(step))?.expect("key was inserted");
+                        Ok(sum.wrapping_add(*value))
+                    })
+                })?);
+            }
+            anyhow::Ok(())
+        })?;
+        rounds.push((value, baseline));
+    }
     let name = format!("map-get-{}k", size / 1000);
     let description =
         format!("HeapMap::get, {size} cached two-word entries, {READS_PER_TX} per transaction");
@@ -76,73 +96,31 @@ fn inserts_in_process(plan: &Plan) -> Result<Measurement> {
 
 /// Measures inserts into a single map that grows over all rounds.
 fn inserts(plan: &Plan, station: &mut Station, name: &str, setup: &str) -> Result<Measurement> {
-    let map = station.transaction(Map::create)?;
-    let mut std_map = HashMap::new();
-    let rounds = measure_writes(
-        plan,
-        station,
-        |tx, step| map.insert(tx, key(step), step).map(drop),
-        |step| std_map.extend([(key(step), step)]),
-    )?;
+    let (map, mut std_map) = (station.transaction(Map::create)?, HashMap::new());
+    let count = (plan.operations / 32).next_multiple_of(WRITES_PER_TX);
+    let mut rounds = Vec::new();
+    for round in 0..plan.rounds as u64 {
+        let steps = round * count..(round + 1) * count;
+        let baseline_ns = cpu_ns_per_op(count, || {
+            steps.clone().for_each(|it| std_map.extend([(key(it), it)]));
+        });
+        // Use the wall clock, because the station waits for each commit.
+        let seconds = seconds_of(|| {
+            steps.step_by(WRITES_PER_TX as usize).try_for_each(|first| {
+                station.transaction(|tx| {
+                    (first..first + WRITES_PER_TX)
+                        .try_for_each(|step| map.insert(tx, key(step), step).map(drop))
+                })
+            })
+        })?;
+        rounds.push((count as f64 / 1e3 / seconds, 1e6 / baseline_ns));
+    }
     let description = format!(
         "HeapMap::insert of new keys, {WRITES_PER_TX} per transaction, one station, {setup}"
     );
     let result =
         Measurement::with_baseline(name, description, "1000/s", "HashMap::insert", &rounds);
     Ok(result.target(Target::ValueAtLeast(300.0)))
-}
-
-/// Totals over stations that ran concurrently.
-struct RunStats {
-    commits: u64,
-    restarts: u64,
-    seconds: f64,
-}
-
-/// Calls `work` `transactions_per_station` times on each station, with one thread per station.
-/// `work` receives the index of the station and of the call.
-fn run_concurrently(
-    stations: &mut [Station],
-    transactions_per_station: u64,
-    work: impl Fn(&mut Station, u64, u64) -> plurix::Result<()> + Sync,
-) -> Result<RunStats> {
-    let count = |stations: &[Station]| {
-        let all = stations.iter().map(Station::statistics);
-        all.fold((0, 0), |(commits, restarts), stats| {
-            (commits + stats.commits, restarts + stats.restarts)
-        })
-    };
-    let before = count(stations);
-    let started = Instant::now();
-    on_each_station(stations, |station, number| {
-        (0..transactions_per_station).try_for_each(|step| work(station, number, step))
-    })?;
-    let after = count(stations);
-    Ok(RunStats {
-        commits: after.0 - before.0,
-        restarts: after.1 - before.1,
-        seconds: started.elapsed().as_secs_f64(),
-    })
-}
-
-fn counter_adds(plan: &Plan) -> Result<Measurement> {
-    let mut cluster = Cluster::local(2)?;
-    let stations = cluster.stations();
-    let counter = stations[0].transaction(|tx| tx.named::<Counter>("counter"))?;
-    for station in &mut *stations {
-        station.latest()?;
-    }
-    let (mut rates, mut restarts) = (Vec::new(), 0);
-    for _ in 0..plan.rounds {
-        let work = run_concurrently(stations, plan.round_trips as u64, |station, _, _| {
-            station.transaction(|tx| counter.add(tx, 1))
-        })?;
-        rates.push(work.commits as f64 / work.seconds);
-        restarts += work.restarts;
-    }
-    let description = "Counter::add, one per transaction, 2 stations of a local cluster";
-    let measurement = Measurement::new("counter-add", description, "commits/s", rates);
-    Ok(measurement.note(format!("{restarts} restarts")))
 }
 
 /// Measures the restart rate when stations insert and update disjoint keys of one map.
@@ -156,27 +134,30 @@ fn conflicts(plan: &Plan, count: u64, size: u64) -> Result<Measurement> {
         station.transaction(|tx| tx.alloc([0u64; 56]))?;
     }
     let transactions = plan.round_trips as u64 / 4;
-    let (mut restart_rates, mut rates) = (Vec::new(), Vec::new());
+    let mut restart_rates = Vec::new();
     for round in 0..plan.rounds.min(7) as u64 {
-        let work = run_concurrently(stations, transactions, |station, number, step| {
-            let first = ((round * transactions + step) * count + number) * KEYS_PER_TX;
-            station.transaction(|tx| {
-                for index in first..first + KEYS_PER_TX {
-                    map.insert(tx, key(size + index), index)?;
-                    map.update(tx, key(index % size), |value| *value += 1)?;
-                }
-                Ok(())
-            })
+        let restarts = on_each_station(stations, |station, number| {
+            let before = station.statistics().restarts;
+            for step in round * transactions..(round + 1) * transactions {
+                let first = (step * count + number) * KEYS_PER_TX;
+                station.transaction(|tx| {
+                    for index in first..first + KEYS_PER_TX {
+                        map.insert(tx, key(size + index), index)?;
+                        map.update(tx, key(index % size), |value| *value += 1)?;
+                    }
+                    Ok(())
+                })?;
+            }
+            Ok(station.statistics().restarts - before)
         })?;
-        restart_rates.push(100.0 * work.restarts as f64 / work.commits as f64);
-        rates.push(work.commits as f64 / work.seconds);
+        let restarts: u64 = restarts.iter().sum();
+        restart_rates.push(100.0 * restarts as f64 / (count * transactions) as f64);
     }
     let description = format!(
         "restarts per 100 commits of {KEYS_PER_TX} inserts and {KEYS_PER_TX} updates, \
          disjoint keys, {size} entries, {count} stations"
     );
     let name = format!("map-conflicts-{count}");
-    let note = format!("{} commits/s", format_median(rates));
     let result = Measurement::new(name, description, "%", restart_rates);
-    Ok(result.target(Target::ValueAtMost(2.0)).note(note))
+    Ok(result.target(Target::ValueAtMost(2.0)))
 }

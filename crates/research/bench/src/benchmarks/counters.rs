@@ -2,94 +2,79 @@
 //! in flight. The baseline is two processes that use Redis transactions. All processes use their
 //! default wait mode.
 
-use anyhow::Result;
+use std::time::{Duration, Instant};
 
-use crate::measurement::{Measurement, Target, format_number, pair_rounds};
-use crate::process::{Process, Server, Transport};
+use anyhow::Result;
+use plurix::{Station, Transaction};
+use plurix_apps::bank::SplitMix64;
+use serde::{Deserialize, Serialize};
+
+use super::heap_layout;
+use crate::measurement::{Measurement, Target, pair_rounds};
+use crate::process::{Process, print_event};
 use crate::redis;
-use crate::roles::{CounterClient, Role};
+use crate::roles::Role;
+use crate::server::Server;
 use crate::timing::Plan;
+use crate::transport::Transport;
 
 pub(super) const COUNTERS: u64 = 10_000;
+pub(super) const INCREMENTS: &str = "increments of 10 000 random counters";
+pub(super) const ASYNC_INCREMENTS: &str = "asynchronous counter increments";
 const CLIENTS: u64 = 2;
-const DESCRIPTION: &str = "increments of 10 000 random counters, 2 station processes";
-const ASYNC_DESCRIPTION: &str = "asynchronous counter increments, 2 station processes";
-/// Transport, whether transactions are submitted asynchronously, and the minimum throughput
-/// relative to Redis.
-const VARIANTS: [(Transport, bool, f64); 4] = [
-    (Transport::Shared, false, 3.0),
-    (Transport::Unix, false, 3.0),
-    (Transport::Shared, true, 20.0),
-    (Transport::Unix, true, 10.0),
+/// The row's name, the transport, whether transactions are submitted asynchronously, and the
+/// minimum throughput relative to Redis.
+const VARIANTS: [(&str, Transport, bool, f64); 4] = [
+    ("counters-shm", Transport::Shared, false, 3.0),
+    ("counters-unix", Transport::Unix, false, 3.0),
+    ("counters-async-shm", Transport::Shared, true, 20.0),
+    ("counters-async-unix", Transport::Unix, true, 10.0),
 ];
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let directory = tempfile::tempdir()?;
     let (mut servers, mut groups) = (Vec::new(), Vec::new());
-    for (transport, submit, _) in VARIANTS {
+    for (_, transport, submit, _) in VARIANTS {
         // Give each variant its own page server. Otherwise, the stations of the other variants
         // would receive every update to the counter pages that they cache.
-        let server_dir = directory.path().join(groups.len().to_string());
-        std::fs::create_dir(&server_dir)?;
-        let server = Server::start(&server_dir, transport)?;
-        let client_config = CounterClient {
-            join: server.address.to_string(),
-            socket_only: transport == Transport::Unix,
-            submit,
-            ..CounterClient::default()
-        };
-        groups.push(spawn_clients(Role::CounterStation, CLIENTS, client_config)?);
-        servers.push(server);
+        let directory = tempfile::tempdir()?;
+        let server = Server::start(directory.path(), transport)?;
+        let mut client = Client::station(&server.address);
+        (client.transport, client.submit) = (transport, submit);
+        groups.push(client.spawn(CLIENTS)?);
+        servers.push((server, directory));
     }
-    let redis = redis::Server::start(directory.path())?;
+    let directory = tempfile::tempdir()?;
+    let redis = redis::Server::start(directory.path(), false)?;
     if let Some(redis) = &redis {
         for pipelined in [false, true] {
-            let client_config = CounterClient {
-                join: format!("unix:{}", redis.socket.display()),
-                pipelined,
-                ..CounterClient::default()
-            };
-            groups.push(spawn_clients(Role::RedisClient, CLIENTS, client_config)?);
+            let mut client = Client::redis(redis);
+            client.pipelined = pipelined;
+            groups.push(client.spawn(CLIENTS)?);
         }
     }
     let rates = measure_groups(&mut groups, plan)?;
-    let (plurix_rates, redis_rates) = rates.split_at(VARIANTS.len());
-    Ok(measurements(plurix_rates, redis_rates))
-}
 
-/// Builds the results. `redis_rates` holds the rates with three and with two round trips per
-/// increment, and is empty if Redis is not installed.
-fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Measurement> {
-    let compare = |name, description, plurix_rates: &[f64], redis_rates: &[f64], baseline: &str| {
-        let rounds = pair_rounds(plurix_rates, redis_rates);
-        let measurement =
-            Measurement::with_baseline(name, description, "commits/s", baseline, &rounds);
-        let latency_us = format_number(CLIENTS as f64 * 1e6 / measurement.value.median);
-        measurement.note(format!("{latency_us} µs per increment on each station"))
+    let compare = |name: &str, variant: usize, redis_group: usize, reads: &str| {
+        let (_, transport, submit, _) = VARIANTS[variant];
+        let workload = if submit { ASYNC_INCREMENTS } else { INCREMENTS };
+        let transport = transport.description();
+        let description = format!("{workload}, 2 station processes, {transport}");
+        let Some(redis_rates) = rates.get(VARIANTS.len() + redis_group) else {
+            return Measurement::new(name, description, "commits/s", rates[variant].clone());
+        };
+        let baseline = format!("Redis: {reads}, then MULTI+SET+EXEC, 2 processes");
+        let rounds = pair_rounds(&rates[variant], redis_rates);
+        Measurement::with_baseline(name, description, "commits/s", baseline, &rounds)
     };
     let mut measurements = Vec::new();
-    for ((transport, submit, min_ratio), plurix_rates) in VARIANTS.into_iter().zip(plurix_rates) {
-        let (suffix, workload) = match submit {
-            true => ("-async", ASYNC_DESCRIPTION),
-            false => ("", DESCRIPTION),
-        };
-        let name = format!("counters{suffix}-{}", transport.name());
-        let description = format!("{workload}, {}", transport.description());
-        let baseline = "Redis: WATCH, GET, then MULTI+SET+EXEC, 2 processes";
-        let measurement = match redis_rates.first() {
-            Some(redis_rates) => compare(name, description, plurix_rates, redis_rates, baseline),
-            None => Measurement::new(name, description, "commits/s", plurix_rates.clone()),
-        };
-        measurements.push(measurement.target(Target::RatioAtLeast(min_ratio)));
+    for (variant, (name, .., min_ratio)) in VARIANTS.into_iter().enumerate() {
+        let result = compare(name, variant, 0, "WATCH, GET");
+        measurements.push(result.target(Target::RatioAtLeast(min_ratio)));
     }
-    if let Some(redis_rates) = redis_rates.get(1) {
-        let name = "counters-pipelined".to_owned();
-        let description = format!("{DESCRIPTION}, {}", Transport::Shared.description());
-        let baseline = "Redis: WATCH+GET, then MULTI+SET+EXEC, 2 processes";
-        let result = compare(name, description, &plurix_rates[0], redis_rates, baseline);
-        measurements.push(result);
+    if redis.is_some() {
+        measurements.push(compare("counters-pipelined", 0, 1, "WATCH+GET"));
     }
-    measurements
+    Ok(measurements)
 }
 
 /// Returns the increments per second of each client group in each round, after one warm-up round.
@@ -106,19 +91,6 @@ pub(super) fn measure_groups(groups: &mut [Vec<Process>], plan: &Plan) -> Result
     Ok(rates)
 }
 
-/// Spawns `count` clients that differ only in their random seed.
-pub(super) fn spawn_clients(
-    role: fn(CounterClient) -> Role,
-    count: u64,
-    mut config: CounterClient,
-) -> Result<Vec<Process>> {
-    let spawn = |seed| {
-        (config.seed, config.counters) = (seed, COUNTERS);
-        Process::spawn_ready(&role(config.clone()))
-    };
-    (1..=count).map(spawn).collect()
-}
-
 /// Runs one round on all clients concurrently and returns their total increments per second.
 fn measure_rate(clients: &mut [Process], plan: &Plan) -> Result<f64> {
     let round = plan.throughput_round;
@@ -127,7 +99,107 @@ fn measure_rate(clients: &mut [Process], plan: &Plan) -> Result<f64> {
     }
     let mut done = 0;
     for client in clients {
-        done += client.read_line()?.parse::<u64>()?;
+        done += client.read_event::<u64>()?;
     }
     Ok(done as f64 / round.as_secs_f64())
+}
+
+/// A helper process that increments random counters, as a station or in Redis.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Client {
+    /// Address of the page server, or the socket of Redis.
+    join: String,
+    is_redis: bool,
+    seed: u64,
+    pub(super) counters: u64,
+    /// Stations only: index of the first counter. Clients on separate pages do not receive each
+    /// other's updates.
+    pub(super) first: u64,
+    /// Stations only: the transport to the page server.
+    transport: Transport,
+    /// Stations only: submit transactions without waiting for each commit.
+    pub(super) submit: bool,
+    /// Stations only: the station number to request.
+    pub(super) station: Option<u32>,
+    /// Redis only: use the minimum number of round trips.
+    pipelined: bool,
+    /// Redis only: wait for a replica to acknowledge each increment.
+    pub(super) replicated: bool,
+}
+
+impl Client {
+    pub(super) fn station(join: &impl ToString) -> Self {
+        Self {
+            join: join.to_string(),
+            counters: COUNTERS,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn redis(server: &redis::Server) -> Self {
+        Self {
+            is_redis: true,
+            ..Self::station(&server.socket)
+        }
+    }
+
+    /// Spawns `count` clients that differ only in their random seed.
+    pub(super) fn spawn(mut self, count: u64) -> Result<Vec<Process>> {
+        let spawn = |seed| {
+            self.seed = seed;
+            Role::CounterClient(self.clone()).spawn_ready()
+        };
+        (1..=count).map(spawn).collect()
+    }
+
+    pub(crate) fn run(self) -> Result<()> {
+        if self.is_redis {
+            let increment = |client: &mut redis::Client, counter| {
+                client.increment(counter, self.pipelined)?;
+                if self.replicated {
+                    client.wait_for_replica()?;
+                }
+                Ok(())
+            };
+            return self.run_rounds(redis::Client::connect(&self.join)?, increment, |_| Ok(()));
+        }
+        let mut options = self.transport.station_options();
+        options.station = self.station;
+        let mut station = Station::join(&self.join.parse()?, options)?;
+        heap_layout::read_all(&mut station, self.first, self.counters)?;
+        let increment = |station: &mut Station, counter| {
+            let word = heap_layout::dense_word(self.first + counter);
+            let body = move |tx: &mut Transaction<'_>| tx.get_mut(word).map(|word| *word += 1);
+            if self.submit {
+                // The `flush` at the end of the round reports any errors.
+                drop(station.submit(body));
+                return Ok(());
+            }
+            Ok(station.transaction(body)?)
+        };
+        self.run_rounds(station, increment, |station| Ok(station.flush()?))
+    }
+
+    /// Runs one round per line on stdin: increments counters for the given number of milliseconds,
+    /// then prints the number of increments.
+    fn run_rounds<C>(
+        &self,
+        mut connection: C,
+        increment: impl Fn(&mut C, u64) -> Result<()>,
+        finish: impl Fn(&mut C) -> Result<()>,
+    ) -> Result<()> {
+        let mut random = SplitMix64::new(self.seed);
+        println!("ready");
+        for line in std::io::stdin().lines() {
+            let end = Instant::now() + Duration::from_millis(line?.parse()?);
+            let mut done = 0u64;
+            while Instant::now() < end {
+                increment(&mut connection, random.next_below(self.counters))?;
+                done += 1;
+            }
+            finish(&mut connection)?;
+            print_event(&done);
+        }
+        Ok(())
+    }
 }

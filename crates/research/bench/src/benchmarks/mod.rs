@@ -4,27 +4,20 @@ mod access;
 mod bank_workload;
 mod checkpoint;
 mod collections;
-pub(crate) mod commit;
-mod counters;
+pub(crate) mod counters;
 mod durable;
 pub(crate) mod heap_layout;
-mod latency_breakdown;
-mod miss;
+pub(crate) mod latency;
 mod native;
-mod ordered_collections;
-mod page_fault;
 mod postgres;
-mod raytrace;
+mod programs;
 pub(crate) mod recovery;
 mod replication;
 mod scan;
 mod sequencer;
-mod shm_rings;
-mod station_startup;
 pub(crate) mod team;
 pub(crate) mod team_checkpoint;
 pub(crate) mod team_vs_threads;
-mod wakeup;
 mod wal;
 
 use anyhow::{Context, Result};
@@ -75,40 +68,33 @@ macro_rules! benchmarks {
 benchmarks! {
     "Transactions" {
         "access" access::run: "get and get_mut of cached objects, and read-only transactions"
-        "commit" commit::run: "commit latency vs. a raw round trip of the same size"
-        "page-miss" miss::run: "page miss latency vs. a raw round trip with a 4 KiB reply"
-        "latency-breakdown" latency_breakdown::run:
-            "cost of each stage of a commit and a page miss, excluding sockets"
-        "shm-rings" shm_rings::run: "raw round trip through shared-memory ring buffers"
-        "wakeup" wakeup::run:
-            "latency from a commit to the retry of a transaction that waits for it"
+        "commit" latency::commit: "commit latency vs. a raw round trip of the same size"
+        "page-miss" latency::miss: "page miss latency vs. a raw round trip with a 4 KiB reply"
         "sequencer" sequencer::run: "commit throughput of the leader's state machine on one CPU"
         "counters" counters::run: "random counter increments by two processes vs. Redis"
         "durable-commit" durable::run:
             "durable commits: one station vs. the raw disk, 16 vs. PostgreSQL"
-        "scan" scan::run: "cached and cold scans, and a heap that is 16 times the cache size"
-        "raytrace" raytrace::run: "ray tracer speedup on two stations"
+        "scan" scan::run: "sequential reads of cached and uncached pages"
+        "raytrace" programs::raytrace: "ray tracer speedup on two stations"
     }
     "Collections" {
-        "hash-map" collections::run: "heap hash maps and counters, and their conflict rate"
-        "ordered-collections" ordered_collections::run:
-            "heap vectors, B-tree maps and queues vs. the standard library"
+        "hash-map" collections::run: "heap hash maps and their conflict rate"
     }
     "Teams" {
-        "page-fault" page_fault::run: "local page fault cost with userfaultfd and mprotect"
+        "borrow-slice" access::borrow_slice: "borrowing a slice of a region vs. locking a mutex"
         "team-operations" team::run:
             "page faults, barriers and locks between two stations vs. a raw round trip"
         "team-programs" team_vs_threads::run: "whole programs on two stations vs. two threads"
     }
     "Write-ahead log and heap checkpoints" {
-        "wal" wal::run: "WAL append, and WAL replay by the store and by the leader"
+        "wal" wal::run: "WAL replay by the store and by the leader"
         "checkpoint-latency" checkpoint::latency::run:
             "transaction latency during vs. between checkpoints"
         "checkpoint-write-amplification" checkpoint::write_amplification::run:
             "write amplification of a checkpoint of 5% of the heap"
         "checkpoint-throughput" checkpoint::throughput::run:
             "full checkpoint throughput vs. O_DIRECT writes"
-        "checkpoint-overhead" checkpoint::overhead::run:
+        "checkpoint-overhead" programs::checkpoint_overhead:
             "slowdown of raytrace and bank with one checkpoint per second"
     }
     "Team checkpoints" {
@@ -141,11 +127,11 @@ benchmarks! {
         "native-threads" native::threads::run: "OpenMP operations across two stations"
     }
     "Startup and recovery" {
-        "station-startup" station_startup::run: "time from spawning a station to its first commit"
-        "station-crash" recovery::station_crash::run:
+        "station-startup" recovery::station::startup: "time from spawning a station to its first commit"
+        "station-crash" recovery::station::crash:
             "time from killing a station to its replacement's first commit"
         "task-takeover" recovery::task_takeover::run:
-            "time until a task restarts after its station hangs or crashes"
+            "time until a task restarts after its station hangs"
         "team-recovery" team_checkpoint::recovery::run:
             "time from killing a team's station until full speed vs. O_DIRECT reads"
         "server-crash" recovery::server_crash::run:
@@ -155,6 +141,6 @@ benchmarks! {
     }
     "Replication" {
         "replication" replication::run:
-            "three replicated page servers: commits, reads and leader failover"
+            "three replicated page servers: commits and leader failover"
     }
 }

@@ -36,16 +36,7 @@ const WARM_UP_COMMITS: u64 = 400_000;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let _pinned = PinGuard::new(0)?;
-    let unshared = measure(plan, 1, "sequencer", "each page cached by its writer")?;
-    let sharing = "each page cached by its writer and one other station";
-    Ok(vec![
-        unshared.target(Target::ValueAtLeast(1e6)),
-        measure(plan, 2, "sequencer-shared", sharing)?,
-    ])
-}
-
-fn measure(plan: &Plan, holders: u64, name: &str, sharing: &str) -> Result<Measurement> {
-    let mut cluster = Sequencer::new(holders)?;
+    let mut cluster = Sequencer::new()?;
     let mut baseline = MinimalSequencer::new();
     for _ in 0..WARM_UP_COMMITS / (STATIONS * COMMITS_PER_CHUNK) {
         cluster.run_chunk()?;
@@ -62,10 +53,11 @@ fn measure(plan: &Plan, holders: u64, name: &str, sharing: &str) -> Result<Measu
         let rate = |time: Duration| commits / time.as_secs_f64();
         rounds.push((rate(measured), rate(baseline_time)));
     }
-    let description = format!("2 cache lines read + 2 written, {sharing}, {STATIONS} stations");
+    let description = "2 cache lines read + 2 written, each page cached by its writer, 16 stations";
     let baseline = "compare 4 versions, copy the data, store 2 versions";
-    let result = Measurement::with_baseline(name, description, "commits/s", baseline, &rounds);
-    Ok(result)
+    let result =
+        Measurement::with_baseline("sequencer", description, "commits/s", baseline, &rounds);
+    Ok(vec![result.target(Target::ValueAtLeast(1e6))])
 }
 
 /// A leader and the session state of its simulated stations.
@@ -79,7 +71,7 @@ struct Sequencer {
 }
 
 impl Sequencer {
-    fn new(holders: u64) -> Result<Self> {
+    fn new() -> Result<Self> {
         let mut leader = Leader::new(Settings::new(1 << 30, Durability::Memory));
         leader.start(Time(0), Term(1), None);
         leader.handle(Time(0), Event::LogSpace(u64::MAX));
@@ -95,14 +87,12 @@ impl Sequencer {
             sequencer.join(station)?;
         }
         for station in 0..STATIONS {
-            for other in 0..holders {
-                let first = (station + other) % STATIONS * PAGES_PER_STATION;
-                let fetch = Request::Fetch {
-                    range: PageRange::new(PageNumber(first as u32), PAGES_PER_STATION as u32),
-                    snapshot: sequencer.leader.last_commit(),
-                };
-                sequencer.handle(station, sequencer.message(station, fetch));
-            }
+            let first = PageNumber((station * PAGES_PER_STATION) as u32);
+            let fetch = Request::Fetch {
+                range: PageRange::new(first, PAGES_PER_STATION as u32),
+                snapshot: sequencer.leader.last_commit(),
+            };
+            sequencer.handle(station, sequencer.message(station, fetch));
         }
         sequencer.take_batches();
         Ok(sequencer)

@@ -1,5 +1,4 @@
-//! WAL performance: appending small commits, and replaying them into a flat buffer or
-//! into a starting leader.
+//! Replay of a WAL with small commits into a flat buffer, and into a starting leader.
 
 use std::convert::Infallible;
 use std::fs;
@@ -10,19 +9,17 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use plurix_apps::bank::SplitMix64;
 use plurix_protocol::leader::{Leader, Settings};
-use plurix_store::{RealDisk, Store};
+use plurix_store::{Options, RealDisk, Store, boot_id};
 use plurix_wire::message::Member;
-use plurix_wire::wal_record::{Body, Record, Stamp};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{
-    CommitId, CommitSequence, Durability, Incarnation, PAGE_BYTES, PageNumber, StationId, Term,
-    WriteSet, WriteSetBuilder,
+    ClusterId, CommitId, CommitSequence, Durability, Incarnation, PAGE_BYTES, PageNumber,
+    StationId, Term, WriteSet, WriteSetBuilder,
 };
 
-use super::durable::raw_sync_us;
-use crate::disk::open_store;
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target};
-use crate::timing::{CpuTimer, Latencies, Plan};
+use crate::timing::{CpuTimer, Plan};
 
 /// Number of pages that the commits modify.
 const PAGES: u64 = 4096;
@@ -36,11 +33,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("heap");
-    let mut writer = Writer::new(&path, Durability::Memory)?;
-    let started = CpuTimer::start();
-    let record_bytes = (0..plan.log_commits).try_fold(0, |_, _| writer.commit())?;
-    let append = started.elapsed().as_nanos() as f64 / plan.log_commits as f64;
-    drop(writer);
+    let record_bytes = write_wal(&path, plan.log_commits)?;
     let rate = |elapsed: Duration| plan.log_commits as f64 / elapsed.as_secs_f64();
     let (mut store_rounds, mut leader_rounds) = (Vec::new(), Vec::new());
     for _ in 0..plan.rounds.min(MAX_ROUNDS) {
@@ -48,102 +41,63 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         store_rounds.push((rate(replay_into_buffer(&path, plan.log_commits)?), baseline));
         leader_rounds.push((rate(replay_into_leader(&path, plan.log_commits)?), baseline));
     }
-    let log = format!(
-        "{} M commits of two 8-byte writes in {PAGES} pages, {record_bytes} WAL bytes each",
-        plan.log_commits as f64 / 1e6,
-    );
-    let baseline = "read the WAL files and compute their CRC-32";
     let measurement = |name, description, rounds: &[(f64, f64)]| {
-        let measurement =
-            Measurement::with_baseline(name, description, "commits/s", baseline, rounds);
-        measurement.target(Target::ValueAtLeast(1.5e6)).note(&log)
+        let baseline = "read the WAL files and compute their CRC-32";
+        Measurement::with_baseline(name, description, "commits/s", baseline, rounds)
+            .target(Target::ValueAtLeast(1.5e6))
     };
-    let description = format!("append a commit of {record_bytes} bytes with memory durability");
-    let append = Measurement::new("wal-append", description, "ns", vec![append]);
-    let description = "append and sync a commit, p50";
-    let sync_description = "one 4 KiB overwrite + fdatasync";
-    let syncs = measure_syncs(directory.path(), plan)?;
     let by_store = "replay by the store into a flat buffer";
     let by_leader = "replay by the store and the leader";
     Ok(vec![
-        append,
-        Measurement::with_baseline("wal-sync", description, "µs", sync_description, &syncs),
         measurement("wal-replay-store", by_store, &store_rounds),
         measurement("wal-replay-leader", by_leader, &leader_rounds),
     ])
 }
 
-/// Appends the commits of one station to a new WAL.
-struct Writer {
-    store: Store<RealDisk>,
-    incarnation: Incarnation,
-    writes: Vec<WriteSet>,
-    sequence: CommitSequence,
+/// Opens the store at `path`, and creates it if necessary.
+fn open_store(path: &Path) -> Result<Store<RealDisk>> {
+    let mut options = Options::new(HEAP_BYTES, ClusterId([1; 16]), boot_id()?);
+    options.durability = Durability::Memory;
+    Ok(Store::create_or_open(RealDisk::new(path), options)?)
 }
 
-impl Writer {
-    fn new(path: &Path, durability: Durability) -> Result<Self> {
-        let mut store = open_store(path, HEAP_BYTES, durability)?;
-        store.replay(|_| Ok::<_, Infallible>(()))?;
-        let term = store.next_term();
-        store.append(&Record::term_start(term, store.last()))?;
-        let incarnation = Incarnation::of(term, 1);
-        let mut writer = Self {
-            store,
-            incarnation,
-            writes: write_sets(),
-            sequence: CommitSequence(0),
+/// Creates a WAL with `commits` commits of one station. Returns the encoded size of a commit.
+fn write_wal(path: &Path, commits: u64) -> Result<u64> {
+    let mut store = open_store(path)?;
+    store.replay(|_| Ok::<_, Infallible>(()))?;
+    let term = store.next_term();
+    store.append(&Record::term_start(term, store.last()))?;
+    let (incarnation, writes) = (Incarnation::of(term, 1), write_sets());
+    let member = Member {
+        station: StationId(1),
+        incarnation,
+        observer: false,
+    };
+    append(&mut store, Body::Joined(member))?;
+    (1..=commits).try_fold(0, |_, sequence| {
+        let commit = Body::Commit {
+            id: CommitId::new(incarnation, CommitSequence(sequence)),
+            acknowledged: CommitSequence(sequence - 1),
+            writes: writes[(sequence % DISTINCT_COMMITS) as usize].clone(),
         };
-        writer.append(Body::Joined(Member {
-            station: StationId(1),
-            incarnation,
-            observer: false,
-        }))?;
-        Ok(writer)
-    }
-
-    /// Appends a commit and returns its encoded size.
-    fn commit(&mut self) -> Result<u64> {
-        let acknowledged = self.sequence;
-        self.sequence = acknowledged.next();
-        self.append(Body::Commit {
-            id: CommitId::new(self.incarnation, self.sequence),
-            acknowledged,
-            writes: self.writes[(self.sequence.0 % DISTINCT_COMMITS) as usize].clone(),
-        })
-    }
-
-    fn append(&mut self, body: Body) -> Result<u64> {
-        let mut stamp: Stamp = self.store.last();
-        if matches!(body, Body::Commit { .. }) {
-            stamp.number = stamp.number.next();
-        }
-        let record = Record { stamp, body };
-        let bytes = record.encoded_bytes() as u64;
-        self.store.maintain(Duration::ZERO);
-        while self.store.commit_capacity() < bytes {
-            self.store.maintain(Duration::ZERO);
-        }
-        self.store.append(&record)?;
-        Ok(bytes)
-    }
+        append(&mut store, commit)
+    })
 }
 
-/// Returns the latencies of a synced commit and of a raw synced write for each round, in
-/// microseconds.
-fn measure_syncs(directory: &Path, plan: &Plan) -> Result<Vec<(f64, f64)>> {
-    let mut writer = Writer::new(&directory.join("durable"), Durability::Durable)?;
-    let mut rounds = Vec::new();
-    for _ in 0..plan.rounds.min(MAX_ROUNDS) {
-        let baseline = raw_sync_us(directory, plan)?;
-        let measured = Latencies::measure(plan.warm_up() / 4, plan.round_trips / 8, || {
-            writer.commit()?;
-            writer.store.sync()?;
-            anyhow::Ok(())
-        })?;
-        rounds.push((measured.p50(), baseline));
+/// Appends a record and returns its encoded size.
+fn append(store: &mut Store<RealDisk>, body: Body) -> Result<u64> {
+    let mut stamp = store.last();
+    if matches!(body, Body::Commit { .. }) {
+        stamp.number = stamp.number.next();
     }
-    Ok(rounds)
+    let record = Record { stamp, body };
+    let bytes = record.encoded_bytes() as u64;
+    store.maintain(Duration::ZERO);
+    while store.commit_capacity() < bytes {
+        store.maintain(Duration::ZERO);
+    }
+    store.append(&record)?;
+    Ok(bytes)
 }
 
 fn write_sets() -> Vec<WriteSet> {
@@ -173,7 +127,7 @@ fn checksum_rate(path: &Path) -> Result<f64> {
 
 fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
     let mut heap = vec![1u8; HEAP_BYTES as usize];
-    let mut store = open_store(path, HEAP_BYTES, Durability::Memory)?;
+    let mut store = open_store(path)?;
     let started = CpuTimer::start();
     let recovered = store.replay(|record| {
         let Body::Commit { writes, .. } = &record.body else {
@@ -199,7 +153,7 @@ fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
 
 fn replay_into_leader(path: &Path, count: u64) -> Result<Duration> {
     let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
-    let mut store = open_store(path, HEAP_BYTES, Durability::Memory)?;
+    let mut store = open_store(path)?;
     let started = CpuTimer::start();
     store.replay(|record| leader.replay(record))?;
     let elapsed = started.elapsed();

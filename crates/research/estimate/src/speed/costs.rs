@@ -9,7 +9,7 @@ pub(super) const MESSAGE: u64 = 10_000_000;
 pub(super) const TRANSFERRED_BYTE: u64 = 1000;
 /// Cost of each byte that the page server receives, applies and logs.
 pub(super) const STORED_BYTE: u64 = 5000;
-/// Cost of a page fault that is handled on the faulting thread (the `page-fault` benchmark).
+/// Cost of a page fault that is handled on the faulting thread, measured with userfaultfd.
 pub(super) const PAGE_FAULT: u64 = 3_300_000;
 /// Cost of the before-image of each byte that a transaction borrows mutably.
 pub(super) const BORROWED_BYTE: u64 = 150;

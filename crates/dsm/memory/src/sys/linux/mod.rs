@@ -4,7 +4,6 @@
 
 mod mprotect;
 mod signals;
-mod trap_baseline;
 mod userfault;
 
 use std::io;
@@ -17,7 +16,6 @@ use super::{AccessControl, Backend, heap_bytes_max};
 use crate::view::Mechanism;
 
 pub(crate) use signals::{AlternateStack, install_fault_handler};
-pub use trap_baseline::TrapBaseline;
 
 /// Creates the memory of a view, with all pages inaccessible to the application.
 pub(super) fn view(bytes: usize, mechanism: Mechanism) -> io::Result<Box<dyn AccessControl>> {

@@ -44,7 +44,7 @@ fn install(signal: c_int, previous: &OnceLock<sigaction>) -> io::Result<()> {
 
 /// Returns an action that runs `handler` on the thread's alternate stack. It sets `SA_NODEFER`
 /// because the protocol runs inside the handler, and a nested fault must not hang.
-pub(super) fn action_for(handler: Handler) -> sigaction {
+fn action_for(handler: Handler) -> sigaction {
     let mut action = default_action();
     action.sa_sigaction = handler as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_NODEFER;
@@ -57,7 +57,7 @@ fn default_action() -> sigaction {
 }
 
 /// Installs `action` for `signal`, if given, and returns the previous action.
-pub(super) fn swap_action(signal: c_int, action: Option<&sigaction>) -> io::Result<sigaction> {
+fn swap_action(signal: c_int, action: Option<&sigaction>) -> io::Result<sigaction> {
     let mut old = default_action();
     let new = action.map_or(ptr::null(), ptr::from_ref);
     // SAFETY: `old` is a valid action. `new` is valid or null, and null changes nothing.

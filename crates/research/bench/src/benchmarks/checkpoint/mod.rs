@@ -1,33 +1,22 @@
-//! Cost of heap checkpoints: transaction latency, bytes written, throughput and program slowdown.
+//! Cost of heap checkpoints: transaction latency, bytes written and throughput.
 
 pub(super) mod latency;
-pub(super) mod overhead;
 pub(super) mod throughput;
 pub(super) mod write_amplification;
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::bank_workload;
-use crate::process::{CheckpointConfig, Server};
-use crate::server_events::CheckpointEvent;
+use crate::server::{Server, ServerConfig};
 use crate::timing::Plan;
 
 /// Creates a full heap in `directory` and shuts its server down, which leaves one checkpoint.
-pub(in crate::benchmarks) fn create_checkpointed_heap(
-    directory: &Path,
-    plan: &Plan,
-    config: CheckpointConfig,
-) -> Result<CheckpointEvent> {
-    let checkpoints = CheckpointConfig {
-        interval: None,
-        changed_pages: None,
-        ..config
-    };
-    let server = Server::start(directory, checkpoints)?;
+pub(super) fn create_heap(directory: &Path, plan: &Plan, mut config: ServerConfig) -> Result<()> {
+    (config.interval, config.changed_pages) = (None, None);
+    let mut server = Server::start(directory, config)?;
     bank_workload::fill(&mut server.join()?, plan.heap_pages, 1)?;
-    let completed = server.shutdown()?;
-    ensure!(completed.len() == 1, "expected one checkpoint on shutdown");
-    Ok(completed[0])
+    server.process.shutdown()?;
+    server.next_checkpoint().map(drop)
 }

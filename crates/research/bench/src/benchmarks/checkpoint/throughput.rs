@@ -10,8 +10,8 @@ use plurix_wire::CheckpointStrategy;
 use crate::benchmarks::bank_workload;
 use crate::disk;
 use crate::measurement::{Measurement, Target};
-use crate::process::{CheckpointConfig, Server, ServerConfig};
-use crate::timing::Plan;
+use crate::server::{Server, ServerConfig};
+use crate::timing::{Plan, ms_between};
 
 /// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 7;
@@ -23,11 +23,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let config = ServerConfig {
         // Sync the WAL at each commit, so that the checkpoint's time does not include syncing it.
         durable: true,
-        checkpoints: Some(CheckpointConfig {
-            changed_pages: Some(plan.heap_pages),
-            ..CheckpointConfig::on_shutdown(CheckpointStrategy::Blocking)
-        }),
-        ..ServerConfig::default()
+        changed_pages: Some(plan.heap_pages),
+        ..CheckpointStrategy::Blocking.into()
     };
     let mut server = Server::start(directory.path(), config)?;
     let mut station = server.join()?;
@@ -38,7 +35,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let rate = |seconds: f64| checkpoint.bytes as f64 / 1e6 / seconds;
         sleep(CLEANUP_DELAY);
         let raw = disk::time_direct_write(directory.path(), checkpoint.bytes)?;
-        rounds.push((rate(checkpoint.seconds()), rate(raw)));
+        let ms = ms_between(checkpoint.started_at_ns, checkpoint.completed_at_ns);
+        rounds.push((rate(ms / 1e3), rate(raw)));
     }
     let (name, heap) = ("checkpoint-throughput", plan.heap_size_label());
     let description = format!("full checkpoint of {heap}, idle cluster");

@@ -6,12 +6,11 @@ use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 use plurix_wire::{CheckpointStrategy, Compression, PAGE_BYTES};
 
-use super::create_checkpointed_heap;
+use super::create_heap;
 use crate::benchmarks::heap_layout::word_at;
-use crate::measurement::{Measurement, Percentiles, Target, format_number};
-use crate::process::{CheckpointConfig, Server};
-use crate::server_events::CheckpointEvent;
-use crate::timing::Plan;
+use crate::measurement::{Measurement, Target};
+use crate::server::{Server, ServerConfig};
+use crate::timing::{Plan, repeat};
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let measure = |compression: &Compression| measure(plan, *compression);
@@ -21,40 +20,29 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
     let changed = plan.heap_pages / 20;
-    let config = CheckpointConfig {
+    let config = ServerConfig {
         changed_pages: Some(changed),
-        compression,
+        compression: Some(compression),
         // The last write of each round reaches the `changed_pages` threshold and triggers a
         // checkpoint, so no commits run during the checkpoint.
-        ..CheckpointConfig::on_shutdown(CheckpointStrategy::Blocking)
+        ..CheckpointStrategy::Blocking.into()
     };
-    let first = create_checkpointed_heap(directory.path(), plan, config)?;
+    create_heap(directory.path(), plan, config)?;
     let mut server = Server::start(directory.path(), config)?;
     let mut station = server.join()?;
     let mut random = SplitMix64::new(7);
-    let mut checkpoints = Vec::new();
-    for _ in 0..plan.pairs {
-        change_random_pages(&mut station, plan.heap_pages, changed, &mut random)?;
-        checkpoints.push(server.next_checkpoint()?);
-    }
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    let sizes = |it: &CheckpointEvent| (mib(it.bytes), mib(it.changed * PAGE_BYTES as u64));
-    let rounds: Vec<_> = checkpoints.iter().map(sizes).collect();
-    let compacted = |it: &CheckpointEvent| it.compacted as f64 / it.changed as f64 * 100.0;
-    let compacted = Percentiles::from_samples(checkpoints.iter().map(compacted).collect());
+    let rounds = repeat(plan.pairs, || {
+        change_random_pages(&mut station, plan.heap_pages, changed, &mut random)?;
+        let taken = server.next_checkpoint()?;
+        Ok((mib(taken.bytes), mib(taken.changed * PAGE_BYTES as u64)))
+    })?;
     let (name, heap) = (compression.name(), plan.heap_size_label());
     let description = format!("bytes written for 5% of {heap}, compression {name}");
-    let note = format!(
-        "compaction copied another {}% (p90 {}%) of the changed pages from older \
-         checkpoint files; the full checkpoint was {} MiB",
-        format_number(compacted.median),
-        format_number(compacted.p90),
-        format_number(mib(first.bytes)),
-    );
     let name = format!("checkpoint-write-amplification-{name}");
     let baseline = "size of the changed pages";
     let measurement = Measurement::with_baseline(name, description, "MiB", baseline, &rounds);
-    Ok(measurement.target(Target::RatioAtMost(1.03)).note(note))
+    Ok(measurement.target(Target::RatioAtMost(1.03)))
 }
 
 /// Changes one word in each of `count` distinct random pages.

@@ -1,14 +1,12 @@
 //! A program with much memory, all of which changes between two checkpoints.
 
-use std::time::Instant;
-
 use anyhow::Result;
 use rustix::process::Signal;
 
 use super::{DATA, NATIVE_PAUSE, Workload, disk_bytes};
 use crate::disk::{DIRECT_WRITE, time_direct_write};
 use crate::measurement::{Measurement, Target};
-use crate::timing::Plan;
+use crate::timing::{Plan, repeat, seconds_of};
 
 /// Measures the longest pause, the time to stop, and the size of `--dir` after the job.
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -21,18 +19,17 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let pauses = [workload.pauses(&options, &arguments)?];
     let left_mb = disk_bytes(&directory.join("finished")) as f64 / 1e6;
     let left = [(left_mb, (mebibytes << 20) as f64 / 1e6)];
-    let mut stops = Vec::new();
-    for _ in 0..plan.scale.choose(1, 3, 5) {
+    let stops = repeat(plan.scale.choose(1, 3, 5), || {
         let options = Some("--dir stopped --checkpoint-interval 1h");
         let mut run = workload.start_ready(options, &format!("{mebibytes} 100 1 {}", u32::MAX))?;
-        let start = Instant::now();
-        run.signal(Signal::TERM)?;
-        run.messages.by_ref().for_each(drop);
-        run.wait_for_final_checkpoint()?;
-        let time = start.elapsed().as_secs_f64();
+        let time = seconds_of(|| {
+            run.signal(Signal::TERM)?;
+            run.messages.by_ref().for_each(drop);
+            run.wait_for_final_checkpoint()
+        })?;
         std::fs::remove_dir_all(directory.join("stopped"))?;
-        stops.push((time, time_direct_write(directory, mebibytes << 20)?));
-    }
+        Ok((time, time_direct_write(directory, mebibytes << 20)?))
+    })?;
     let result = |name, what, unit, baseline, rounds: &[(f64, f64)]| {
         let name = format!("native-large-{name}");
         let description = format!("{what}, {mebibytes} MiB, all pages changing");

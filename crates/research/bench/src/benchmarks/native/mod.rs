@@ -9,17 +9,16 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Lines};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::machine::proportional_bytes;
-use crate::measurement::{Measurement, Target, format_median};
+use crate::machine::peak_pss_mb;
+use crate::measurement::{Measurement, Target, format_number, median};
 use crate::plurix_cli::find_executable;
-use crate::timing::Plan;
+use crate::timing::{Plan, repeat, seconds_of};
 
 /// Description of the baseline that [`Workload::pauses`] measures.
 const NATIVE_PAUSE: &str = "native, at least 2 ms";
@@ -78,9 +77,7 @@ impl Workload {
 
     /// Returns the duration of a whole run in seconds.
     fn time(&self, options: Option<&str>, arguments: &str) -> Result<f64> {
-        let start = Instant::now();
-        self.start(options, arguments)?.finish()?;
-        Ok(start.elapsed().as_secs_f64())
+        seconds_of(|| self.start(options, arguments)?.finish())
     }
 
     /// Appends the number of passes with which `arguments` run natively for about `seconds`.
@@ -88,11 +85,8 @@ impl Workload {
         let mut passes = 8_u64;
         loop {
             // The time to fill the memory varies too much to be subtracted.
-            let mut run = self.start(None, &format!("{arguments} {passes}"))?;
-            run.next("ready").context("the workload failed")?;
-            let start = Instant::now();
-            run.finish()?;
-            let work = start.elapsed().as_secs_f64();
+            let mut run = self.start_ready(None, &format!("{arguments} {passes}"))?;
+            let work = seconds_of(|| run.finish())?;
             if work > seconds / 10.0 {
                 let passes = (passes as f64 * seconds / work).ceil();
                 return Ok(format!("{arguments} {passes}"));
@@ -152,28 +146,30 @@ fn disk_bytes(path: &Path) -> u64 {
     }
 }
 
-/// Returns `pid` and its descendants, each with its command line.
-fn process_tree(pid: u32) -> Vec<(u32, String)> {
-    let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
-    let mut tree = vec![(pid, read(format!("/proc/{pid}/cmdline").into()))];
+/// Returns `pid` and its descendants.
+fn process_tree(pid: u32) -> Vec<u32> {
+    let mut tree = vec![pid];
     let threads = fs::read_dir(format!("/proc/{pid}/task"));
     for thread in threads.into_iter().flatten().flatten() {
-        let children = read(thread.path().join("children"));
+        let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
         let children = children.split(' ').filter_map(|it| it.parse().ok());
         tree.extend(children.flat_map(process_tree));
     }
     tree
 }
 
+/// Returns whether the process `pid` is a station.
+fn is_station(pid: &u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains("\0station\0"))
+}
+
 /// Measures the time that `plurix run` adds to a program that exits immediately.
 pub(crate) fn startup(plan: &Plan) -> Result<Vec<Measurement>> {
     let workload = Workload::compile()?;
     let time = |options| Ok::<_, anyhow::Error>(workload.time(options, "1 100 1 0")? * 1e3);
-    let round = |_| Ok((time(Some(""))?, time(None)?));
-    let rounds: Result<Vec<_>> = (0..plan.rounds).map(round).collect();
+    let rounds = repeat(plan.rounds, || Ok((time(Some(""))?, time(None)?)))?;
     let description = "start and exit of a small program";
-    let result =
-        Measurement::with_baseline("native-startup", description, "ms", "native", &rounds?);
+    let result = Measurement::with_baseline("native-startup", description, "ms", "native", &rounds);
     Ok(vec![result.target(Target::ExcessAtMost(100.0))])
 }
 
@@ -203,8 +199,8 @@ pub(crate) fn checkpoints(plan: &Plan) -> Result<Vec<Measurement>> {
     let (mebibytes, seconds) = plan.scale.choose((16, 0.3), (1024, 8.0), (1024, 20.0));
     let arguments = workload.lasting(&format!("{mebibytes} 5 1"), seconds)?;
     let options = "--checkpoint-interval 2s";
-    let rounds = (0..plan.scale.choose(1, 3, 5)).map(|_| workload.pauses(options, &arguments));
-    let rounds = rounds.collect::<Result<Vec<_>>>()?;
+    let count = plan.scale.choose(1, 3, 5);
+    let rounds = repeat(count, || workload.pauses(options, &arguments))?;
     let setup = format!("{mebibytes} MiB, 5% changing, a checkpoint every 2 s");
     let description = format!("longest standstill that the program observes, {setup}");
     let name = "native-checkpoints-pause";
@@ -212,7 +208,9 @@ pub(crate) fn checkpoints(plan: &Plan) -> Result<Vec<Measurement>> {
 
     // Sampling delays the program, so memory is measured in a separate run.
     let own = f64::from(mebibytes << 20) / 1e6;
-    let peak = peak_megabytes(&mut workload.start(Some(options), &arguments)?)?;
+    let mut run = workload.start(Some(options), &arguments)?;
+    let pid = run.child.id();
+    let peak = peak_pss_mb(|| process_tree(pid), || run.finish())?;
     let description = format!("peak PSS of all processes, {setup}");
     let name = "native-checkpoints-memory";
     let memory = Measurement::with_baseline(name, description, "MB", DATA, &[(peak, own)]);
@@ -220,29 +218,6 @@ pub(crate) fn checkpoints(plan: &Plan) -> Result<Vec<Measurement>> {
         pause.target(Target::ValueAtMost(20.0)),
         memory.target(Target::ExcessAtMost(0.15 * own + 100.0)),
     ])
-}
-
-/// Returns the PSS of `pid` and its descendants. Skips processes that have exited meanwhile.
-fn tree_pss_bytes(pid: u32) -> u64 {
-    let tree = process_tree(pid).into_iter();
-    tree.filter_map(|it| proportional_bytes(it.0).ok()).sum()
-}
-
-fn peak_megabytes(run: &mut Run) -> Result<f64> {
-    let (pid, is_done) = (run.child.id(), AtomicBool::new(false));
-    let mut peak = 0;
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while !is_done.load(Ordering::Relaxed) {
-                peak = peak.max(tree_pss_bytes(pid));
-                std::thread::sleep(Duration::from_millis(20));
-            }
-        });
-        let result = run.finish();
-        is_done.store(true, Ordering::Relaxed);
-        result
-    })?;
-    Ok(peak as f64 / 1e6)
 }
 
 /// Measures the time from killing the station until the program computes again.
@@ -254,9 +229,8 @@ pub(crate) fn recovery(plan: &Plan) -> Result<Vec<Measurement>> {
         let arguments = format!("{mebibytes} 5 1 {}", u32::MAX);
         let mut run = workload.start_ready(Some("--checkpoint-interval 200ms"), &arguments)?;
         std::thread::sleep(Duration::from_secs(settle));
-        let tree = process_tree(run.child.id());
-        let station = tree.iter().find(|it| it.1.contains("\0station\0"));
-        let station = station.and_then(|it| Pid::from_raw(it.0 as i32));
+        let station = process_tree(run.child.id()).into_iter().find(is_station);
+        let station = station.and_then(|pid| Pid::from_raw(pid as i32));
         let station = station.context("no station")?;
         let killed = UNIX_EPOCH.elapsed()?.as_secs_f64();
         kill_process(station, Signal::KILL)?;
@@ -273,7 +247,7 @@ pub(crate) fn recovery(plan: &Plan) -> Result<Vec<Measurement>> {
     let description = format!(
         "from killing the station until the program computes again, {mebibytes} MiB; a pass over \
          all its memory completes after {} ms",
-        format_median(passes)
+        format_number(median(passes))
     );
     let baseline = "a native run that only fills the memory";
     let result =

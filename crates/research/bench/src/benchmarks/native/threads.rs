@@ -3,11 +3,11 @@
 use anyhow::{Context as _, Result};
 
 use super::Workload;
-use crate::echo::EchoBaseline;
+use crate::echo::Echo;
 use crate::measurement::{Measurement, Rounds, Target};
 use crate::message_sizes::MessageSizes;
-use crate::process::{Affinity, Transport, WaitMode};
 use crate::timing::Plan;
+use crate::transport::{Transport, WaitMode};
 
 /// Measures the operations that `threads.c` describes.
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -21,7 +21,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     for _ in 0..plan.scale.choose(1, 3, 7) {
         let values = measure(Some("--stations 2 --always-distribute"))?;
         let mut baselines = measure(None)?;
-        baselines[..2].fill(round_trip(&workload, plan)?);
+        baselines[..2].fill(round_trip(plan)?);
         for (rounds, round) in rounds.iter_mut().zip(values.into_iter().zip(baselines)) {
             rounds.push(round);
         }
@@ -46,13 +46,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 }
 
 /// Returns the median time of a small request and its reply, in microseconds.
-fn round_trip(workload: &Workload, plan: &Plan) -> Result<f64> {
+fn round_trip(plan: &Plan) -> Result<f64> {
     let sizes = MessageSizes {
         request: 64,
         reply: 64,
     };
-    let directory = tempfile::tempdir_in(&workload.directory)?;
-    let (transport, wait_mode, cpu) = (Transport::Unix, WaitMode::Spinning, Affinity::Any);
-    let mut echo = EchoBaseline::start(directory.path(), transport, wait_mode, sizes, cpu)?;
-    Ok(echo.measure_raw(plan)?.p50())
+    Echo::start(Transport::Unix, WaitMode::Spinning, sizes)?.round_trip_us(plan)
 }

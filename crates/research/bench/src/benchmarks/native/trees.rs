@@ -5,9 +5,10 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 
-use super::{DATA, Workload, disk_bytes, tree_pss_bytes};
+use super::{DATA, Workload, disk_bytes, process_tree};
+use crate::machine::pss_bytes;
 use crate::measurement::{Measurement, Target};
-use crate::timing::Plan;
+use crate::timing::{Plan, repeat};
 
 const READERS: usize = 8;
 
@@ -32,7 +33,7 @@ pub(crate) fn sharing(plan: &Plan) -> Result<Vec<Measurement>> {
         let is_intact = run.next("verified") == Some(vec![1.0]);
         ensure!(is_intact, "the data has changed");
     }
-    let pss = tree_pss_bytes(run.child.id()) >> 10;
+    let pss = pss_bytes(&process_tree(run.child.id())) >> 10;
     let result = |name, what, kibibytes: u64| {
         let description = format!("{what}, {mebibytes} MiB shared by {READERS} forked readers");
         let rounds = [(kibibytes as f64 / 1024.0, f64::from(mebibytes))];
@@ -51,9 +52,9 @@ pub(crate) fn pause(plan: &Plan) -> Result<Vec<Measurement>> {
     let (workload, seconds) = (compile()?, plan.scale.choose(0.3, 3.0, 5.0));
     let options = Some("--require-checkpoints --checkpoint-interval 500ms");
     let arguments = format!("1 31 {seconds}");
-    let pause = |_| workload.start(options, &arguments)?.finish();
-    let rounds: Result<_> = (0..plan.scale.choose(1, 3, 7)).map(pause).collect();
+    let pause = || workload.start(options, &arguments)?.finish();
+    let rounds = repeat(plan.scale.choose(1, 3, 7), pause)?;
     let description = "longest standstill, 32 small processes, a checkpoint every 0.5 s";
-    let result = Measurement::new("native-tree-pause", description, "ms", rounds?);
+    let result = Measurement::new("native-tree-pause", description, "ms", rounds);
     Ok(vec![result.target(Target::ValueAtMost(30.0))])
 }

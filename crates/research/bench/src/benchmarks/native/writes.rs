@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use crate::measurement::{Measurement, Target, format_median};
+use crate::measurement::{Measurement, Target, format_number, median};
 use crate::plurix_cli::find_executable;
-use crate::timing::Plan;
+use crate::timing::{Plan, repeat};
 
 /// The name, the description, the size, the target ratio and the script of a workload. `$RUN` is
 /// empty or starts Plurix. The size is a sample value of `$N`, and the seconds that a native run
@@ -107,11 +107,10 @@ fn compare(plan: &Plan, group: &str, workload: Workload) -> Result<Measurement> 
     // A short run varies by more than a tight target allows, so it needs many pairs.
     let is_noisy = target < 1.05 && seconds < 10.0;
     let factor = if is_noisy { 9 } else { 1 };
-    let rounds = 0..plan.scale.choose(1, 3 * factor, 5 * factor);
-    let rounds = rounds.map(|_| Ok((time("./plurix run")?, time("")?)));
-    let rounds = rounds.collect::<Result<Vec<_>>>()?;
+    let count = plan.scale.choose(1, 3 * factor, 5 * factor);
+    let rounds = repeat(count, || Ok((time("./plurix run")?, time("")?)))?;
     let resumable = time("./plurix run --dir job")?;
-    let ratio = format_median(Vec::from_iter(rounds.iter().map(|it| resumable / it.1)));
+    let ratio = format_number(median(rounds.iter().map(|it| resumable / it.1)));
     let description = description.replace("$N", &size.to_string());
     let description = format!("{description}; ratio of one run with `--dir`: {ratio}");
     let name = format!("{group}-{name}");

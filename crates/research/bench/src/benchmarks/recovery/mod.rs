@@ -2,46 +2,34 @@
 
 pub(super) mod cluster_restart;
 pub(super) mod server_crash;
-pub(super) mod station_crash;
+pub(crate) mod station;
 pub(crate) mod task_takeover;
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender};
+use anyhow::Result;
+use plurix::Station;
+use plurix_apps::bank::SplitMix64;
 
-use anyhow::{Context, Result};
+use crate::threads::{on_each_station, with_background};
+use crate::timing::{monotonic_ns, ms_between};
 
-use crate::timing::monotonic_ns;
-
-/// The value of `failure` that ends [`commit_across_failures`].
-pub(super) const STOP: u64 = u64::MAX;
-
-/// Calls `commit` in a loop. `failure` starts at 0, and changes with each server failure. After
-/// each change, sends the commit time of the first transaction that started after it.
-pub(super) fn commit_across_failures(
-    failure: &AtomicU64,
-    sender: &Sender<u64>,
-    mut commit: impl FnMut() -> plurix::Result<()>,
-) -> plurix::Result<()> {
-    let mut seen = 0;
-    loop {
-        let latest = failure.load(Ordering::Acquire);
-        if latest == STOP {
-            return Ok(());
-        }
-        commit()?;
-        if latest != seen {
-            seen = latest;
-            // Ignore a send error, which only occurs if the benchmark has already failed.
-            let _ = sender.send(monotonic_ns());
-        }
-    }
-}
-
-/// Waits for a commit time from each station, and returns the latest.
-pub(super) fn wait_for_commits(receivers: &[Receiver<u64>]) -> Result<u64> {
-    let mut last = 0;
-    for receiver in receivers {
-        last = last.max(receiver.recv().context("a station failed")?);
-    }
-    Ok(last)
+/// Runs `fail` while all stations call `commit` in a loop, each with its index and its own random
+/// numbers. `fail` injects a server failure and returns its time. Returns the milliseconds from
+/// then until each station has committed a transaction that started after `fail` returned.
+pub(super) fn outage_ms(
+    stations: &mut [Station],
+    commit: impl Fn(&mut Station, u64, &mut SplitMix64) -> plurix::Result<()> + Sync,
+    fail: impl FnOnce() -> Result<u64>,
+) -> Result<f64> {
+    let (failed_at_ns, committed_at_ns) = with_background(fail, |fail| {
+        on_each_station(stations, |station, index| {
+            let mut random = SplitMix64::new(index);
+            while fail.is_running() {
+                commit(station, index, &mut random)?;
+            }
+            commit(station, index, &mut random)?;
+            Ok(monotonic_ns())
+        })
+    })?;
+    let last_ns = committed_at_ns.into_iter().fold(0, u64::max);
+    Ok(ms_between(failed_at_ns, last_ns))
 }

@@ -1,4 +1,4 @@
-//! Time until another station restarts the task of a station that hangs or crashes.
+//! Time until another station restarts the task of a station that hangs.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use plurix::task::{Done, Task, TaskContext};
 use plurix::{Options, Station};
 
 use crate::measurement::{Measurement, Target};
-use crate::process::{Affinity, Process, Server, ServerConfig};
 use crate::roles::Role;
-use crate::timing::{Plan, monotonic_ns, ms_between};
+use crate::server::{Server, ServerConfig};
+use crate::timing::{Plan, monotonic_ns, ms_between, repeat};
 
 /// Time after which the page server removes a silent station.
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -56,45 +56,21 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let server = Server::start(directory.path(), config)?;
     let mut station = server.join()?;
     station.register::<BlockOnVictim>();
-    let (mut hung, mut crashed) = (Vec::new(), Vec::new());
-    let timeout_ms = FAILURE_TIMEOUT.as_secs_f64() * 1e3;
-    for _ in 0..plan.rounds.min(MAX_ROUNDS) {
-        let hang_ms = takeover_ms(&server, &mut station, Failure::Hang)?;
-        hung.push((hang_ms, timeout_ms));
-        crashed.push(takeover_ms(&server, &mut station, Failure::Crash)?);
-    }
+    let rounds = repeat(plan.rounds.min(MAX_ROUNDS), || {
+        let mut victim = Role::TaskVictim(server.address.to_string()).spawn()?;
+        let number: u32 = victim.read_event()?;
+        let spawned = station.transaction(|tx| tx.spawn::<BlockOnVictim>(number))?;
+        victim.read_line()?;
+        let stopped_at_ns = monotonic_ns();
+        victim.pause()?;
+        station.wait_all()?;
+        let ran_at_ns = station.transaction(|tx| tx.take_result(spawned))?;
+        let ran_at_ns = ran_at_ns.context("the completed task has no result")?;
+        let timeout_ms = FAILURE_TIMEOUT.as_secs_f64() * 1e3;
+        Ok((ms_between(stopped_at_ns, ran_at_ns), timeout_ms))
+    })?;
     let description = "from SIGSTOP of a station until its task restarts on another";
     let (name, baseline) = ("task-takeover-hang", "failure timeout");
-    let hang = Measurement::with_baseline(name, description, "ms", baseline, &hung);
-    let description = "from SIGKILL of a station until its task restarts on another";
-    Ok(vec![
-        hang.target(Target::ExcessAtMost(20.0)),
-        Measurement::new("task-takeover-crash", description, "ms", crashed),
-    ])
-}
-
-#[derive(Debug, Clone, Copy)]
-enum Failure {
-    /// The process is stopped, and its connection stays open.
-    Hang,
-    Crash,
-}
-
-/// Injects `failure` into a new station and returns the milliseconds until its task runs on
-/// `station`.
-fn takeover_ms(server: &Server, station: &mut Station, failure: Failure) -> Result<f64> {
-    let join = server.address.to_string();
-    let mut victim = Process::spawn_role(&Role::TaskVictim { join }, Affinity::Any)?;
-    let number: u32 = victim.read_line()?.parse()?;
-    let spawned = station.transaction(|tx| tx.spawn::<BlockOnVictim>(number))?;
-    victim.read_line()?;
-    let failed = monotonic_ns();
-    match failure {
-        Failure::Hang => victim.pause()?,
-        Failure::Crash => victim.kill()?,
-    }
-    station.wait_all()?;
-    let ran = station.transaction(|tx| tx.take_result(spawned))?;
-    let ran = ran.context("the completed task has no result")?;
-    Ok(ms_between(failed, ran))
+    let result = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
+    Ok(vec![result.target(Target::ExcessAtMost(20.0))])
 }

@@ -11,8 +11,6 @@ use serde::{Deserialize, Serialize};
 
 /// Distance between accessed pages. Together with the access order, it defeats prefetching.
 const STRIDE: usize = 7;
-/// Number of pages that change in a critical section.
-const PAGES_PER_LOCK: usize = 1;
 
 /// The operation to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +55,7 @@ impl Microbenchmark {
             | Kind::SequentialStore => self.count * STRIDE,
             Kind::SparseDiff => 1024,
             Kind::DenseDiff => 256,
-            Kind::Barrier | Kind::LocalLock | Kind::RemoteLock => PAGES_PER_LOCK,
+            Kind::Barrier | Kind::LocalLock | Kind::RemoteLock => 1,
         }
     }
 }
@@ -200,18 +198,13 @@ impl Microbenchmark {
     }
 
     fn lock_local(&self, worker: &mut Worker<'_>) -> Result<Times> {
-        let (mut times, batch) = (Times::new(), 1000);
-        if self.is_measuring {
-            drop(worker.lock(1)?);
-            for _ in 0..self.count {
-                let begin = Instant::now();
-                for _ in 0..batch {
-                    drop(worker.lock(1)?);
-                }
-                times.push(micros(begin.elapsed()) / f64::from(batch));
-            }
+        const BATCH: u32 = 1000;
+        if !self.is_measuring {
+            return Ok(Times::new());
         }
-        Ok(times)
+        drop(worker.lock(1)?);
+        let times = self.time_each(|| (0..BATCH).try_for_each(|_| worker.lock(1).map(drop)))?;
+        Ok(times.iter().map(|time| time / f64::from(BATCH)).collect())
     }
 
     fn lock_remote(&self, worker: &mut Worker<'_>, region: Region<u8>) -> Result<Times> {

@@ -3,8 +3,6 @@
 
 mod microbenchmark;
 
-use std::time::Duration;
-
 use anyhow::Result;
 use plurix::Options;
 use plurix::net::Address;
@@ -12,19 +10,18 @@ use plurix::team::TeamOptions;
 use plurix_wire::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
-use crate::echo::EchoBaseline;
-use crate::machine;
-use crate::measurement::{Measurement, Target, format_median, percentile};
+use crate::echo::Echo;
+use crate::machine::PinGuard;
+use crate::measurement::{Measurement, Target, median};
 use crate::message_sizes::MessageSizes;
-use crate::process::{Affinity, Process, Server, Transport, WaitMode};
 use crate::roles::Role;
+use crate::server::Server;
 use crate::timing::Plan;
+use crate::transport::{Transport, WaitMode};
 use microbenchmark::{Kind, Microbenchmark};
 
 /// Size of a message without page data.
 const SMALL_MESSAGE_BYTES: usize = 16;
-/// Busy-poll duration, long enough that the stations never sleep.
-const SPIN: Duration = Duration::from_secs(10);
 
 /// The station that serves the requests of the measuring station.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -49,14 +46,14 @@ fn team_options(name: &str, transport: Transport) -> TeamOptions {
     // To measure TCP, listen on a TCP address explicitly. By default, stations on one host connect
     // to each other through a Unix socket, even if they joined the cluster over TCP.
     options.listen = (transport == Transport::Tcp).then(|| Address::Tcp("127.0.0.1:0".to_owned()));
-    options.spin = SPIN;
+    options.spin = WaitMode::Spinning.spin_duration();
     options.tuning.read_ahead = 1;
     options
 }
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut measurements = Vec::new();
-    for transport in Transport::ALL {
+    for transport in Transport::DEFAULTS {
         for kind in [
             Kind::ReadFault,
             Kind::ReadFaultBusy,
@@ -97,8 +94,7 @@ impl Kind {
             Self::DenseDiff => Target::ValueAtMost(8.0),
             Self::LocalLock => Target::ValueAtMost(0.2),
             Self::RemoteLock => Target::RatioAtMost(2.0),
-            // Allow for the page fault trap in addition to the round trip. The `page-fault`
-            // benchmark measures the cost of the trap.
+            // Allow for the page fault trap in addition to the round trip.
             Self::ReadFault | Self::SequentialLoad | Self::SequentialStore => {
                 Target::RatioAtMost(1.2)
             }
@@ -110,12 +106,9 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), transport)?;
     // Do not pin a busy station: its worker must not starve the thread that serves its pages.
-    let is_busy = kind == Kind::ReadFaultBusy;
-    let affinity = match is_busy {
-        true => Affinity::Any,
-        false => Affinity::Cpu(1),
-    };
-    let _pinned = (!is_busy).then(|| machine::PinGuard::new(0)).transpose()?;
+    let is_pinned = kind != Kind::ReadFaultBusy;
+    let pin = |cpu| is_pinned.then(|| PinGuard::new(cpu)).transpose();
+    let _pinned = pin(0)?;
     let reply = match kind {
         Kind::ReadFault | Kind::ReadFaultBusy | Kind::SequentialLoad => {
             PAGE_BYTES + SMALL_MESSAGE_BYTES
@@ -126,12 +119,12 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
         request: SMALL_MESSAGE_BYTES,
         reply,
     };
-    let wait_mode = WaitMode::Spinning;
-    let mut baseline =
-        EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
-    let (mut rounds, mut p99s) = (Vec::new(), Vec::new());
+    let mut echo = {
+        let _pinned = pin(1)?;
+        Echo::start(transport, WaitMode::Spinning, sizes)?
+    };
+    let mut rounds = Vec::new();
     for round in 0..plan.rounds {
-        baseline.process.pause()?;
         let name = format!("round-{round}");
         let count = match kind {
             Kind::SparseDiff | Kind::DenseDiff => plan.round_trips / 40,
@@ -149,22 +142,18 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
             team: name.clone(),
             transport,
         });
-        let other = Process::spawn_role(&responder, affinity)?;
+        let mut other = {
+            let _pinned = pin(1)?;
+            responder.spawn()?
+        };
         let (options, team) = (transport.station_options(), team_options(&name, transport));
         let report = plurix::team::run(&server.address, options, &team, &program(true))?;
         other.shutdown()?;
-        let mut times = report.outputs.concat();
-        times.sort_by(f64::total_cmp);
-        baseline.process.resume()?;
-        let raw = baseline.measure_raw(plan)?;
-        rounds.push((percentile(&times, 50), raw.p50()));
-        p99s.push(percentile(&times, 99));
+        rounds.push((median(report.outputs.concat()), echo.round_trip_us(plan)?));
     }
     let name = String::deserialize(serde_json::to_value(kind)?)?;
     let name = format!("team-{name}-{}", transport.name());
     let description = format!("{}, {}, p50", kind.description(), transport.description());
-    let baseline = transport.describe_round_trip(sizes);
-    let measurement = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
-    let measurement = measurement.target(transport.filter_target(kind.target()));
-    Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
+    let result = Measurement::with_baseline(name, description, "µs", echo.description, &rounds);
+    Ok(result.target(kind.target()))
 }

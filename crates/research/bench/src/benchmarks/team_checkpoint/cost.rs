@@ -1,27 +1,28 @@
 //! The run time and the memory that checkpoints cost a team of two stations.
 
 use std::path::Path;
-use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use plurix::team::CheckpointPolicy;
 
 use super::station::{Changes, SPARSE_PHASE_TIME};
-use super::{QUIET_TIME, Team, on_request, team_bytes};
+use super::{QUIET_TIME, Team, on_request};
 use crate::disk::{self, DIRECT_WRITE};
-use crate::machine::proportional_bytes;
-use crate::measurement::{Measurement, Target, format_median};
-use crate::timing::{Plan, ms_between};
+use crate::machine::peak_pss_mb;
+use crate::measurement::{Measurement, Target};
+use crate::timing::{Plan, ms_between, repeat};
 
 /// Minimum number of checkpoints over which the slowdown and the peak memory are measured.
 const CHECKPOINTS: usize = 3;
-/// Time between two samples of the memory use.
-const SAMPLE_PERIOD: Duration = Duration::from_millis(50);
 
 /// Measures the slowdown with default settings. The team has 256 MiB at the default scale.
 pub(crate) fn slowdown_small(plan: &Plan) -> Result<Vec<Measurement>> {
-    slowdown(plan, "team-checkpoint-slowdown-small", team_bytes(plan, 2))
+    slowdown(
+        plan,
+        "team-checkpoint-slowdown-small",
+        2 * plan.heap_bytes(),
+    )
 }
 
 /// Measures the slowdown with default settings. The team has 2 GiB at the default scale.
@@ -31,7 +32,7 @@ pub(crate) fn slowdown_large(plan: &Plan) -> Result<Vec<Measurement>> {
 
 /// Returns the size of the largest team: 16 times the heap size of `plan`, but at most 2 GiB.
 pub(super) fn large_bytes(plan: &Plan) -> u64 {
-    team_bytes(plan, 16).min(2 << 30)
+    (16 * plan.heap_bytes()).min(2 << 30)
 }
 
 /// Measures the slowdown in two ways. The excess of the affected phases is precise. The comparison
@@ -64,21 +65,20 @@ fn slowdown(plan: &Plan, name: &str, bytes: u64) -> Result<Vec<Measurement>> {
     let baseline = "runs without checkpoints, before and after";
     let rounds = [(phase_ms, f64::midpoint(before_ms, after_ms))];
     let separate = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
-    let separate = separate.note(format!("{before_ms:.2} ms before, {after_ms:.2} ms after"));
     let target = Target::RatioAtMost(1.03);
     Ok(vec![direct.target(target), separate.target(target)])
 }
 
 /// Measures the added run time and the time until a checkpoint is safe, with the default buffer.
 pub(crate) fn default_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
-    let bytes = team_bytes(plan, 4);
+    let bytes = 4 * plan.heap_bytes();
     let (mut added, mut safe) = (Vec::new(), Vec::new());
     let mut team = Team::start(bytes, Changes::All, Some(on_request()))?;
     // The first checkpoint also opens connections and has no predecessor to delete.
     team.checkpoint()?;
-    let costs: Result<Vec<_>> = (0..plan.pairs).map(|_| team.checkpoint()).collect();
+    let costs = repeat(plan.pairs, || team.checkpoint())?;
     drop(team);
-    for cost in costs? {
+    for cost in costs {
         let write_ms = direct_write_ms(tempfile::tempdir()?.path(), bytes)?;
         added.push((cost.added_ms, write_ms));
         safe.push((cost.safe_ms, write_ms));
@@ -103,23 +103,10 @@ pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
     policy.buffer_kib = 64 << 10;
     let mut team = Team::start(bytes, Changes::All, Some(policy))?;
     let processes = [&team.timeline.station, &team.other, &team.server.process].map(|it| it.id());
-    let (running, stopped) = channel::<()>();
-    let sampler = std::thread::spawn(move || -> Result<u64> {
-        let mut peak = 0;
-        while stopped.recv_timeout(SAMPLE_PERIOD) == Err(RecvTimeoutError::Timeout) {
-            let sizes = processes.into_iter().map(proportional_bytes);
-            peak = peak.max(sizes.sum::<Result<u64>>()?);
-        }
-        Ok(peak)
-    });
-    (0..CHECKPOINTS).try_for_each(|_| team.checkpoint().map(drop))?;
-    drop(running);
-    let peak = sampler.join().expect("the sampler does not panic")?;
-    ensure!(
-        peak >= bytes,
-        "the measured {peak} bytes cannot include all of the team's memory"
-    );
-    let (peak_mb, data_mb) = (peak as f64 / 1e6, bytes as f64 / 1e6);
+    let checkpoints = || repeat(CHECKPOINTS, || team.checkpoint());
+    let peak_mb = peak_pss_mb(|| processes.to_vec(), checkpoints)?;
+    let data_mb = bytes as f64 / 1e6;
+    ensure!(peak_mb >= data_mb, "{peak_mb} MB is less than the data");
     let workload = describe(bytes);
     let description = format!(
         "peak PSS of all processes in {CHECKPOINTS} checkpoints, 64 MiB buffers, {workload}"
@@ -135,8 +122,7 @@ pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
 pub(crate) fn every_barrier(plan: &Plan) -> Result<Vec<Measurement>> {
     let bytes: u64 = plan.scale.choose(25, 100, 100) << 20;
     let policy = CheckpointPolicy::every(Duration::from_nanos(1));
-    let (mut rounds, mut shares) = (Vec::new(), Vec::new());
-    for _ in 0..plan.pairs {
+    let rounds = repeat(plan.pairs, || {
         let mut team = Team::start(bytes, Changes::OnePercent, None)?;
         let plain_ms = team.timeline.mean_ms_over(QUIET_TIME)?;
         drop(team);
@@ -151,9 +137,8 @@ pub(crate) fn every_barrier(plan: &Plan) -> Result<Vec<Measurement>> {
             / (timeline.phases.len() - phases) as f64;
         ensure!(share > 0.0, "the team has stopped taking checkpoints");
         let write_ms = direct_write_ms(team.stop().path(), bytes / 100)?;
-        rounds.push(((phase_ms - plain_ms) / share, write_ms));
-        shares.push(100.0 * share);
-    }
+        Ok(((phase_ms - plain_ms) / share, write_ms))
+    })?;
     let description = format!(
         "run time added by a checkpoint at every barrier, {} MiB, 2 stations, 1% changed in each \
          phase of {} ms",
@@ -163,9 +148,7 @@ pub(crate) fn every_barrier(plan: &Plan) -> Result<Vec<Measurement>> {
     let name = "team-checkpoint-every-barrier";
     let baseline = "O_DIRECT write + fdatasync of the changed pages";
     let result = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
-    let share = format_median(shares);
-    let note = format!("{share}% of the barriers took a checkpoint");
-    Ok(vec![result.target(Target::ValueAtMost(2.0)).note(note)])
+    Ok(vec![result.target(Target::ValueAtMost(2.0))])
 }
 
 fn direct_write_ms(directory: &Path, bytes: u64) -> Result<f64> {

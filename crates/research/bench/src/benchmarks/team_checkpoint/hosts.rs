@@ -12,11 +12,11 @@ use plurix_netns::{Lan, Link, Namespace};
 use plurix_store::SHARDS_DIRECTORY;
 use plurix_wire::CheckpointStrategy;
 
+use super::Timeline;
 use super::station::{Changes, CheckpointStation};
-use super::{Timeline, team_bytes};
 use crate::measurement::{Measurement, Target, pair_rounds};
 use crate::page::SKIPPED;
-use crate::process::{Affinity, Process, role_command};
+use crate::process::Process;
 use crate::roles::Role;
 use crate::timing::Plan;
 use crate::{disk, plurix_cli};
@@ -40,7 +40,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             return Ok(Vec::new());
         }
     };
-    let bytes = team_bytes(plan, 1);
+    let bytes = plan.heap_bytes();
     let measure = |servers: &[usize]| checkpoint_times(&lan.hosts, servers, bytes, plan.pairs);
     let distributed = measure(&[0, 1, 2, 3])?;
     let description = format!(
@@ -103,7 +103,7 @@ fn checkpoint_times(
             policy: CheckpointPolicy::to_words(Some(policy)),
             is_observed: host == 0,
         });
-        let helper = role_command(&role, Affinity::Any)?;
+        let helper = role.command()?;
         let mut command = hosts[host].command(helper.get_program());
         command.args(helper.get_args());
         Process::spawn(command)

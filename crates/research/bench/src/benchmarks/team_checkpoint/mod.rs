@@ -17,13 +17,14 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use plurix::team::{CheckpointPolicy, request_checkpoint};
-use plurix_wire::{CheckpointStrategy, PAGE_BYTES};
+use plurix_wire::CheckpointStrategy;
 use tempfile::TempDir;
 
-use crate::measurement::Percentiles;
-use crate::process::{Affinity, CheckpointConfig, Process, Server, ServerConfig};
-use crate::roles::{NEVER, Role};
-use crate::timing::{Plan, monotonic_ns, ms_between};
+use crate::measurement::median;
+use crate::process::Process;
+use crate::roles::Role;
+use crate::server::{NEVER, Server, ServerConfig};
+use crate::timing::{monotonic_ns, ms_between};
 pub(crate) use station::CheckpointStation;
 use station::{Changes, Checkpoint, Event, PhaseTimes};
 
@@ -33,11 +34,6 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 const SETTLE_TIME: Duration = Duration::from_millis(750);
 /// The page server's default failure timeout, which also determines how soon shards are deleted.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns the size of a team's memory, which is `factor` times the heap size of `plan`.
-fn team_bytes(plan: &Plan, factor: u64) -> u64 {
-    factor * plan.heap_pages * PAGE_BYTES as u64
-}
 
 /// Returns the default policy, except that checkpoints are taken only on request.
 fn on_request() -> CheckpointPolicy {
@@ -60,7 +56,7 @@ impl Team {
         let directory = tempfile::tempdir()?;
         let config = ServerConfig {
             failure_timeout: Some(FAILURE_TIMEOUT),
-            ..CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking).into()
+            ..CheckpointStrategy::NonBlocking.into()
         };
         let server = Server::start(directory.path(), config)?;
         let [observed, other_role] = [true, false].map(|is_observed| {
@@ -75,8 +71,8 @@ impl Team {
             })
         });
         let mut team = Self {
-            timeline: Timeline::new(Process::spawn_role(&observed, Affinity::Any)?),
-            other: Process::spawn_role(&other_role, Affinity::Any)?,
+            timeline: Timeline::new(observed.spawn()?),
+            other: other_role.spawn()?,
             other_role,
             server,
             directory,
@@ -180,8 +176,7 @@ impl Timeline {
         let from_ns = self.phases[index].start_ns - QUIET_TIME.as_nanos() as u64;
         let pairs = self.phases[..=index].windows(2);
         let quiet = pairs.filter(|pair| pair[1].start_ns > from_ns);
-        let durations = quiet.map(|pair| ms_between(pair[0].start_ns, pair[1].start_ns));
-        Percentiles::from_samples(durations.collect()).median
+        median(quiet.map(|pair| ms_between(pair[0].start_ns, pair[1].start_ns)))
     }
 
     /// Lets the team run for `time`, and returns the mean duration of its phases.

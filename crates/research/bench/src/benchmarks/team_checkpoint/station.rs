@@ -18,6 +18,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 
+use crate::process::print_event;
 use crate::timing::{CpuTimer, monotonic_ns};
 
 const PAGE_WORDS: usize = PAGE_BYTES / size_of::<u64>();
@@ -140,7 +141,7 @@ impl Program for CheckpointStation {
             }
         }
         if self.is_observed {
-            print(&Event::Phase(PhaseTimes {
+            print_event(&Event::Phase(PhaseTimes {
                 number: phase as usize,
                 start_ns,
                 end_ns: monotonic_ns(),
@@ -155,11 +156,6 @@ fn initial_words(number: usize) -> SplitMix64 {
     SplitMix64::new(1).skip((number * PAGE_WORDS) as u64)
 }
 
-fn print(event: &Event) {
-    let line = serde_json::to_string(event).expect("an event contains only numbers");
-    println!("{line}");
-}
-
 /// Prints an [`Event`] whenever the library logs the end of a checkpoint.
 struct CheckpointPrinter;
 
@@ -171,12 +167,12 @@ impl<S: Subscriber> Layer<S> for CheckpointPrinter {
         });
         match fields.get("next_phase").map(|it| it.parse()) {
             Some(Ok(next_phase)) if fields.contains_key("commit") => {
-                print(&Event::Committed(Checkpoint {
+                print_event(&Event::Committed(Checkpoint {
                     next_phase,
                     committed_ns,
                 }));
             }
-            Some(_) => print(&Event::Abandoned),
+            Some(_) => print_event(&Event::Abandoned),
             None => {}
         }
     }

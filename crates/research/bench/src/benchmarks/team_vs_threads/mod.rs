@@ -13,18 +13,15 @@
 
 mod program;
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-use anyhow::{Context, Result, ensure};
-use plurix_apps::sort;
+use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::measurement::{Measurement, Target};
-use crate::process::{Affinity, Process, Server, ServerConfig};
+use crate::process::print_event;
 use crate::roles::Role;
-use crate::timing::{Plan, Scale};
-use program::{Problem, Program, Run, key_count, problems};
+use crate::server::{Server, ServerConfig};
+use crate::timing::{Plan, Scale, repeat};
+use program::{Problem, Run, problems};
 
 /// Number of workers in both the team and the baseline.
 const WORKERS: u16 = 2;
@@ -34,40 +31,29 @@ const WORKERS: u16 = 2;
 pub(crate) struct Member {
     join: String,
     scale: Scale,
-    /// The input file of the sample sort.
-    keys: PathBuf,
     /// Index of the problem to run, in the result of [`problems`].
     problem: usize,
 }
 
 impl Member {
     pub(crate) fn run(self) -> Result<()> {
-        let problem = &problems(self.scale, &self.keys)?[self.problem];
+        let problem = &problems(self.scale)?[self.problem];
         let run = problem.program.run_station(&self.join.parse()?)?;
-        println!("{}", run.time.as_nanos());
+        print_event(&run.time);
         Ok(())
     }
 }
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let directory = tempfile::tempdir()?;
-    let keys = directory.path().join("keys");
-    sort::generate(&keys, key_count(plan.scale), 1)?;
-    let measure = |(index, problem)| measure(plan, &keys, index, &problem);
-    let problems = problems(plan.scale, &keys)?.into_iter();
+    let measure = |(index, problem)| measure(plan, index, &problem);
+    let problems = problems(plan.scale)?.into_iter();
     problems.enumerate().map(measure).collect()
 }
 
-fn measure(plan: &Plan, keys: &Path, index: usize, problem: &Problem) -> Result<Measurement> {
-    let mut rounds = Vec::new();
-    for _ in 0..plan.program_pairs {
+fn measure(plan: &Plan, index: usize, problem: &Problem) -> Result<Measurement> {
+    let rounds = repeat(plan.program_pairs, || {
         let threads = problem.program.run_threads()?;
-        let team = run_team(&*problem.program, |join| Member {
-            join,
-            scale: plan.scale,
-            keys: keys.to_owned(),
-            problem: index,
-        })?;
+        let team = run_team(plan.scale, index, problem)?;
         ensure!(
             team.output == threads.output,
             "{}: team result {:x?} differs from thread result {:x?}",
@@ -78,8 +64,8 @@ fn measure(plan: &Plan, keys: &Path, index: usize, problem: &Problem) -> Result<
         // Record runs per second rather than times, so that value / baseline is the team's speed
         // relative to threads.
         let rate = |run: &Run| 1.0 / run.time.as_secs_f64();
-        rounds.push((rate(&team), rate(&threads)));
-    }
+        Ok((rate(&team), rate(&threads)))
+    })?;
     let name = format!("program-{}", problem.name);
     let description = format!("{}, 2 stations with 1 worker each", problem.description);
     let baseline = "2 threads in one process";
@@ -88,16 +74,17 @@ fn measure(plan: &Plan, keys: &Path, index: usize, problem: &Problem) -> Result<
 }
 
 /// Runs the program once on a new page server, with this process and a helper as the stations.
-/// `member` builds the helper's role from the server's address.
-fn run_team(program: &dyn Program, member: impl FnOnce(String) -> Member) -> Result<Run> {
+fn run_team(scale: Scale, index: usize, problem: &Problem) -> Result<Run> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), ServerConfig::default())?;
-    let member = Role::ProgramMember(member(server.address.to_string()));
-    let mut other = Process::spawn_role(&member, Affinity::Any)?;
-    let mut run = program.run_station(&server.address)?;
-    let line = other.read_line()?;
-    let ns = line.parse().context("invalid run time from the helper")?;
-    run.time = run.time.max(Duration::from_nanos(ns));
+    let member = Member {
+        join: server.address.to_string(),
+        scale,
+        problem: index,
+    };
+    let mut other = Role::ProgramMember(member).spawn()?;
+    let mut run = problem.program.run_station(&server.address)?;
+    run.time = run.time.max(other.read_event()?);
     other.shutdown()?;
     Ok(run)
 }

@@ -1,6 +1,5 @@
 //! The measured programs, with adapters that run them on threads or on a team.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -15,7 +14,6 @@ use plurix_apps::lu::{Lu, LuOptions};
 use plurix_apps::matmul::{Matmul, MatmulOptions};
 use plurix_apps::radix::{Radix, RadixOptions};
 use plurix_apps::sor::{Sor, SorOptions};
-use plurix_apps::sort::Sort;
 use plurix_apps::water::{Water, WaterOptions};
 
 use super::WORKERS;
@@ -45,17 +43,13 @@ pub(super) trait Program {
     fn run_station(&self, join: &Address) -> Result<Run>;
 }
 
-/// Returns the number of keys that the sort programs sort.
-pub(super) fn key_count(scale: Scale) -> u64 {
-    scale.choose(1 << 17, 16 << 20, 16 << 20)
-}
-
-/// Returns all problems at `scale`. `keys` is the input file of the sample sort.
-pub(super) fn problems(scale: Scale, keys: &Path) -> Result<Vec<Problem>> {
+/// Returns all problems at `scale`.
+pub(super) fn problems(scale: Scale) -> Result<Vec<Problem>> {
     let size = |quick, normal| scale.choose(quick, normal, normal);
     let (side, iterations, steps) = (size(256, 2048), size(20, 200), size(2, 10));
     let (bodies, molecules) = (size(1000, 16_384), size(100, 1000));
-    let (log_points, count, seed) = (size(12, 22), key_count(scale), 1);
+    let (log_points, seed) = (size(12, 22), 1);
+    let count = scale.choose(1 << 17, 16 << 20, 16 << 20);
     let mut problems = Vec::new();
     let mut add = |name, description, min_speed, program: Box<dyn Program>| {
         problems.push(Problem {
@@ -80,9 +74,6 @@ pub(super) fn problems(scale: Scale, keys: &Path) -> Result<Vec<Problem>> {
     let matmul = Matmul::new(MatmulOptions { side, seed })?;
     let description = format!("matrix multiplication, {side}² elements");
     add("matmul", description, 0.9, Box::new(matmul));
-
-    let sort = Sort::new(keys, WORKERS.into())?;
-    add("sort", format!("sort, {count} keys"), 0.6, Box::new(sort));
 
     let block = 32;
     let lu = Lu::new(LuOptions { side, block, seed })?;
