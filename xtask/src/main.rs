@@ -15,7 +15,6 @@ mod s3;
 mod shell;
 mod tidy;
 mod verify;
-mod violation;
 mod vm;
 
 use std::path::{Path, PathBuf};

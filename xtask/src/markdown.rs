@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use markdown::ParseOptions;
-use markdown::mdast::Node;
+use markdown::mdast::{Definition, Image, Link, Node};
 
 use crate::repository::Repository;
-use crate::violation::Violation;
+use crate::tidy::Violation;
 
 /// A command in a block tagged `sh run`.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,18 +32,14 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
                 "" => Some(path.to_owned()),
                 _ => resolve(path, file),
             };
-            let mut reject = |message: String, remedy: &str| {
-                violations.push(Violation::new(path, line, message, remedy));
-            };
+            let mut reject = |message| violations.push(Violation::new(path, line, message));
             let Some(target) = target.filter(|target| repository.exists(target)) else {
-                let message = format!("broken link to {link}");
-                reject(message, "link to a file that exists");
+                reject(format!("broken link to {link}"));
                 continue;
             };
             let lacks_fragment = |anchors: &Vec<String>| anchors.iter().all(|it| it != fragment);
             if !fragment.is_empty() && headings.get(target.as_str()).is_some_and(lacks_fragment) {
-                let message = format!("{target} has no heading #{fragment}");
-                reject(message, "link to an existing heading");
+                reject(format!("{target} has no heading #{fragment}"));
             }
         }
     }
@@ -100,24 +96,14 @@ fn line_of(node: &Node) -> usize {
     node.position().map_or(1, |position| position.start.line)
 }
 
-fn links(text: &str) -> Vec<(usize, String)> {
-    let nodes: Vec<_> = nodes(text).collect();
-    let definitions = BTreeMap::from_iter(nodes.iter().filter_map(|node| match node {
-        Node::Definition(definition) => Some((&definition.identifier, definition.url.as_str())),
+/// Returns the targets of links, images and link definitions, with their line numbers.
+fn links(text: &str) -> impl Iterator<Item = (usize, String)> {
+    nodes(text).filter_map(|node| match &node {
+        Node::Link(Link { url, .. })
+        | Node::Image(Image { url, .. })
+        | Node::Definition(Definition { url, .. }) => Some((line_of(&node), url.clone())),
         _ => None,
-    }));
-    let mut links = Vec::new();
-    for node in &nodes {
-        let url = match node {
-            Node::Link(link) => Some(link.url.as_str()),
-            Node::Image(image) => Some(image.url.as_str()),
-            Node::LinkReference(link) => definitions.get(&link.identifier).copied(),
-            Node::ImageReference(image) => definitions.get(&image.identifier).copied(),
-            _ => None,
-        };
-        links.extend(url.map(|url| (line_of(node), url.to_owned())));
-    }
-    links
+    })
 }
 
 /// Returns the anchors of a document's headings in GitHub style: lowercase, without punctuation,
@@ -174,7 +160,7 @@ mod tests {
             "[a](../x.md)",
             "[a](docs/guide.md#gone)",
             "[a](#gone)",
-            "[a][r]\n\n[r]: gone.md",
+            "[r]: gone.md\n\n[a][r]",
         ] {
             let readme = format!("# Title\n\n{bad}\n");
             let files = [("docs/guide.md", "# There\n"), ("README.md", &readme)];

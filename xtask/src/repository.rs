@@ -81,12 +81,6 @@ impl Repository {
     }
 }
 
-/// Returns the 1-based number of the first line that starts with `word`, or 1 if there is none.
-pub(crate) fn line_starting_with(text: &str, word: &str) -> usize {
-    let index = text.lines().position(|line| line.starts_with(word));
-    index.map_or(1, |index| index + 1)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,31 +3,28 @@
 
 use std::collections::BTreeSet;
 
+use super::Violation;
 use crate::repository::Repository;
-use crate::violation::Violation;
 
 const MAP: &str = "ARCHITECTURE.md";
 
 /// Compares the code map with the directory tree.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
-    let Some(text) = repository.text(MAP) else {
-        let remedy = "write it, with a map of the crates";
-        return vec![Violation::new(MAP, 1, "missing", remedy)];
-    };
+    let text = repository.text(MAP).unwrap_or_default();
     let mut unnamed = crates(repository);
     let mut violations = Vec::new();
     for (line, number) in text.lines().zip(1..) {
         for path in paths(line) {
             unnamed.remove(path);
             if !repository.exists(path) {
-                let (message, remedy) = (format!("{path} does not exist"), "update or remove it");
-                violations.push(Violation::new(MAP, number, message, remedy));
+                let message = format!("{path} does not exist");
+                violations.push(Violation::new(MAP, number, message));
             }
         }
     }
     for directory in unnamed {
         let message = format!("the code map does not name {directory}");
-        violations.push(Violation::new(MAP, 1, message, "add it"));
+        violations.push(Violation::new(MAP, 1, message));
     }
     violations
 }
@@ -86,6 +83,7 @@ mod tests {
 
     #[test]
     fn missing_architecture_file_is_reported() {
-        assert_eq!(check(&Repository::default()).len(), 1);
+        let repository = Repository::from_files([("xtask/Cargo.toml", "")]);
+        assert_eq!(check(&repository).len(), 1);
     }
 }

@@ -2,14 +2,12 @@
 //! pure (sans-I/O) crates may link. The rules keep sockets and clocks out of the protocol, so that
 //! simulator results hold for the production build.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use cargo_metadata::camino::Utf8Path;
 use cargo_metadata::{DependencyKind, Metadata, NodeDep, Package};
 
-use super::PURE_CRATES;
-use crate::repository::{Repository, line_starting_with};
-use crate::violation::Violation;
+use super::{PURE_CRATES, Violation};
 
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
@@ -87,48 +85,41 @@ const PURE_EXTERNAL_CRATES: [&str; 11] = [
 
 /// Checks the direct dependencies of all workspace crates and the transitive dependencies of the
 /// pure crates.
-pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violation> {
-    let links = links(metadata);
+pub(crate) fn check(metadata: &Metadata) -> Vec<Violation> {
+    let root = &metadata.workspace_root;
+    let relative = |path: &Utf8Path| path.strip_prefix(root).unwrap_or(path).to_string();
     let mut violations = Vec::new();
     for package in metadata.workspace_packages() {
-        let member = Member::new(package, metadata);
-        violations.extend(check_member(&member, repository));
-        violations.extend(check_research_is_optional(&member));
-        if PURE_CRATES.contains(&member.directory.as_str()) {
-            violations.extend(check_transitive_purity(&member, &links));
+        let manifest = relative(&package.manifest_path);
+        let user = manifest.trim_end_matches("/Cargo.toml");
+        let mut reject = |message: String| violations.push(Violation::new(&manifest, 1, message));
+        if allowed_dependencies(user).is_none() {
+            reject(format!("unknown crate; add it to {}", file!()));
+        }
+        for dependency in &package.dependencies {
+            let Some(used) = dependency.path.as_deref().map(relative) else {
+                continue;
+            };
+            if !is_allowed(user, &used, dependency.kind) {
+                reject(format!("{user} must not depend on {used}"));
+            }
+            let is_required =
+                !dependency.optional && dependency.kind != DependencyKind::Development;
+            if is_required && must_be_optional(user, &used) {
+                reject(format!("the dependency on {used} must be optional"));
+            }
+        }
+        if PURE_CRATES.contains(&user) {
+            for chain in impure_chains(package, metadata) {
+                reject(format!(
+                    "a pure crate links {chain}; list that crate in {} if it uses no clocks, I/O, \
+                     threads or randomness",
+                    file!()
+                ));
+            }
         }
     }
     violations
-}
-
-/// A workspace member, as described by its manifest.
-struct Member {
-    name: String,
-    /// Path relative to the workspace root.
-    directory: String,
-    /// Dependencies on other members: directory and kind.
-    uses: Vec<(String, DependencyKind)>,
-    /// The directories of the members that it needs even without any feature.
-    requires: Vec<String>,
-}
-
-impl Member {
-    fn new(package: &Package, metadata: &Metadata) -> Self {
-        let root = &metadata.workspace_root;
-        let relative = |path: &Utf8Path| path.strip_prefix(root).unwrap_or(path).to_string();
-        let uses = package.dependencies.iter();
-        let uses = uses.filter_map(|used| Some((relative(used.path.as_ref()?), used.kind)));
-        let required = package.dependencies.iter();
-        let required = required.filter(|it| !it.optional && it.kind != DependencyKind::Development);
-        let required = required.filter_map(|it| it.path.as_deref());
-        let directory = package.manifest_path.parent();
-        Self {
-            name: package.name.to_string(),
-            directory: directory.map(relative).unwrap_or_default(),
-            uses: uses.collect(),
-            requires: required.map(relative).collect(),
-        }
-    }
 }
 
 /// Returns the last component of a crate's directory, such as `wire`.
@@ -136,101 +127,59 @@ fn short_name(directory: &str) -> &str {
     directory.rsplit('/').next().unwrap_or(directory)
 }
 
-fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
-    let manifest = format!("{}/Cargo.toml", member.directory);
-    let text = repository.text(&manifest).unwrap_or_default();
-    let own_name = short_name(&member.directory);
-    let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|rule| rule.0 == own_name) else {
-        let message = format!("{} is missing from the dependency rules", member.directory);
-        let remedy = format!("add it to {}", file!());
-        return vec![Violation::new(&manifest, 1, message, remedy)];
-    };
-    let forbidden = member.uses.iter().filter(|(used, kind)| {
-        let name = short_name(used);
-        let for_tests =
-            *kind == DependencyKind::Development && ALLOWED_DEV_DEPENDENCIES.contains(&name);
-        !allowed.split(' ').any(|allowed| allowed == name) && !for_tests
-    });
-    let violations = forbidden.map(|(used, _)| {
-        let crate_name = format!("plurix-{}", short_name(used)).replace("-plurix", "");
-        let message = format!("{} must not depend on {used}", member.directory);
-        let remedy = "move the code to a crate that may use it, or pass the value in";
-        let line = line_starting_with(text, &crate_name);
-        Violation::new(&manifest, line, message, remedy)
-    });
-    violations.collect()
+fn allowed_dependencies(directory: &str) -> Option<&'static str> {
+    let name = short_name(directory);
+    let rule = ALLOWED_DEPENDENCIES.iter().find(|rule| rule.0 == name)?;
+    Some(rule.1)
 }
 
-fn check_research_is_optional(member: &Member) -> Option<Violation> {
-    let is_research = |directory: &&String| directory.starts_with("crates/research/");
-    let is_product = member.directory.starts_with("crates/") && !is_research(&&member.directory);
-    let used = member.requires.iter().find(is_research)?;
-    let manifest = format!("{}/Cargo.toml", member.directory);
-    let message = format!("the product requires {used}");
-    is_product.then(|| Violation::new(&manifest, 1, message, "make the dependency optional"))
+/// Returns whether the crate in the directory `user` may depend on the one in `used`.
+fn is_allowed(user: &str, used: &str, kind: DependencyKind) -> bool {
+    let name = short_name(used);
+    let mut allowed = allowed_dependencies(user).unwrap_or_default().split(' ');
+    allowed.any(|allowed| allowed == name)
+        || kind == DependencyKind::Development && ALLOWED_DEV_DEPENDENCIES.contains(&name)
 }
 
-/// Maps each crate name to its normal dependencies, excluding procedural macros.
-type Links = BTreeMap<String, BTreeSet<String>>;
+/// The product must build without the research crates.
+fn must_be_optional(user: &str, used: &str) -> bool {
+    let is_research = |directory: &str| directory.starts_with("crates/research/");
+    user.starts_with("crates/") && !is_research(user) && is_research(used)
+}
 
-fn links(metadata: &Metadata) -> Links {
+/// Returns a chain of dependencies from `package` to each impure external crate that it links.
+fn impure_chains(package: &Package, metadata: &Metadata) -> Vec<String> {
+    let graph = metadata
+        .resolve
+        .as_ref()
+        .expect("dependencies are resolved");
     let is_linked = |used: &&NodeDep| {
         let mut targets = metadata[&used.pkg].targets.iter();
         let is_macro = targets.any(|target| target.is_proc_macro());
         let mut kinds = used.dep_kinds.iter();
         !is_macro && kinds.any(|info| info.kind == DependencyKind::Normal)
     };
-    let name = |id| metadata[id].name.to_string();
-    let mut links = Links::new();
-    for node in metadata.resolve.iter().flat_map(|resolve| &resolve.nodes) {
-        let linked = node.deps.iter().filter(is_linked);
-        // Multiple versions of a crate share one entry.
-        let names = links.entry(name(&node.id)).or_default();
-        names.extend(linked.map(|used| name(&used.pkg)));
-    }
-    links
-}
-
-fn check_transitive_purity(member: &Member, links: &Links) -> Vec<Violation> {
-    let manifest = format!("{}/Cargo.toml", member.directory);
-    let mut violations = Vec::new();
-    let mut seen = BTreeSet::new();
-    let mut paths = vec![vec![member.name.as_str()]];
-    while let Some(path) = paths.pop() {
-        let last = path[path.len() - 1];
-        for used in links.get(last).into_iter().flatten() {
-            if !seen.insert(used) {
-                continue;
+    let (mut chains, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut pending = vec![(&package.id, package.name.to_string())];
+    while let Some((id, chain)) = pending.pop() {
+        let name = metadata[id].name.as_str();
+        if !name.starts_with("plurix") && !PURE_EXTERNAL_CRATES.contains(&name) {
+            chains.push(chain);
+            continue;
+        }
+        for used in graph[id].deps.iter().filter(is_linked) {
+            if seen.insert(&used.pkg) {
+                let name = &metadata[&used.pkg].name;
+                pending.push((&used.pkg, format!("{chain} → {name}")));
             }
-            let extended = [path.as_slice(), &[used.as_str()]].concat();
-            if used.starts_with("plurix") || PURE_EXTERNAL_CRATES.contains(&used.as_str()) {
-                paths.push(extended);
-                continue;
-            }
-            let chain = extended.join(" → ");
-            let message = format!("{used} is linked into a pure crate ({chain})");
-            let remedy = format!(
-                "remove it, or list it in {} if it uses no clocks, I/O, threads or randomness",
-                file!()
-            );
-            violations.push(Violation::new(&manifest, 1, message, remedy));
         }
     }
-    violations
+    chains
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn member(directory: &str, uses: &[(&str, DependencyKind)]) -> Member {
-        Member {
-            name: format!("plurix-{}", short_name(directory)),
-            directory: directory.to_owned(),
-            uses: uses.iter().map(|used| (used.0.into(), used.1)).collect(),
-            requires: uses.iter().map(|used| used.0.into()).collect(),
-        }
-    }
 
     #[test]
     fn unlisted_dependencies_are_rejected() {
@@ -265,48 +214,28 @@ mod tests {
             ("sim", "fuzz", Development, false),
             ("xtask", "wire", Normal, false),
         ] {
-            let found = check_member(&member(directory, &[(used, kind)]), &Repository::default());
             let case = format!("{directory} → {used} ({kind})");
-            assert_eq!(found.is_empty(), allowed, "{case}: {found:?}");
+            assert_eq!(is_allowed(directory, used, kind), allowed, "{case}");
         }
-    }
-
-    #[test]
-    fn a_violation_points_at_the_line_of_the_manifest() {
-        let text = "[package]\n\n[dependencies]\nplurix-memory.workspace = true\n";
-        let repository = Repository::from_files([("crates/dsm/protocol/Cargo.toml", text)]);
-        let uses = [("crates/dsm/memory", DependencyKind::Normal)];
-        let found = check_member(&member("crates/dsm/protocol", &uses), &repository);
-        assert_eq!(found[0].path, "crates/dsm/protocol/Cargo.toml");
-        assert_eq!(found[0].line, 4);
+        assert_eq!(allowed_dependencies("crates/new"), None);
     }
 
     #[test]
     fn the_product_must_not_require_a_research_crate() {
-        let uses = [("crates/research/apps", DependencyKind::Normal)];
-        assert!(check_research_is_optional(&member("crates/cluster/cli", &uses)).is_some());
-        assert!(check_research_is_optional(&member("crates/research/bench", &uses)).is_none());
-    }
-
-    #[test]
-    fn unlisted_crate_is_rejected() {
-        let found = check_member(&member("crates/new", &[]), &Repository::default());
-        assert_eq!(found.len(), 1);
+        let apps = "crates/research/apps";
+        assert!(must_be_optional("crates/cluster/cli", apps));
+        assert!(!must_be_optional("crates/research/bench", apps));
     }
 
     #[test]
     fn transitive_impure_dependency_is_reported() {
-        let linked = |names: &str| names.split(' ').map(String::from).collect();
-        let mut links = Links::from([
-            ("plurix-protocol".into(), linked("plurix-wire rustc-hash")),
-            ("plurix-wire".into(), linked("bytes")),
-        ]);
-        let protocol = member("crates/dsm/protocol", &[]);
-        assert_eq!(check_transitive_purity(&protocol, &links), []);
-        links.insert("bytes".to_owned(), linked("getrandom"));
-        let found = check_transitive_purity(&protocol, &links);
-        assert_eq!(found.len(), 1);
-        let chain = "plurix-protocol → plurix-wire → bytes → getrandom";
-        assert!(found[0].message.contains(chain));
+        let metadata = crate::metadata(&crate::root().unwrap()).unwrap();
+        let chains = |name: &str| {
+            let package = metadata.packages.iter().find(|it| it.name == name);
+            impure_chains(package.unwrap(), &metadata)
+        };
+        assert!(chains("plurix-protocol").is_empty());
+        let is_transitive = |chain: &String| chain.starts_with("plurix-jobs → plurix → ");
+        assert!(chains("plurix-jobs").iter().any(is_transitive));
     }
 }

@@ -1,11 +1,8 @@
-//! Source style rules: every file starts with a module doc comment and has a bounded length, unsafe
-//! code is confined to four crates, and every to-do marker references an issue.
+//! Source style rules: every file starts with a module doc comment and has a bounded length, prose
+//! is wrapped, every to-do marker references an issue, and deterministic crates have their lints.
 
-use proc_macro2::TokenStream;
-
-use super::tokens::walk;
+use super::Violation;
 use crate::repository::Repository;
-use crate::violation::Violation;
 
 /// Maximum number of lines in a source file.
 const MAX_LINES: usize = 600;
@@ -13,13 +10,13 @@ const MAX_LINES: usize = 600;
 /// Maximum number of characters in a line of Markdown prose or in a comment line.
 const MAX_PROSE_WIDTH: usize = 100;
 
-/// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 5] = [
-    "crates/base/sys/",
-    "crates/process/process/src/sys/",
-    "crates/process/undo/src/sys.rs",
-    "crates/dsm/memory/",
-    "crates/dsm/capi/",
+/// Crates that must be deterministic, although some of them do file I/O. Each needs its own
+/// clippy.toml that bans clocks and randomness.
+const DETERMINISTIC_CRATES: [&str; 4] = [
+    "dsm/protocol",
+    "dsm/coherence",
+    "storage/store",
+    "testing/sim",
 ];
 
 /// To-do markers, split so that this file does not violate its own rule.
@@ -32,83 +29,69 @@ const OTHER_SOURCES: [&str; 4] = [".md", ".toml", ".ci/run", ".sh"];
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (path, text) in repository.files() {
-        if path.ends_with(".rs") {
-            violations.extend(check_module_doc(path, text));
-            violations.extend(check_length(path, text));
-            violations.extend(check_unsafe(path, text.parse().unwrap_or_default()));
+        let mut reject = |line, message: &str| violations.push(Violation::new(path, line, message));
+        let is_rust = path.ends_with(".rs");
+        if is_rust && !has_module_doc(text) {
+            reject(1, "start with a `//!` comment on the file's purpose");
         }
-        if path.ends_with(".rs") || OTHER_SOURCES.iter().any(|suffix| path.ends_with(suffix)) {
-            violations.extend(check_task_markers(path, text));
+        if is_rust && path.contains("src/") && text.lines().count() > MAX_LINES {
+            reject(MAX_LINES + 1, "the file is too long; split it into modules");
         }
-        violations.extend(check_prose_width(path, text));
+        for line in overlong_prose(path, text) {
+            reject(line, &format!("wrap prose at {MAX_PROSE_WIDTH} columns"));
+        }
+        let is_source = is_rust || OTHER_SOURCES.iter().any(|suffix| path.ends_with(suffix));
+        for (line, number) in text.lines().zip(1..) {
+            if is_source && has_task_marker(line) && !names_an_issue(line) {
+                reject(number, "to-do marker without an issue reference (`#N`)");
+            }
+        }
     }
     violations
 }
 
-fn check_module_doc(path: &str, text: &str) -> Option<Violation> {
-    let first = text.lines().next().unwrap_or_default();
-    let doc = first.strip_prefix("//!").unwrap_or_default();
-    doc.trim().is_empty().then(|| {
-        let message = "the first line is not a `//!` comment";
-        let remedy = "start with a comment that describes the file's purpose";
-        Violation::new(path, 1, message, remedy)
-    })
+/// Checks that the deterministic crates ban clocks and randomly ordered maps.
+pub(crate) fn check_clippy_configs(repository: &Repository) -> Vec<Violation> {
+    let check = |name| {
+        let path = format!("crates/{name}/clippy.toml");
+        let text = repository.text(&path).unwrap_or_default();
+        let is_configured = text.contains("Instant::now") && text.contains("HashMap");
+        let message = "determinism lints are missing; link to crates/dsm/protocol/clippy.toml";
+        (!is_configured).then(|| Violation::new(&path, 1, message))
+    };
+    DETERMINISTIC_CRATES.iter().filter_map(check).collect()
 }
 
-fn check_length(path: &str, text: &str) -> Option<Violation> {
-    let lines = text.lines().count();
-    (path.contains("src/") && lines > MAX_LINES).then(|| {
-        let message = format!("{lines} lines, more than {MAX_LINES}");
-        Violation::new(path, MAX_LINES + 1, message, "split the file into modules")
-    })
+fn has_module_doc(text: &str) -> bool {
+    let doc = text.lines().next().and_then(|it| it.strip_prefix("//!"));
+    doc.is_some_and(|doc| !doc.trim().is_empty())
 }
 
-/// Reports unsafe code outside `UNSAFE_CRATES`.
-fn check_unsafe(path: &str, tokens: TokenStream) -> Vec<Violation> {
-    let mut violations = Vec::new();
-    walk(tokens, &mut |line, name, _| {
-        if name == "unsafe" && !UNSAFE_CRATES.iter().any(|it| path.starts_with(it)) {
-            let message = format!("unsafe code outside {}", UNSAFE_CRATES.join(", "));
-            let remedy = "add a safe wrapper to plurix-sys";
-            violations.push(Violation::new(path, line, message, remedy));
-        }
-    });
-    violations
-}
-
-/// Reports overlong prose. Code, tables and lines with links cannot always be wrapped.
-fn check_prose_width(path: &str, text: &str) -> Vec<Violation> {
+/// Returns the numbers of the lines with overlong prose. Code, tables and lines with links cannot
+/// always be wrapped.
+fn overlong_prose(path: &str, text: &str) -> Vec<usize> {
     let markers: &[&str] = match path.rsplit('.').next() {
         Some("md") => &[""],
         Some("rs" | "c" | "h") => &["//!", "///", "//", "/*", "* "],
         Some("toml" | "py") => &["#"],
         _ => return Vec::new(),
     };
-    let (mut violations, mut in_fence) = (Vec::new(), false);
+    let (mut numbers, mut in_fence) = (Vec::new(), false);
     for (line, number) in text.lines().zip(1..) {
         let prose = markers.iter().find_map(|it| line.trim().strip_prefix(it));
         in_fence ^= prose.is_some_and(|it| it.trim().starts_with("```"));
         let is_prose = prose.is_some_and(|it| !in_fence && !it.trim().starts_with('|'));
         let has_link = line.contains("://") || line.contains("](");
         if is_prose && !has_link && line.chars().count() > MAX_PROSE_WIDTH {
-            let message = format!("prose is wider than {MAX_PROSE_WIDTH} columns");
-            violations.push(Violation::new(path, number, message, "wrap the line"));
+            numbers.push(number);
         }
     }
-    violations
+    numbers
 }
 
-fn check_task_markers(path: &str, text: &str) -> Vec<Violation> {
-    let mut violations = Vec::new();
-    for (line, number) in text.lines().zip(1..) {
-        let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
-        if words.any(|word| TASK_MARKERS.contains(&word)) && !names_an_issue(line) {
-            let message = "to-do marker without an issue reference";
-            let remedy = "resolve it, or reference the issue as `#N`";
-            violations.push(Violation::new(path, number, message, remedy));
-        }
-    }
-    violations
+fn has_task_marker(line: &str) -> bool {
+    let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+    words.any(|word| TASK_MARKERS.contains(&word))
 }
 
 fn names_an_issue(line: &str) -> bool {
@@ -159,11 +142,19 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_code_is_restricted_to_listed_crates() {
-        let source =
-            "//! No unsafe here.\n\nfn f() { unsafe { g(\"unsafe\") } }\nunsafe impl A {}\n";
-        assert_eq!(lines(SOURCE, source), [3, 4]);
-        assert!(lines("crates/dsm/memory/src/a.rs", source).is_empty());
+    fn missing_determinism_lints_are_reported() {
+        const LINTS: &str = include_str!("../../../crates/dsm/protocol/clippy.toml");
+        let lax = "allow-unwrap-in-tests = true";
+        let repository = Repository::from_files([
+            ("crates/dsm/protocol/clippy.toml", LINTS),
+            ("crates/dsm/coherence/clippy.toml", LINTS),
+            ("crates/storage/store/clippy.toml", lax),
+        ]);
+        let found = check_clippy_configs(&repository);
+        let found: Vec<_> = found.into_iter().map(|it| it.path).collect();
+        let expected =
+            ["storage/store", "testing/sim"].map(|it| format!("crates/{it}/clippy.toml"));
+        assert_eq!(found, expected);
     }
 
     #[test]
