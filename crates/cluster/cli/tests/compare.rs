@@ -40,17 +40,14 @@ fn slow_interrupted_comparison_resumes_and_writes_report() {
     assert_eq!(result["runs"].as_u64(), Some(12));
     assert_eq!(result["is_complete"], true);
     let page = fs::read_to_string(out.join("report.html")).unwrap();
-    for part in [
-        "A small plan",
-        "Machine: ",
-        "<svg",
-        "Cost of a station failure",
-        "Validation of the simulator",
-        "Inconclusive results",
-        "Alternative checkpoint strategies",
-    ] {
+    for part in ["A small plan", "Machine: ", "<svg", "inconclusive"] {
         assert!(page.contains(part), "{part}: {page}");
     }
+    let read = |name: &str| -> serde_json::Value {
+        serde_json::from_slice(&fs::read(out.join(name)).unwrap()).unwrap()
+    };
+    assert_eq!(read("results.json")["validations"][0]["stations"], 2);
+    assert!(read("estimates.json")[1]["estimates"][0]["work_lost"].is_f64());
     let table = fs::read_to_string(out.join("runs.csv")).unwrap();
     assert_eq!(table.lines().count(), 13);
     // Only one run computes the reference result, which the others must match.

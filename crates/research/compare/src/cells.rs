@@ -37,7 +37,7 @@ pub enum Verdict {
 #[derive(Debug, Clone, Serialize)]
 pub struct Cell {
     pub(crate) configuration: String,
-    study: String,
+    pub(crate) study: String,
     program: String,
     model: String,
     network: String,
@@ -50,9 +50,9 @@ pub struct Cell {
     pub(crate) runs: usize,
     pub(crate) verdict: Verdict,
     /// Half the width of the confidence interval that decides the verdict, relative to its median.
-    pub(crate) error: Option<f64>,
+    error: Option<f64>,
     /// The measurements by field name, and `overhead` and `recovery_ms`.
-    metrics: BTreeMap<&'static str, Estimate>,
+    pub(crate) metrics: BTreeMap<&'static str, Estimate>,
 }
 
 type Measurement = (&'static str, fn(&Outcome) -> Option<f64>);
@@ -77,6 +77,12 @@ const TIMES: [Measurement; 8] = [
     ("recomputation_ms", |it| it.recomputation_ms),
     ("recovery_ms", Outcome::recovery_ms),
 ];
+
+/// Returns the names of all metrics that a cell can have.
+pub(crate) fn metric_names() -> impl Iterator<Item = &'static str> {
+    let measured = TIMES.iter().chain(&COUNTS).map(|it| it.0);
+    std::iter::once("overhead").chain(measured)
+}
 
 impl Cell {
     /// Summarizes the runs of `configuration`. Returns `None` if it has none.

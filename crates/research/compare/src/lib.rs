@@ -5,16 +5,12 @@
 //! ```text
 //!   plan.toml ─► Plan ─► Configurations, in randomized blocks ─► command lines
 //!                                                                     │ run by the caller
-//!   report.html, runs.csv ◄─ report ◄─ analysis ◄─ Journal ◄─ Outcome ◄┘
-//!                               ▲
-//!                           Simulation: recorded traces, replayed on many stations
+//!   report.html, results.json ◄─ Cells ◄─ Journal ◄─ Outcome ◄────────┘
 //! ```
 //!
 //! [`Plan::due`] repeats a configuration until its [`Cell`] is conclusive, or the time is used up.
-//! Every number and finding in the report is computed from the outcomes. Failed runs are listed as
-//! failed.
+//! A [`Simulation`] holds the results of replaying a recorded trace on many stations.
 
-mod analysis;
 mod cells;
 mod configuration;
 mod journal;
@@ -22,7 +18,7 @@ mod plan;
 mod random;
 mod report;
 mod simulation;
-pub mod statistics;
+mod statistics;
 
 pub use cells::{Cell, Verdict};
 pub use configuration::{Checkpoints, Configuration, Context, Faults, HOSTS, LOCAL};

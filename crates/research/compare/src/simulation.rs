@@ -4,15 +4,9 @@
 use plurix_estimate::{Model, Speed};
 use serde::{Deserialize, Serialize};
 
-use crate::analysis::Study;
 use crate::configuration::HOSTS;
-use crate::journal::Outcome;
+use crate::journal::{NO_CHECKPOINTS, Outcome};
 use crate::statistics::Estimate;
-
-/// Maximum relative error of validated byte and message counts.
-const COUNT_TOLERANCE: f64 = 0.10;
-/// Maximum relative error of a validated running time.
-const TIME_TOLERANCE: f64 = 0.25;
 
 /// The simulation results for one trace, in which each recorded worker acts as a station.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -45,37 +39,19 @@ impl Simulation {
 /// of the real ones.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Validation {
-    pub(crate) study: String,
-    pub(crate) program: String,
-    pub(crate) model: Model,
-    pub(crate) network: String,
-    pub(crate) stations: u16,
-    pub(crate) bytes: f64,
-    pub(crate) messages: f64,
+    study: String,
+    program: String,
+    model: Model,
+    network: String,
+    stations: u16,
+    bytes: f64,
+    messages: f64,
     /// `None` if the real runs were oversubscribed, or if the network's parameters are unknown.
-    pub(crate) time: Option<f64>,
+    time: Option<f64>,
     /// The largest relative deviation of the real bytes' confidence interval from their median.
-    pub(crate) bytes_variation: f64,
+    bytes_variation: f64,
     /// The same for the number of messages.
-    pub(crate) messages_variation: f64,
-}
-
-impl Validation {
-    pub(crate) fn are_bytes_valid(&self) -> bool {
-        (self.bytes - 1.0).abs() <= COUNT_TOLERANCE
-    }
-
-    pub(crate) fn are_messages_valid(&self) -> bool {
-        (self.messages - 1.0).abs() <= COUNT_TOLERANCE
-    }
-
-    pub(crate) fn is_time_valid(&self) -> Option<bool> {
-        self.time.map(|it| (it - 1.0).abs() <= TIME_TOLERANCE)
-    }
-
-    fn is_valid(&self) -> bool {
-        self.are_bytes_valid() && self.are_messages_valid() && self.is_time_valid() != Some(false)
-    }
+    messages_variation: f64,
 }
 
 /// Compares the simulations with the real runs of the same configurations.
@@ -86,17 +62,17 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
         let Some(network) = &case.network else {
             continue;
         };
-        let study = Study::new((&case.study, network), outcomes, &[]);
         all.extend(case.speeds.iter().filter_map(|speed| {
-            let is_same = |it: &Outcome| {
-                (&it.program, it.model.as_str()) == (&case.program, speed.model.name())
-                    && it.stations == u32::from(case.stations)
+            let is_same = |it: &&Outcome| {
+                (&it.study, &it.program, &it.network) == (&case.study, &case.program, network)
+                    && (&*it.model, it.stations) == (speed.model.name(), case.stations.into())
+                    && (&*it.strategy, it.block_size_kib, &it.error) == (NO_CHECKPOINTS, 0, &None)
             };
-            let counted = study.counted().filter(is_same);
-            let timed = study.baseline().filter(is_same);
-            let time = timed.metric(|it| it.team_s).filter(|_| network != HOSTS);
-            let bytes = counted.measured(|it| Some(it.bytes_sent? as f64))?;
-            let messages = counted.measured(|it| Some(it.messages? as f64))?;
+            let runs = || outcomes.iter().filter(is_same);
+            let timed = runs().filter(|it| !it.is_oversubscribed && network != HOSTS);
+            let time = Estimate::of(timed.map(|it| it.team_s));
+            let bytes = Estimate::of(runs().filter_map(|it| Some(it.bytes_sent? as f64)))?;
+            let messages = Estimate::of(runs().filter_map(|it| Some(it.messages? as f64)))?;
             let variation =
                 |it: Estimate| (it.high - it.median).max(it.median - it.low) / it.median;
             Some(Validation {
@@ -120,10 +96,31 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
     all
 }
 
-/// Returns whether a prediction is within the validated range: all comparisons of its program and
-/// model have succeeded, and one of them had at least as many stations.
-pub(crate) fn is_validated(all: &[Validation], case: &Simulation, model: Model) -> bool {
-    let is_own = |it: &&Validation| it.program == case.program && it.model == model;
-    let own = || all.iter().filter(is_own);
-    own().all(Validation::is_valid) && own().any(|it| it.stations >= case.stations)
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn simulation_is_compared_with_the_runs_without_checkpoints() {
+        let case = json!({
+            "study": "", "program": "", "stations": 0, "network": "", "estimates": [],
+            "speeds": [{
+                "model": "weak", "seconds": 3.0, "speed_up": 1.0, "pages": 0, "messages": 14,
+                "bytes": 500, "checkpoints": 0, "retries": 0,
+            }],
+        });
+        let run = |strategy: &str, bytes| Outcome {
+            model: "weak".to_owned(),
+            strategy: strategy.to_owned(),
+            team_s: 2.0,
+            bytes_sent: Some(bytes),
+            messages: Some(14),
+            ..Outcome::default()
+        };
+        let runs = [run(NO_CHECKPOINTS, 1000), run("blocking", 9000)];
+        let it = &validate(&[serde_json::from_value(case).unwrap()], &runs)[0];
+        assert_eq!((it.bytes, it.messages, it.time), (0.5, 1.0, Some(1.5)));
+    }
 }

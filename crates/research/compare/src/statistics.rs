@@ -1,18 +1,16 @@
-//! Non-parametric statistics for small samples, and formulas for the optimal checkpoint interval.
-
-use std::cmp::Ordering;
+//! Non-parametric statistics for small samples.
 
 /// A sample median with a confidence interval for the population median.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize)]
-pub struct Estimate {
+pub(crate) struct Estimate {
     /// The sample median.
-    pub median: f64,
+    pub(crate) median: f64,
     /// Lower bound of the confidence interval.
-    pub low: f64,
+    pub(crate) low: f64,
     /// Upper bound of the confidence interval.
-    pub high: f64,
+    pub(crate) high: f64,
     /// The confidence level. At least 0.95, unless the sample has fewer than six values.
-    pub confidence: f64,
+    pub(crate) confidence: f64,
 }
 
 impl Estimate {
@@ -20,7 +18,7 @@ impl Estimate {
     /// population median is binomially distributed (David, Nagaraja, "Order Statistics", 2003,
     /// section 7.1). Returns `None` for an empty sample.
     #[must_use]
-    pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
+    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
         let count = values.len();
@@ -32,29 +30,6 @@ impl Estimate {
             high: values[last - rank],
             confidence,
         })
-    }
-
-    /// Converts the estimate to another unit. `convert` must be non-decreasing.
-    #[must_use]
-    pub fn map(self, convert: impl Fn(f64) -> f64) -> Self {
-        let [median, low, high] = [self.median, self.low, self.high].map(convert);
-        Self {
-            median,
-            low,
-            high,
-            ..self
-        }
-    }
-
-    /// Compares the population median with `value`. Returns `None` if the difference is not
-    /// significant at the 95% level, or if the sample is too small.
-    #[must_use]
-    pub fn significant_cmp(&self, value: f64) -> Option<Ordering> {
-        match self.confidence >= 0.95 {
-            true if self.low > value => Some(Ordering::Greater),
-            true if self.high < value => Some(Ordering::Less),
-            _ => None,
-        }
     }
 }
 
@@ -72,38 +47,6 @@ fn confidence_rank(count: usize) -> (usize, f64) {
         outside += 2.0 * term;
         rank += 1;
     }
-}
-
-/// Returns the geometric mean, which is the appropriate average for ratios. Returns 1 for no
-/// values.
-#[must_use]
-pub fn geometric_mean(values: impl IntoIterator<Item = f64>) -> f64 {
-    let (mut sum, mut count) = (0.0, 0.0);
-    for value in values {
-        sum += value.ln();
-        count += 1.0;
-    }
-    f64::exp(sum / f64::max(count, 1.0))
-}
-
-/// Returns Young's optimal checkpoint interval, given the `cost` of one checkpoint and the mean
-/// time between failures in the same unit (Young, "A first order approximation to the optimum
-/// checkpoint interval", CACM 17(9), 1974).
-#[must_use]
-pub fn young(cost: f64, mtbf: f64) -> f64 {
-    (2.0 * cost * mtbf).sqrt()
-}
-
-/// Returns Daly's optimal checkpoint interval, which is more accurate than [`young`] when failures
-/// are frequent (Daly, "A higher order estimate of the optimum checkpoint interval for restart
-/// dumps", Future Generation Computer Systems 22(3), 2006).
-#[must_use]
-pub fn daly(cost: f64, mtbf: f64) -> f64 {
-    if cost >= 2.0 * mtbf {
-        return mtbf;
-    }
-    let share = cost / (2.0 * mtbf);
-    young(cost, mtbf) * (1.0 + share.sqrt() / 3.0 + share / 9.0) - cost
 }
 
 #[cfg(test)]
@@ -141,24 +84,5 @@ mod tests {
         assert!(Estimate::of([]).is_none());
         let one = Estimate::of([4.0]).expect("the sample is not empty");
         assert_eq!((one.low, one.high, one.confidence), (4.0, 4.0, 0.0));
-        assert_eq!(one.significant_cmp(5.0), None);
-        let against = [1.5, 2.0, 9.5].map(|value| estimate.significant_cmp(value));
-        let expected = [Some(Ordering::Greater), None, Some(Ordering::Less)];
-        assert_eq!(against, expected);
-    }
-
-    /// The expected values were computed by hand, for a 5-minute checkpoint and one failure per
-    /// day.
-    #[test]
-    fn optimal_intervals_match_young_and_daly() {
-        assert!((young(5.0, 1440.0) - 120.0).abs() < 1e-9);
-        assert!((daly(5.0, 1440.0) - 116.689_814_814).abs() < 1e-6);
-        assert_eq!(daly(10.0, 4.0), 4.0);
-    }
-
-    #[test]
-    fn geometric_mean_of_reciprocals_is_one() {
-        assert!((geometric_mean([2.0, 0.5]) - 1.0).abs() < 1e-12);
-        assert_eq!(geometric_mean([]), 1.0);
     }
 }

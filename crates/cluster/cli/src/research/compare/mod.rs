@@ -157,7 +157,7 @@ fn write_results(
 ) -> anyhow::Result<PathBuf> {
     let simulations: Vec<Simulation> = load_json(&out.join("estimates.json"))?;
     let (outcomes, page) = (journal.outcomes(), out.join("report.html"));
-    output::write_file(&page, render_report(plan, outcomes, &simulations, machine))?;
+    output::write_file(&page, render_report(plan, outcomes, machine))?;
     journal.write_csv(&out.join("runs.csv"))?;
     let results = json!({
         "machine": machine,

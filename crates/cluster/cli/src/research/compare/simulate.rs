@@ -13,7 +13,6 @@ use super::{load_json, processors, save_json};
 use crate::output;
 
 /// Number of checkpoints (and, below, of failures) in each estimate that is computed from a trace.
-/// The report's text repeats both numbers.
 const CHECKPOINTS: u32 = 20;
 const FAILURES: u32 = 100;
 /// Network parameters that model stations on one machine: the raw round-trip time of a Unix socket
