@@ -138,10 +138,9 @@ fn run(plurix: &Path, command_line: &str) -> Result<Run> {
     let is_correct = run["verified"] != false;
     ensure!(is_correct, "plurix {command_line}: the result is wrong");
     let fact = |name: &str| run["facts"][name].as_u64().unwrap_or(0);
-    let checksums = ["checksum", "sha256"].map(|name| run["facts"][name].as_str());
     Ok(Run {
         time: Duration::from_secs_f64(run["work_s"].as_f64().context("work_s is missing")?),
-        checksum: checksums.into_iter().flatten().collect(),
+        checksum: run["facts"]["checksum"].to_string(),
         bytes: fact("bytes"),
         rollbacks: fact("team_restarts"),
         restarts: fact("retries"),

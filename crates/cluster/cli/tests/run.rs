@@ -15,7 +15,7 @@ use crate::common::{
 /// Renders an image with enough tiles that a kill always occurs mid-run.
 fn raytrace(out: &TestPath, extra_args: &str) -> Value {
     json(&format!(
-        "demo raytrace --size 2 --width 160 --height 160 --samples 2 --tile 8 --out {out} --json \
+        "demo raytrace --size 2 --width 160 --height 160 --samples 3 --tile 8 --out {out} --json \
          --timeout 60s {extra_args}"
     ))
 }

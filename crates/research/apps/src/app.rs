@@ -5,8 +5,6 @@ use std::ops::{Deref, RangeInclusive};
 
 pub use plurix_jobs::app::{App, AppError, Progress, Report};
 
-use crate::raytrace;
-
 /// An option has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid value {value} for {option}: expected {expected}")]
@@ -76,8 +74,17 @@ impl<O> Deref for Validated<O> {
 /// Returns the options that the command line yields if none are given, so that each default is
 /// stated only once, in its `#[arg]` attribute.
 pub fn cli_defaults<T: clap::Args>() -> T {
-    let matches = T::augment_args(clap::Command::new("app")).get_matches_from(["app"]);
-    T::from_arg_matches(&matches).expect("every option has a default")
+    parse_options("")
+}
+
+/// Parses `line`, whose arguments are separated by spaces.
+///
+/// # Panics
+/// If the arguments are invalid, or a required one is missing.
+pub fn parse_options<T: clap::Args>(line: &str) -> T {
+    let command = T::augment_args(clap::Command::new("app").no_binary_name(true));
+    let matches = command.try_get_matches_from(line.split_whitespace());
+    matches.and_then(|it| T::from_arg_matches(&it)).expect(line)
 }
 
 /// Creates a report whose first entry is the result's checksum in hexadecimal.
@@ -87,12 +94,6 @@ pub(crate) fn checksum_report(checksum: u64) -> Report {
 
 impl From<InvalidOption> for AppError {
     fn from(error: InvalidOption) -> Self {
-        Self::Input(error.to_string())
-    }
-}
-
-impl From<raytrace::SceneError> for AppError {
-    fn from(error: raytrace::SceneError) -> Self {
         Self::Input(error.to_string())
     }
 }

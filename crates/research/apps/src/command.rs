@@ -6,10 +6,8 @@ use plurix::Station;
 
 use crate::app::{App, AppError};
 use crate::team::app::TeamApp;
-use crate::team::{self, Placement, TeamAppArgs, TeamArguments};
-use crate::{
-    bank, barnes, fft, jacobi, lu, matmul, radix, raytrace, replay, sor, tsp, water, wordcount,
-};
+use crate::team::{self, Placement, SyntheticCommand, TeamArguments};
+use crate::{bank, raytrace, replay, wordcount};
 
 /// An application with its options, as a subcommand.
 #[derive(Debug, Clone, PartialEq, clap::Subcommand)]
@@ -20,24 +18,9 @@ pub enum AppCommand {
     Wordcount(wordcount::Options),
     /// Concurrent bank transfers, with audits of the total balance
     Bank(bank::Options),
-    /// Jacobi solver for the 2D heat equation; workers share boundary rows
-    Jacobi(TeamAppArgs<jacobi::JacobiOptions>),
-    /// Red-black successive over-relaxation for the 2D heat equation
-    Sor(TeamAppArgs<sor::SorOptions>),
-    /// Dense matrix multiplication; all workers read one operand
-    Matmul(TeamAppArgs<matmul::MatmulOptions>),
-    /// Branch-and-bound traveling salesman search with a lock-protected work queue
-    Tsp(TeamAppArgs<tsp::TspOptions>),
-    /// Blocked LU factorization of a dense matrix
-    Lu(TeamAppArgs<lu::LuOptions>),
-    /// Six-step FFT with three all-to-all transposes
-    Fft(TeamAppArgs<fft::FftOptions>),
-    /// Radix sort with scattered writes
-    Radix(TeamAppArgs<radix::RadixOptions>),
-    /// Barnes-Hut N-body simulation with a shared octree
-    Barnes(TeamAppArgs<barnes::BarnesOptions>),
-    /// Molecular dynamics of water; workers accumulate forces under locks
-    Water(TeamAppArgs<water::WaterOptions>),
+    /// A team program that generates its own input.
+    #[command(flatten)]
+    Synthetic(SyntheticCommand<TeamArguments>),
     /// Replay a recorded trace of memory accesses and synchronization
     Replay(replay::Options),
 }
@@ -50,15 +33,7 @@ impl AppCommand {
             Self::Raytrace(_) => "raytrace",
             Self::Wordcount(_) => "wordcount",
             Self::Bank(_) => "bank",
-            Self::Jacobi(_) => "jacobi",
-            Self::Sor(_) => "sor",
-            Self::Matmul(_) => "matmul",
-            Self::Tsp(_) => "tsp",
-            Self::Lu(_) => "lu",
-            Self::Fft(_) => "fft",
-            Self::Radix(_) => "radix",
-            Self::Barnes(_) => "barnes",
-            Self::Water(_) => "water",
+            Self::Synthetic(command) => command.name(),
             Self::Replay(_) => "replay",
         }
     }
@@ -69,15 +44,7 @@ impl AppCommand {
         match self {
             Self::Wordcount(_) | Self::Bank(_) => None,
             Self::Raytrace(options) => options.model.map(TeamArguments::with_model),
-            Self::Jacobi(options) => Some(options.team),
-            Self::Sor(options) => Some(options.team),
-            Self::Matmul(options) => Some(options.team),
-            Self::Tsp(options) => Some(options.team),
-            Self::Lu(options) => Some(options.team),
-            Self::Fft(options) => Some(options.team),
-            Self::Radix(options) => Some(options.team),
-            Self::Barnes(options) => Some(options.team),
-            Self::Water(options) => Some(options.team),
+            Self::Synthetic(command) => Some(command.common()),
             Self::Replay(options) => Some(options.team),
         }
     }
@@ -98,23 +65,15 @@ impl AppCommand {
         let team = self.team();
         Ok(match self {
             Self::Raytrace(options) => {
-                let raytrace = raytrace::Raytrace::new(options)?;
-                let Some(arguments) = team else {
-                    return Ok(Box::new(raytrace));
-                };
-                Box::new(TeamApp::new(raytrace.team_program(), arguments, placement)?)
+                let raytrace = raytrace::Raytrace::new(options.image, options.out)?;
+                match team {
+                    Some(arguments) => Box::new(TeamApp::new(raytrace, arguments, placement)?),
+                    None => Box::new(raytrace),
+                }
             }
             Self::Wordcount(options) => Box::new(wordcount::Wordcount::new(options)?),
             Self::Bank(options) => Box::new(bank::BankApp::new(options)?),
-            Self::Jacobi(options) => Box::new(options.into_app(placement)?),
-            Self::Sor(options) => Box::new(options.into_app(placement)?),
-            Self::Matmul(options) => Box::new(options.into_app(placement)?),
-            Self::Tsp(options) => Box::new(options.into_app(placement)?),
-            Self::Lu(options) => Box::new(options.into_app(placement)?),
-            Self::Fft(options) => Box::new(options.into_app(placement)?),
-            Self::Radix(options) => Box::new(options.into_app(placement)?),
-            Self::Barnes(options) => Box::new(options.into_app(placement)?),
-            Self::Water(options) => Box::new(options.into_app(placement)?),
+            Self::Synthetic(command) => command.to_app(placement)?,
             Self::Replay(options) => Box::new(replay::new(&options, placement)?),
         })
     }
@@ -126,16 +85,8 @@ pub fn register_all(station: &mut Station) {
     raytrace::register(station);
     wordcount::register(station);
     bank::register(station);
-    team::app::register::<raytrace::TeamRaytrace>(station);
-    team::app::register::<jacobi::Jacobi>(station);
-    team::app::register::<sor::Sor>(station);
-    team::app::register::<matmul::Matmul>(station);
-    team::app::register::<tsp::Tsp>(station);
-    team::app::register::<lu::Lu>(station);
-    team::app::register::<fft::Fft>(station);
-    team::app::register::<radix::Radix>(station);
-    team::app::register::<barnes::Barnes>(station);
-    team::app::register::<water::Water>(station);
+    team::app::register::<raytrace::Raytrace>(station);
+    team::register_synthetic(station);
     team::app::register::<replay::Replay>(station);
 }
 
@@ -169,24 +120,11 @@ mod tests {
 
     #[test]
     fn default_options_match_cli_defaults() {
-        let raytrace = raytrace::Options::new("x");
-        let wordcount = wordcount::Options::new(vec!["x".into()]);
-        for (line, options) in [
-            ("raytrace --out x", AppCommand::Raytrace(raytrace)),
-            ("wordcount x", AppCommand::Wordcount(wordcount)),
-            ("bank", AppCommand::Bank(bank::Options::default())),
-            ("jacobi", AppCommand::Jacobi(TeamAppArgs::default())),
-            ("sor", AppCommand::Sor(TeamAppArgs::default())),
-            ("matmul", AppCommand::Matmul(TeamAppArgs::default())),
-            ("tsp", AppCommand::Tsp(TeamAppArgs::default())),
-            ("lu", AppCommand::Lu(TeamAppArgs::default())),
-            ("fft", AppCommand::Fft(TeamAppArgs::default())),
-            ("radix", AppCommand::Radix(TeamAppArgs::default())),
-            ("barnes", AppCommand::Barnes(TeamAppArgs::default())),
-            ("water", AppCommand::Water(TeamAppArgs::default())),
-        ] {
-            assert_eq!(parse(line).expect(line), options);
-        }
+        let options = wordcount::Options::new(vec!["x".into()]);
+        assert_eq!(
+            parse("wordcount x").unwrap(),
+            AppCommand::Wordcount(options)
+        );
     }
 
     #[test]
@@ -210,32 +148,51 @@ mod tests {
     }
 
     #[test]
-    fn invalid_options_are_rejected_before_startup() {
+    fn invalid_inputs_are_rejected_before_startup() {
         for line in [
-            "raytrace --out x.png --size 6",
-            "raytrace --out x.png --samples 0",
-            "raytrace --out x.png --width 0",
             "wordcount /nonexistent",
             "wordcount /",
             "bank --accounts 1",
             "bank --amount-max 0",
-            "jacobi --side 2",
-            "sor --side 2",
-            "sor --omega 2",
-            "matmul --side 0",
-            "tsp --cities 21",
-            "lu --block 17",
-            "fft --log-points 15",
-            "radix --radix 1000",
-            "barnes --bodies 0",
-            "water --molecules 0",
             "replay /nonexistent",
             "replay /dev/null",
         ] {
             let app = parse(line).expect(line);
-            let name = app.name();
+            assert!(line.starts_with(app.name()));
             assert!(app.into_app(Placement::new(2)).is_err(), "{line}");
-            assert!(line.starts_with(name));
+        }
+    }
+
+    #[test]
+    fn invalid_values_are_rejected_and_defaults_accepted() {
+        for (program, option, values) in [
+            ("raytrace --out /dev/null", "--size", "6"),
+            ("raytrace --out /dev/null", "--samples", "0 1000"),
+            ("raytrace --out /dev/null", "--width", "0 32769"),
+            ("raytrace --out /dev/null", "--height", "0 32769"),
+            ("raytrace --out /dev/null", "--tile", "0 513"),
+            ("jacobi", "--side", "0 2 32769 18446744073709551615"),
+            ("sor", "--side", "0 2 32769 18446744073709551615"),
+            ("sor", "--omega", "0 -1 2 inf NaN"),
+            ("matmul", "--side", "0 32769 18446744073709551615"),
+            ("tsp", "--cities", "0 2 21 18446744073709551615"),
+            ("lu", "--side", "0 32769 18446744073709551615"),
+            ("lu", "--block", "0 3 15 17 513"),
+            ("fft", "--log-points", "0 1 3 15 32 18446744073709551615"),
+            ("radix", "--count", "0"),
+            ("radix", "--below", "0"),
+            ("radix", "--radix", "0 8 17 1000 131072"),
+            ("barnes", "--bodies", "0"),
+            ("water", "--molecules", "0"),
+        ] {
+            let build = |line: &str| parse(line).expect(line).into_app(Placement::new(2));
+            assert!(program.starts_with(parse(program).unwrap().name()));
+            assert!(build(program).is_ok(), "{program}");
+            for value in values.split(' ') {
+                let line = format!("{program} {option}={value}");
+                let error = build(&line).err().expect(&line).to_string();
+                assert!(error.contains(&format!("{value} for {option}")), "{error}");
+            }
         }
     }
 }

@@ -10,8 +10,9 @@ use std::thread;
 use std::time::Duration;
 
 use plurix::{Cluster, ErrorKind, Station};
+use plurix_apps::app::parse_options;
 use plurix_apps::bank::{self, BankApp};
-use plurix_apps::raytrace::{self, Raytrace};
+use plurix_apps::raytrace::Raytrace;
 use plurix_apps::wordcount::{self, Wordcount};
 use plurix_apps::{App, AppError, Report, register_all, run_local};
 
@@ -74,14 +75,8 @@ fn wait_for(app: &mut dyn App, coordinator: &mut Station, divisor: u64) {
 }
 
 fn raytracer(out: PathBuf) -> Raytrace {
-    let options = raytrace::Options {
-        size: 2,
-        width: Some(200),
-        height: Some(150),
-        tile: 8,
-        ..raytrace::Options::new(out)
-    };
-    Raytrace::new(options).unwrap()
+    let image = parse_options("--size 2 --width 200 --height 150 --tile 8");
+    Raytrace::new(image, out).unwrap()
 }
 
 #[test]
@@ -143,7 +138,7 @@ fn pipeline(files: &[PathBuf]) -> Option<Vec<u8>> {
 fn texts(directory: &Path) -> Vec<PathBuf> {
     let mut sources = Vec::new();
     let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for name in ["raytrace/app", "raytrace/render/mod", "wordcount/mod"] {
+    for name in ["raytrace/app", "raytrace/render", "wordcount/mod"] {
         sources.extend(std::fs::read(source_dir.join(format!("{name}.rs"))).unwrap());
     }
     let lengths: String = (0..4000usize)
@@ -197,10 +192,7 @@ fn same_run_resumes_and_different_run_is_rejected() {
     assert_eq!(successor.finish(station).unwrap().verified, None);
     assert!(out.exists());
 
-    let options = raytrace::Options {
-        size: 1,
-        ..raytrace::Options::new(out)
-    };
-    let other = Raytrace::new(options).unwrap().setup(station);
+    let other = Raytrace::new(parse_options("--size 1"), out);
+    let other = other.unwrap().setup(station);
     assert!(matches!(other, Err(AppError::RunMismatch(_))));
 }

@@ -85,31 +85,12 @@ impl SyntheticProgram for Barnes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_rejected, check_threads};
-
-    fn options(bodies: u64, steps: u64, seed: u64) -> BarnesOptions {
-        BarnesOptions {
-            bodies,
-            steps,
-            seed,
-        }
-    }
-
-    #[test]
-    fn zero_bodies_are_rejected() {
-        check_rejected(options(0, 1, 1), "--bodies", 0);
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for (bodies, steps) in [(1, 2), (2, 3), (50, 0), (700, 3)] {
-            check_threads(options(bodies, steps, 2));
-        }
-    }
+    use crate::app::parse_options;
 
     #[test]
     fn cluster_stays_in_virial_equilibrium() {
-        let run = |steps| Barnes::new(options(3000, steps, 4)).unwrap().serial();
+        let options = |steps| parse_options(&format!("--bodies 3000 --seed 4 --steps {steps}"));
+        let run = |steps| Barnes::new(options(steps)).unwrap().serial();
         let [first, later] = [0, 20].map(|steps| run(steps).energy as f64 / ENERGY_SCALE);
         // By the virial theorem, the kinetic energy is 1/4 in these units.
         assert!((first - 0.25).abs() < 0.02, "{first}");

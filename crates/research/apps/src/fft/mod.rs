@@ -121,24 +121,9 @@ impl SyntheticProgram for Fft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_rejected, check_threads};
 
     pub(super) fn options(log_points: u64, seed: u64) -> FftOptions {
         FftOptions { log_points, seed }
-    }
-
-    #[test]
-    fn invalid_sizes_are_rejected() {
-        for log_points in [0, 1, 3, 15, MAX_LOG_POINTS + 2, u64::MAX] {
-            check_rejected(options(log_points, 1), "--log-points", log_points);
-        }
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for log_points in [2, 4, 6, 12] {
-            check_threads(options(log_points, 5));
-        }
     }
 
     #[test]

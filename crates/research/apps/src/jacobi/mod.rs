@@ -93,16 +93,6 @@ impl SyntheticProgram for Jacobi {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::app::cli_defaults;
-    use crate::team::app::tests::{check_rejected, check_threads};
-
-    #[test]
-    fn invalid_sizes_are_rejected() {
-        let valid: JacobiOptions = cli_defaults();
-        for side in [0, 2, MAX_SIDE + 1, u64::MAX] {
-            check_rejected(JacobiOptions { side, ..valid }, "--side", side);
-        }
-    }
 
     fn run(side: u64, iterations: u64) -> Jacobi {
         Jacobi::new(JacobiOptions { side, iterations }).unwrap()
@@ -123,12 +113,5 @@ mod tests {
         let (run, mut grid) = (run(5, 0), [0.0; 25]);
         grid[..5].fill(EDGE_TEMPERATURE);
         assert_eq!(run.serial(), run.outcome(0, &grid, EDGE_TEMPERATURE / 4.0));
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for (side, iterations) in [(3, 1), (4, 7), (5, 2), (9, 31), (24, 10), (65, 33)] {
-            check_threads(JacobiOptions { side, iterations });
-        }
     }
 }

@@ -55,7 +55,8 @@ pub(crate) fn update(lower: &[f64], upper: &[f64], block: &mut [f64], side: usiz
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lu::{Lu, tests::options};
+    use crate::app::parse_options;
+    use crate::lu::Lu;
 
     /// Multiplies the L and U factors stored in `block`.
     fn product(block: &[f64], side: usize) -> Vec<f64> {
@@ -77,7 +78,7 @@ mod tests {
     #[test]
     fn blocked_and_unblocked_factors_agree() {
         let (side, half) = (12, 6);
-        let options = options(side as u64, side as u64, 3);
+        let options = parse_options(&format!("--side {side} --block {side} --seed 3"));
         let mut whole = vec![0.0; side * side];
         Lu::new(options).unwrap().fill((0, 0), &mut whole);
         let quarter = |row: usize, column: usize| -> Vec<f64> {

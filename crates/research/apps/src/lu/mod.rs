@@ -148,32 +148,3 @@ impl SyntheticProgram for Lu {
         checksum_report(outcome.checksum).with("largest_pivot", outcome.max_pivot)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::app::cli_defaults;
-    use crate::team::app::tests::{check_rejected, check_threads};
-
-    pub(super) fn options(side: u64, block: u64, seed: u64) -> LuOptions {
-        LuOptions { side, block, seed }
-    }
-
-    #[test]
-    fn invalid_sizes_are_rejected() {
-        let valid: LuOptions = cli_defaults();
-        for side in [0, MAX_SIDE + 1, u64::MAX] {
-            check_rejected(LuOptions { side, ..valid }, "--side", side);
-        }
-        for block in [0, 3, 15, 513] {
-            check_rejected(LuOptions { block, ..valid }, "--block", block);
-        }
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for (side, block) in [(1, 1), (6, 6), (6, 1), (24, 4), (80, 16)] {
-            check_threads(options(side, block, 7));
-        }
-    }
-}

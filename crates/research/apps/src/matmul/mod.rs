@@ -182,14 +182,6 @@ impl SyntheticProgram for Matmul {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_rejected, check_threads};
-
-    #[test]
-    fn invalid_sizes_are_rejected() {
-        for side in [0, MAX_SIDE + 1, u64::MAX] {
-            check_rejected(MatmulOptions { side, seed: 1 }, "--side", side);
-        }
-    }
 
     #[test]
     fn elements_span_expected_range() {
@@ -212,16 +204,6 @@ mod tests {
             product[at] += 1.0 / 4096.0;
             assert!(!run.verify(&a, &b, &product), "element {at}");
             product[at] = original;
-        }
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for side in [1, 2, 3, 4, 7, 8, 25, 64, 130] {
-            let options = MatmulOptions { side, seed: 5 };
-            check_threads(options);
-            let serial = Matmul::new(options).unwrap().serial();
-            assert_eq!(serial.is_verified, 1, "{options:?}");
         }
     }
 }

@@ -1,44 +1,77 @@
 //! A recursive ray tracer (Whitted, *An improved illumination model for shaded display*, CACM 1980)
-//! with spheres, triangles, point lights, shadows and reflection.
+//! that renders reflective spheres on a floor.
 //!
-//! One station generates the scene. It is then shared as a few read-only slices of plain data:
+//! One station generates the spheres, and all stations read them from shared memory. Each pixel
+//! depends only on the spheres, its position and the options, so the tiles of the image can be
+//! rendered in any order, on any station, and more than once.
 //!
-//! ```text
-//!           balls ──> SceneBuilder ──build──> Scene ──parts──> SceneParts ──> the heap
-//!                     (grows)                 (owned,          (slices)      SharedScene
-//!                                              with tree)                        │
-//!  png <── Canvas <── pixels <──render_tile── SceneView <──check── SceneParts <──┘
-//! ```
-//!
-//! - [`scene`] defines the plain data types, and `SceneBuilder` assembles them. [`SceneView`] is
-//!   a validated scene: rendering it always terminates and never panics, whatever the source of its
-//!   bytes.
-//! - [`balls`] generates the classic benchmark scene.
-//! - [`render_tile`] renders a rectangle of the image. Each pixel depends only on the scene, its
-//!   position and the options, so tiles can be rendered in any order, on any station, and more than
-//!   once.
-//! - [`Raytrace`] is the application. It stores the scene in the heap and spawns one task per tile.
-//!   With `--model`, a team renders the same image in its shared regions instead.
+//! `scene` generates the spheres and intersects rays with them, `render` computes the colors, and
+//! `image` divides the image into tiles. `app` spawns one task per tile. With `--model`, `team`
+//! renders the same image in a team's shared regions instead.
 
 mod app;
-pub mod balls;
-mod builder;
-mod bvh;
-mod camera;
-mod intersect;
-mod png;
+mod image;
 mod render;
-pub mod scene;
-mod shared_scene;
+mod scene;
 mod team;
-mod tile;
 mod vector;
-mod view;
 
-pub use app::{Options, Raytrace, register};
-pub use builder::Scene;
-pub use render::{RenderOptions, render_tile};
-pub(crate) use team::TeamRaytrace;
-pub use tile::{Pixel, Tile};
-pub use vector::Vec3;
-pub use view::{SceneError, SceneParts, SceneView};
+use std::path::PathBuf;
+
+use plurix::team::Consistency;
+
+use crate::app::{AppError, Report, Validated};
+use crate::atomic_file::{check_writable, write_file};
+use image::Pixel;
+
+pub use app::register;
+pub use image::ImageOptions;
+
+/// Options of the `raytrace` application.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[command(after_help = "Examples:
+  plurix demo raytrace --stations 3 --kill 2@1s --out balls.png
+  plurix demo raytrace --stations 2 --size 5 --width 640 --height 480 --samples 1 --out small.png
+  plurix demo raytrace --stations 2 --model sequential --out balls.png")]
+pub struct Options {
+    /// The image to render.
+    #[command(flatten)]
+    pub image: ImageOptions,
+    /// Render with a team that shares the scene and image under this consistency model: weak,
+    /// sequential or transactional [default: one task per tile]
+    #[arg(long, value_name = "MODEL")]
+    pub model: Option<Consistency>,
+    /// Output file for the PNG image
+    #[arg(long, value_name = "FILE")]
+    pub out: PathBuf,
+}
+
+/// The `raytrace` application, which runs either as tasks or as a team program.
+#[derive(Debug)]
+pub struct Raytrace {
+    image: Validated<ImageOptions>,
+    out: PathBuf,
+}
+
+impl Raytrace {
+    /// Validates the options, and checks that the file `out` can be written.
+    pub fn new(image: ImageOptions, out: PathBuf) -> Result<Self, AppError> {
+        let image = Validated::new(image)?;
+        check_writable(&out)?;
+        Ok(Self { image, out })
+    }
+
+    /// Writes the image file and returns the checksum of its pixels.
+    fn save(&self, pixels: &[Pixel]) -> Result<u64, AppError> {
+        write_file(&self.out, |file| Ok(self.image.write_png(file, pixels)?))?;
+        Ok(image::checksum(pixels))
+    }
+
+    fn report(&self, checksum: u64) -> Report {
+        crate::app::checksum_report(checksum)
+            .with("image", self.out.display().to_string())
+            .with("pixels", self.image.pixels())
+            .with("tiles", self.image.tiles().len())
+            .with("spheres", scene::sphere_count(self.image.size))
+    }
+}

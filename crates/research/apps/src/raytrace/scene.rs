@@ -1,181 +1,216 @@
-//! The plain data types of a scene as stored in the shared heap, with a fixed layout and no padding
-//! or pointers. Objects refer to each other by slice index.
+//! The "sphereflake" from Eric Haines' Standard Procedural Databases (SPD; *A proposal for standard
+//! graphics environments*, IEEE CG&A 1987), in which each sphere recursively carries nine smaller
+//! ones.
+//!
+//! The spheres form their own bounding volume hierarchy. They are stored in preorder, so a ray that
+//! passes a sphere at a large enough distance skips all descendants of that sphere.
+//!
+//! The original generator uses sines and cosines. This one uses only square roots, so that the
+//! scene is bit-identical on every platform.
 
 use plurix::plain;
 
 use super::vector::{Vec3, vec3};
 
-/// Maximum magnitude of a camera coordinate. Keeps fourth powers finite.
-pub const COORDINATE_MAX: f64 = 1e12;
-/// Maximum number of spheres or triangles for which the BVH can be built.
-pub const ITEMS_MAX: usize = 1 << 26;
-/// Maximum width and height of an image, in pixels.
-pub const SIDE_MAX: u32 = 1 << 15;
-/// Maximum number of pixels in an image.
-pub const PIXELS_MAX: u64 = 1 << 28;
-/// Maximum number of inner nodes on a path through the BVH. Bounds the traversal stack.
-pub const TREE_DEPTH_MAX: usize = 64;
+pub(super) const UP: Vec3 = vec3(0.0, 0.0, 1.0);
 
-/// The viewpoint and image resolution.
+/// A sphere and the extent of its descendants.
 #[plain]
-#[derive(Debug, PartialEq)]
-pub struct Camera {
-    /// The eye position.
-    pub from: Vec3,
-    /// The point at the center of the image.
-    pub at: Vec3,
-    /// A direction that points up in the image.
-    pub up: Vec3,
-    /// Vertical field of view, in degrees.
-    pub angle_degrees: f64,
-    /// Distance from the eye to the near clipping plane.
-    pub hither: f64,
-    /// Width of the image in pixels.
-    pub width: u32,
-    /// Height of the image in pixels.
-    pub height: u32,
+pub(super) struct Sphere {
+    pub(super) center: Vec3,
+    radius: f64,
+    /// Radius of a sphere around `center` that also contains all descendants.
+    bound: f64,
+    /// Number of descendants. They directly follow this sphere.
+    descendants: u64,
 }
 
-impl Default for Camera {
-    fn default() -> Self {
-        Self {
-            from: vec3(0.0, 0.0, 10.0),
-            at: vec3(0.0, 0.0, 0.0),
-            up: vec3(0.0, 1.0, 0.0),
-            angle_degrees: 45.0,
-            hither: 0.0,
-            width: 512,
-            height: 512,
+/// A half-line whose `direction` is a unit vector.
+#[derive(Clone, Copy)]
+pub(super) struct Ray {
+    pub(super) origin: Vec3,
+    pub(super) direction: Vec3,
+}
+
+impl Ray {
+    /// Returns the point at `distance` from the origin.
+    pub(super) fn at(self, distance: f64) -> Vec3 {
+        self.origin + self.direction * distance
+    }
+}
+
+/// Returns the number of spheres at the recursion depth `size`, which is 1 + 9 + … + 9^`size`.
+pub(super) fn sphere_count(size: u32) -> usize {
+    (9_usize.pow(size + 1) - 1) / 8
+}
+
+/// Generates the spheres for the recursion depth `size`.
+pub(super) fn sphereflake(size: u32) -> Vec<Sphere> {
+    let mut spheres = Vec::new();
+    add_flake(&mut spheres, Vec3::default(), 0.5, UP, size);
+    spheres
+}
+
+/// Adds a sphere and `depth` generations of smaller spheres around it. `top` points away from the
+/// sphere's parent.
+fn add_flake(spheres: &mut Vec<Sphere>, center: Vec3, radius: f64, top: Vec3, depth: u32) {
+    spheres.push(Sphere {
+        center,
+        radius,
+        // Each generation adds its diameter to the bound.
+        bound: radius * (2.0 - 1.0 / f64::from(3_u32.pow(depth))),
+        descendants: sphere_count(depth) as u64 - 1,
+    });
+    if depth == 0 {
+        return;
+    }
+    let child_radius = radius / 3.0;
+    for direction in directions() {
+        let outward = rotate_up_to(top, direction);
+        let child_center = center + outward * (radius + child_radius);
+        add_flake(spheres, child_center, child_radius, outward, depth - 1);
+    }
+}
+
+/// Returns the directions to the children of an upright sphere: six around the equator and three
+/// above it.
+fn directions() -> [Vec3; 9] {
+    let (root_2, root_3, root_6) = (2.0_f64.sqrt(), 3.0_f64.sqrt(), 6.0_f64.sqrt());
+    // Cosine and sine of 15 degrees.
+    let (cosine, sine) = ((root_6 + root_2) * 0.25, (root_6 - root_2) * 0.25);
+    let trio = [
+        vec3(1.0 / root_6, 1.0 / root_6, 2.0 / root_6),
+        vec3(cosine, sine, 0.0),
+        vec3(sine, cosine, 0.0),
+    ];
+    let rotate_120 = |v: Vec3| {
+        let (cosine, sine) = (-0.5, root_3 * 0.5);
+        vec3(v.x * cosine - v.y * sine, v.x * sine + v.y * cosine, v.z)
+    };
+    let (second, last) = (trio.map(rotate_120), trio.map(rotate_120).map(rotate_120));
+    std::array::from_fn(|i| [trio, second, last][i / 3][i % 3])
+}
+
+/// Applies to `v` the shortest rotation that maps [`UP`] to `top` (Rodrigues' formula). If they are
+/// opposite, rotates by 180 degrees about the y axis.
+fn rotate_up_to(top: Vec3, v: Vec3) -> Vec3 {
+    let cosine = top.z;
+    if cosine < -1.0 + 1e-9 {
+        return vec3(-v.x, v.y, -v.z);
+    }
+    let axis = UP.cross(top);
+    v * cosine + axis.cross(v) + axis * (axis.dot(v) / (1.0 + cosine))
+}
+
+/// Yields spheres that `ray` enters before the distance `limit`, each with its distance. Every hit
+/// is nearer than the previous one, and the last is the nearest of all.
+pub(super) fn hits(
+    spheres: &[Sphere],
+    ray: Ray,
+    mut limit: f64,
+) -> impl Iterator<Item = (f64, &Sphere)> {
+    let mut next = 0;
+    std::iter::from_fn(move || {
+        loop {
+            let sphere = spheres.get(next)?;
+            next += 1;
+            // The ray comes closest to the center at the distance `middle`.
+            let to_center = sphere.center - ray.origin;
+            let middle = to_center.dot(ray.direction);
+            let miss_squared = to_center.dot(to_center) - middle * middle;
+            let Sphere { radius, bound, .. } = *sphere;
+            if miss_squared > bound * bound || middle < -bound || middle > limit + bound {
+                next += sphere.descendants as usize;
+            } else if miss_squared <= radius * radius {
+                let distance = middle - (radius * radius - miss_squared).sqrt();
+                if distance > 0.0 && distance < limit {
+                    limit = distance;
+                    return Some((distance, sphere));
+                }
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn sphere_counts_match_spd() {
+        for (size, count) in (0..).zip([1, 10, 91, 820, 7381, 66430]) {
+            assert_eq!([sphereflake(size).len(), sphere_count(size)], [count; 2]);
+        }
+    }
+
+    /// The expected coordinates are from the output of the SPD generator.
+    #[test]
+    fn first_level_positions_match_spd() {
+        let spheres = sphereflake(1);
+        for (x, y, z) in [
+            (0.272166, 0.272166, 0.544331),
+            (0.643951, 0.172546, 0.0),
+            (0.172546, 0.643951, 0.0),
+            (-0.371785, 0.0996195, 0.544331),
+            (-0.471405, 0.471405, 0.0),
+            (-0.643951, -0.172546, 0.0),
+            (0.0996195, -0.371785, 0.544331),
+            (-0.172546, -0.643951, 0.0),
+            (0.471405, -0.471405, 0.0),
+        ] {
+            let expected = vec3(x, y, z);
+            let near = spheres
+                .iter()
+                .filter(|s| (s.center - expected).length() < 1e-5);
+            assert_eq!(near.count(), 1, "{expected:?}");
+        }
+    }
+
+    #[test]
+    fn rotation_maps_up_to_top_and_preserves_length() {
+        for top in directions().into_iter().chain([UP, UP * -1.0]) {
+            assert!((rotate_up_to(top, UP) - top).length() < 1e-12);
+            for v in directions() {
+                assert!((rotate_up_to(top, v).length() - 1.0).abs() < 1e-12);
+                assert!((rotate_up_to(top, v).dot(top) - v.dot(UP)).abs() < 1e-12);
+            }
+        }
+    }
+
+    /// Returns the distance to the nearest sphere on the ray from `origin` through `target`.
+    fn nearest(spheres: &[Sphere], origin: Vec3, target: Vec3, limit: f64) -> Option<f64> {
+        let direction = (target - origin).normalize();
+        Some(hits(spheres, Ray { origin, direction }, limit).last()?.0)
+    }
+
+    #[test]
+    fn intersection_matches_closed_form() {
+        for (x, z, expected) in [
+            (0.0, -10.0, Some(9.5)),
+            (0.3, -10.0, Some(9.6)),
+            (0.51, -10.0, None),
+            (0.0, -30.0, None),
+            (0.0, 10.0, None),
+        ] {
+            let origin = vec3(x, 0.0, z);
+            let hit = nearest(&sphereflake(0), origin, origin + UP, 20.0);
+            assert_eq!(hit.map(|it| (it * 1e9).round() / 1e9), expected, "{x}, {z}");
+        }
+    }
+
+    fn point() -> impl Strategy<Value = Vec3> {
+        prop::array::uniform3(-1.0..1.0).prop_map(|[x, y, z]| vec3(x, y, z))
+    }
+
+    proptest! {
+        #[test]
+        fn traversal_matches_brute_force(origin in point(), target in point(), limit in 0.0..3.0) {
+            let spheres = sphereflake(3);
+            let alone = |sphere: &Sphere| Sphere { bound: f64::INFINITY, ..*sphere };
+            let all = spheres.iter().filter_map(|it| nearest(&[alone(it)], origin, target, limit));
+            prop_assert_eq!(nearest(&spheres, origin, target, limit), all.min_by(f64::total_cmp));
         }
     }
 }
-
-/// The fixed-size part of a scene.
-#[plain]
-#[derive(Debug, PartialEq)]
-pub struct SceneHeader {
-    /// The viewpoint and image resolution.
-    pub camera: Camera,
-    /// The color of rays that hit nothing.
-    pub background: Vec3,
-    /// Number of materials.
-    pub materials: u32,
-    /// Number of spheres.
-    pub spheres: u32,
-    /// Number of triangles.
-    pub triangles: u32,
-    /// Unused, always 0.
-    pub reserved: u32,
-    /// Number of lights.
-    pub lights: u32,
-    /// Number of nodes of the bounding-volume hierarchy.
-    pub nodes: u32,
-}
-
-/// The shading parameters of a surface.
-#[plain]
-#[derive(Debug, PartialEq)]
-pub struct Material {
-    /// Surface color for diffuse and ambient light.
-    pub color: Vec3,
-    /// Ambient coefficient: the fraction of the color that is visible without any light.
-    pub ambient: f64,
-    /// Diffuse reflection coefficient.
-    pub diffuse: f64,
-    /// Strength of specular highlights.
-    pub specular: f64,
-    /// Phong exponent. Larger values give smaller highlights.
-    pub shininess: f64,
-    /// Mirror reflection coefficient.
-    pub reflection: f64,
-}
-
-impl Default for Material {
-    /// Returns a matte white material.
-    fn default() -> Self {
-        Self {
-            color: Vec3::splat(1.0),
-            ambient: 0.0,
-            diffuse: 1.0,
-            specular: 0.0,
-            shininess: 0.0,
-            reflection: 0.0,
-        }
-    }
-}
-
-/// A sphere.
-#[plain]
-#[derive(Debug, PartialEq)]
-pub struct Sphere {
-    /// The center.
-    pub center: Vec3,
-    /// The radius.
-    pub radius: f64,
-    /// Index of the material.
-    pub material: u32,
-    /// Pads the struct to 48 bytes.
-    pub reserved: [u32; 3],
-}
-
-/// A two-sided triangle.
-#[plain]
-#[derive(Debug, PartialEq)]
-pub struct Triangle {
-    /// The corners.
-    pub corners: [Vec3; 3],
-    /// Index of the material.
-    pub material: u32,
-    /// Pads the struct to 80 bytes.
-    pub reserved: u32,
-}
-
-/// A point light without distance attenuation.
-#[plain]
-#[derive(Debug, PartialEq)]
-pub struct Light {
-    /// The light's position.
-    pub position: Vec3,
-    /// The light's RGB intensity.
-    pub intensity: Vec3,
-}
-
-/// A node of the bounding volume hierarchy. Occupies exactly one cache line.
-///
-/// Nodes are stored in preorder, so the left child of node `i` is `i + 1`. Spheres and triangles
-/// are stored in leaf order.
-#[plain]
-#[derive(Debug, PartialEq)]
-pub struct Node {
-    /// Minimum corner of the bounding box.
-    pub min: Vec3,
-    /// Maximum corner of the bounding box.
-    pub max: Vec3,
-    /// Index of the right child, or 0 for a leaf.
-    pub right: u32,
-    /// Leaf: index of its first sphere.
-    pub first_sphere: u32,
-    /// Leaf: index of its first triangle.
-    pub first_triangle: u32,
-    /// Leaf: number of its spheres.
-    pub spheres: u16,
-    /// Leaf: number of its triangles.
-    pub triangles: u16,
-}
-
-impl Node {
-    /// Whether the node holds primitives rather than children.
-    #[must_use]
-    pub fn is_leaf(&self) -> bool {
-        self.right == 0
-    }
-}
-
-const _: () = assert!(
-    size_of::<SceneHeader>() == 144
-        && size_of::<Material>() == 64
-        && size_of::<Sphere>() == 48
-        && size_of::<Triangle>() == 80
-        && size_of::<Light>() == 48
-        && size_of::<Node>() == 64
-);

@@ -9,182 +9,104 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::PathBuf;
 
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Ptr, Result, Transaction, plain};
+use zerocopy::IntoBytes;
 
-use super::app::{report, save};
-use super::scene::{Light, Material, Node, SceneHeader, Sphere, Triangle};
-use super::tile::{Canvas, tiles};
-use super::{Pixel, RenderOptions, Scene, SceneParts, SceneView, Tile, render_tile};
-use crate::app::{AppError, Report};
-use crate::run_record::Fingerprint;
+use super::Raytrace;
+use super::image::{ImageOptions, Pixel};
+use super::render::render_tile;
+use super::scene::{Sphere, sphere_count, sphereflake};
+use crate::app::{AppError, Report, Validated};
 use crate::team::app::TeamProgram;
 
 /// ID of the team counter that holds the index of the next unclaimed tile.
 const NEXT_TILE_COUNTER: u32 = 0;
 
-/// The team program that renders an image.
-#[derive(Debug)]
-pub(crate) struct TeamRaytrace {
-    pub(super) scene: Scene,
-    pub(super) options: RenderOptions,
-    pub(super) tile: u32,
-    pub(super) out: PathBuf,
-    /// Fingerprint of the scene and the render options.
-    pub(super) fingerprint: Fingerprint,
-}
-
-/// The heap record from which each station reconstructs the [`TeamRaytrace`].
+/// The heap record from which each station reconstructs the [`Raytrace`].
 #[plain]
 pub(crate) struct Settings {
-    header: SceneHeader,
-    materials: Ptr<[Material]>,
-    spheres: Ptr<[Sphere]>,
-    triangles: Ptr<[Triangle]>,
-    lights: Ptr<[Light]>,
-    nodes: Ptr<[Node]>,
     out: Ptr<[u8]>,
-    options: RenderOptions,
-    tile: u64,
-    fingerprint: Fingerprint,
+    image: ImageOptions,
+    padding: u32,
 }
 
 /// The shared regions for the scene and the image.
 #[plain]
-pub(crate) struct Regions {
-    materials: Region<Material>,
+pub struct Regions {
     spheres: Region<Sphere>,
-    triangles: Region<Triangle>,
-    lights: Region<Light>,
-    nodes: Region<Node>,
     pixels: Region<Pixel>,
 }
 
-impl Program for TeamRaytrace {
+impl Program for Raytrace {
     type Data = Regions;
-    /// The SHA-256 of all pixels.
-    type Output = [u8; 32];
+    /// The checksum of all pixels.
+    type Output = u64;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Regions> {
-        let camera = self.scene.header.camera;
         Ok(Regions {
-            materials: setup.region(self.scene.materials.len())?,
-            spheres: setup.region(self.scene.spheres.len())?,
-            triangles: setup.region(self.scene.triangles.len())?,
-            lights: setup.region(self.scene.lights.len())?,
-            nodes: setup.region(self.scene.nodes.len())?,
-            pixels: setup.region(camera.width as usize * camera.height as usize)?,
+            spheres: setup.region(sphere_count(self.image.size))?,
+            pixels: setup.region(self.image.pixels())?,
         })
     }
 
     fn phase(
         &self,
         worker: &mut Worker<'_>,
-        regions: &Regions,
+        &Regions { spheres, pixels }: &Regions,
         phase: u64,
-    ) -> Result<Phase<[u8; 32]>> {
+    ) -> Result<Phase<u64>> {
         let is_first = worker.index() == 0;
         match phase {
-            0 if is_first => {
-                worker.write_from(regions.materials, 0, &self.scene.materials)?;
-                worker.write_from(regions.spheres, 0, &self.scene.spheres)?;
-                worker.write_from(regions.triangles, 0, &self.scene.triangles)?;
-                worker.write_from(regions.lights, 0, &self.scene.lights)?;
-                worker.write_from(regions.nodes, 0, &self.scene.nodes)?;
-            }
+            0 if is_first => worker.write_from(spheres, 0, &sphereflake(self.image.size))?,
             0 => {}
-            1 => self.render(worker, regions)?,
-            _ => {
-                let mut digest = [0; 32];
-                if is_first {
-                    digest = self.write(worker, regions.pixels)?;
+            1 => {
+                let spheres = worker.read(spheres, 0..spheres.len())?;
+                let tiles = self.image.tiles();
+                while let Some(&tile) = tiles.get(worker.fetch_add(NEXT_TILE_COUNTER, 1)? as usize)
+                {
+                    let rendered = render_tile(&spheres, &self.image, tile);
+                    for (start, row) in self.image.rows(tile, &rendered) {
+                        worker.write_from(pixels, start, row)?;
+                    }
                 }
-                return Ok(Phase::Done(worker.broadcast(0, digest)?));
+            }
+            _ => {
+                let mut checksum = 0;
+                if is_first {
+                    let saved = self.save(&worker.read(pixels, 0..pixels.len())?);
+                    checksum = saved.map_err(|error| worker.abort(error))?;
+                }
+                return Ok(Phase::Done(worker.broadcast(0, checksum)?));
             }
         }
         Ok(Phase::Continue)
     }
 }
 
-impl TeamRaytrace {
-    /// Claims and renders tiles until none remain.
-    fn render(&self, worker: &Worker<'_>, regions: &Regions) -> Result<()> {
-        let materials = worker.read(regions.materials, 0..regions.materials.len())?;
-        let spheres = worker.read(regions.spheres, 0..regions.spheres.len())?;
-        let triangles = worker.read(regions.triangles, 0..regions.triangles.len())?;
-        let lights = worker.read(regions.lights, 0..regions.lights.len())?;
-        let nodes = worker.read(regions.nodes, 0..regions.nodes.len())?;
-        let view = SceneView::check(SceneParts {
-            header: &self.scene.header,
-            materials: &materials,
-            spheres: &spheres,
-            triangles: &triangles,
-            lights: &lights,
-            nodes: &nodes,
-        });
-        let view = view.map_err(|error| worker.abort(error))?;
-        let camera = view.camera();
-        let tiles: Vec<Tile> = tiles(camera.width, camera.height, self.tile).collect();
-        while let Some(tile) = tiles.get(worker.fetch_add(NEXT_TILE_COUNTER, 1)? as usize) {
-            let pixels = render_tile(&view, *tile, self.options);
-            let pixels = pixels.map_err(|error| worker.abort(error))?;
-            for (row, pixels) in (tile.y..).zip(pixels.chunks_exact(tile.width as usize)) {
-                let offset = row as usize * camera.width as usize + tile.x as usize;
-                worker.write_from(regions.pixels, offset, pixels)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes the image file and returns the SHA-256 of its pixels.
-    fn write(&self, worker: &Worker<'_>, pixels: Region<Pixel>) -> Result<[u8; 32]> {
-        let camera = self.scene.header.camera;
-        let pixels = worker.read(pixels, 0..pixels.len())?;
-        let mut canvas = Canvas::new(camera.width, camera.height);
-        canvas.pixels.copy_from_slice(&pixels);
-        save(&self.out, &canvas).map_err(|error| worker.abort(error))
-    }
-}
-
-impl TeamProgram for TeamRaytrace {
+impl TeamProgram for Raytrace {
     const NAME: &'static str = "raytrace.team";
     type Settings = Settings;
 
     fn identity(&self) -> Vec<u8> {
-        self.fingerprint.to_vec()
+        self.image.as_bytes().to_vec()
     }
 
     fn settings(&self, tx: &mut Transaction<'_>) -> Result<Settings> {
+        // The station that writes the file may have a different working directory.
+        let out = std::path::absolute(&self.out).map_err(|error| tx.abort(error))?;
         Ok(Settings {
-            header: self.scene.header,
-            materials: tx.alloc_slice_from(&self.scene.materials)?,
-            spheres: tx.alloc_slice_from(&self.scene.spheres)?,
-            triangles: tx.alloc_slice_from(&self.scene.triangles)?,
-            lights: tx.alloc_slice_from(&self.scene.lights)?,
-            nodes: tx.alloc_slice_from(&self.scene.nodes)?,
-            out: tx.alloc_slice_from(self.out.as_os_str().as_bytes())?,
-            options: self.options,
-            tile: self.tile.into(),
-            fingerprint: self.fingerprint,
+            out: tx.alloc_slice_from(out.as_os_str().as_bytes())?,
+            image: *self.image,
+            padding: 0,
         })
     }
 
     fn load(tx: &Transaction<'_>, settings: &Settings) -> Result<Self> {
         Ok(Self {
-            scene: Scene {
-                header: settings.header,
-                materials: tx.get(settings.materials)?.to_vec(),
-                spheres: tx.get(settings.spheres)?.to_vec(),
-                triangles: tx.get(settings.triangles)?.to_vec(),
-                lights: tx.get(settings.lights)?.to_vec(),
-                nodes: tx.get(settings.nodes)?.to_vec(),
-            },
-            options: settings.options,
-            tile: settings.tile as u32,
+            image: Validated::new(settings.image).map_err(|error| tx.abort(error))?,
             out: OsStr::from_bytes(tx.get(settings.out)?).into(),
-            fingerprint: settings.fingerprint,
         })
     }
 
@@ -192,7 +114,7 @@ impl TeamProgram for TeamRaytrace {
         3
     }
 
-    fn verify_and_report(&self, digest: &[u8; 32], _: bool) -> Result<Report, AppError> {
-        Ok(report(&self.out, self.tile, &self.scene.header, *digest))
+    fn verify_and_report(&self, checksum: &u64, _: bool) -> Result<Report, AppError> {
+        Ok(self.report(*checksum))
     }
 }

@@ -1,7 +1,5 @@
-//! The `replay` application, which replays a [`Trace`] as a team program, and the recording of the
-//! built-in programs.
+//! The `replay` application, which replays a [`Trace`] as a team program.
 
-mod command;
 mod player;
 
 use std::path::PathBuf;
@@ -13,7 +11,6 @@ use plurix_trace::Trace;
 use crate::app::{AppError, Report};
 use crate::team::app::{TeamApp, TeamProgram};
 use crate::team::{Placement, TeamArguments};
-pub use command::RecordCommand;
 
 /// Options of the `replay` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]

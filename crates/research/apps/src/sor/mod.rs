@@ -130,8 +130,6 @@ impl SyntheticProgram for Sor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::app::cli_defaults;
-    use crate::team::app::tests::{check_rejected, check_threads};
 
     fn run(side: u64, iterations: u64, omega: f64) -> Sor {
         let options = SorOptions {
@@ -140,18 +138,6 @@ mod tests {
             omega,
         };
         Sor::new(options).unwrap()
-    }
-
-    #[test]
-    fn invalid_options_are_rejected() {
-        let valid: SorOptions = cli_defaults();
-        for side in [0, 2, MAX_SIDE + 1, u64::MAX] {
-            check_rejected(SorOptions { side, ..valid }, "--side", side);
-        }
-        for omega in [0.0, -1.0, 2.0, f64::INFINITY, f64::NAN] {
-            let options = SorOptions { omega, ..valid };
-            assert_eq!(Sor::new(options).unwrap_err().option, "--omega");
-        }
     }
 
     #[test]
@@ -170,12 +156,5 @@ mod tests {
     fn over_relaxation_converges_faster() {
         let [slow, fast] = [1.0, 1.8].map(|omega| run(33, 60, omega).serial().residual);
         assert!(fast < slow / 100.0, "{fast} and {slow}");
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for (side, iterations) in [(3, 1), (4, 7), (5, 2), (9, 31), (24, 10), (65, 33)] {
-            check_threads(*run(side, iterations, 1.5));
-        }
     }
 }

@@ -20,7 +20,7 @@ use plurix::{ErrorKind, Plain, Result, Station, Transaction};
 use zerocopy::IntoBytes;
 
 use super::record::{self, StationReport, TeamRecord};
-use super::{Placement, TeamAppArgs, TeamArguments};
+use super::{Placement, TeamArguments};
 use crate::app::{App, AppError, Progress, Report, Validate, Validated};
 use crate::run_record;
 
@@ -116,16 +116,6 @@ where
             report.verified = Some(is_same && report.verified != Some(false));
         }
         Ok(report)
-    }
-}
-
-impl<O: Validate + Plain + clap::Args> TeamAppArgs<O> {
-    /// Validates the options and creates the application.
-    pub(crate) fn into_app(self, placement: Placement) -> Result<TeamApp<Validated<O>>, AppError>
-    where
-        Validated<O>: SyntheticProgram,
-    {
-        TeamApp::new(Validated::new(self.program)?, self.team, placement)
     }
 }
 
@@ -363,35 +353,5 @@ fn ratio(part: f64, whole: f64) -> f64 {
         (part / whole * 1e3).round() / 1e3
     } else {
         0.0
-    }
-}
-
-#[cfg(test)]
-pub(crate) mod tests {
-    //! Test helpers for implementations of `SyntheticProgram`.
-
-    use std::fmt::Debug;
-
-    use super::*;
-
-    /// Asserts that runs with several thread counts produce the serial output.
-    pub(crate) fn check_threads<O: Validate + Debug>(options: O)
-    where
-        Validated<O>: SyntheticProgram<Output: Debug>,
-    {
-        let program = Validated::new(options).unwrap();
-        let expected = program.serial();
-        for workers in [1, 2, 3, 5, 8] {
-            let output = run_on_threads(workers, &program).unwrap()[0];
-            assert_eq!(output, expected, "{options:?} by {workers}");
-        }
-    }
-
-    /// Asserts that `options` is rejected because `option` is `value`, and that the defaults are
-    /// valid.
-    pub(crate) fn check_rejected<O: Validate + clap::Args>(options: O, option: &str, value: u64) {
-        let error = options.validate().unwrap_err();
-        assert_eq!((error.option, error.value), (option, value.to_string()));
-        assert!(crate::app::cli_defaults::<O>().validate().is_ok());
     }
 }

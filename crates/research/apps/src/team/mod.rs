@@ -7,6 +7,7 @@
 
 pub(crate) mod app;
 pub(crate) mod checksum;
+mod command;
 mod options;
 mod record;
 
@@ -15,7 +16,9 @@ use std::ops::Range;
 use plurix::team::Worker;
 
 pub use app::SyntheticProgram;
-pub use options::{TeamAppArgs, TeamArguments};
+pub(crate) use command::register_synthetic;
+pub use command::{RecordArguments, SyntheticCommand};
+pub use options::TeamArguments;
 pub use plurix_jobs::app::Placement;
 
 /// Returns this worker's rows of a grid with `side` rows, excluding the two boundary rows.

@@ -52,20 +52,3 @@ impl Default for TeamArguments {
         cli_defaults()
     }
 }
-
-/// The options of a program together with those of its team.
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
-pub struct TeamAppArgs<O: clap::Args> {
-    /// The program's own options.
-    #[command(flatten)]
-    pub program: O,
-    /// The team's configuration.
-    #[command(flatten)]
-    pub team: TeamArguments,
-}
-
-impl<O: clap::Args> Default for TeamAppArgs<O> {
-    fn default() -> Self {
-        cli_defaults()
-    }
-}

@@ -98,7 +98,6 @@ impl SyntheticProgram for Tsp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_rejected, check_threads};
 
     /// Computes the length of the shortest tour with the Held-Karp dynamic programming algorithm.
     fn shortest(map: &CityMap) -> u32 {
@@ -120,26 +119,12 @@ mod tests {
     }
 
     #[test]
-    fn invalid_city_counts_are_rejected() {
-        for cities in [0, 2, CITIES_MAX as u64 + 1, u64::MAX] {
-            check_rejected(TspOptions { cities, seed: 1 }, "--cities", cities);
-        }
-    }
-
-    #[test]
     fn result_matches_held_karp() {
         for (cities, seed) in [(3, 1), (4, 2), (5, 3), (8, 4), (11, 5), (12, 6), (12, 7)] {
             let run = Tsp::new(TspOptions { cities, seed }).unwrap();
             let best = run.serial();
             assert_eq!(run.report(&best).verified, Some(true), "{run:?}");
             assert_eq!(best.length, shortest(&run.map()), "{run:?}");
-        }
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for (cities, seed) in [(3, 1), (4, 1), (5, 9), (7, 2), (10, 3), (12, 4)] {
-            check_threads(TspOptions { cities, seed });
         }
     }
 }

@@ -80,29 +80,3 @@ impl SyntheticProgram for Water {
         checksum_report(outcome.checksum).with("temperature", kelvin)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::team::app::tests::{check_rejected, check_threads};
-
-    fn options(molecules: u64, steps: u64) -> WaterOptions {
-        WaterOptions {
-            molecules,
-            steps,
-            seed: 2,
-        }
-    }
-
-    #[test]
-    fn zero_molecules_are_rejected() {
-        check_rejected(options(0, 1), "--molecules", 0);
-    }
-
-    #[test]
-    fn result_is_independent_of_thread_count() {
-        for (molecules, steps) in [(1, 3), (2, 5), (7, 2), (65, 3)] {
-            check_threads(options(molecules, steps));
-        }
-    }
-}

@@ -10,7 +10,7 @@ use std::process::exit;
 
 use anyhow::Context as _;
 use clap::Args;
-use plurix_apps::replay::RecordCommand;
+use plurix_apps::team::{RecordArguments, SyntheticCommand};
 use serde_json::json;
 
 use crate::units::{format_bytes, format_duration};
@@ -35,7 +35,7 @@ reads and writes between two barriers.";
 #[command(after_help = EXAMPLES, subcommand_value_name = "APP", subcommand_help_heading = "Apps")]
 pub(crate) struct Options {
     #[command(subcommand)]
-    app: Option<RecordCommand>,
+    app: Option<SyntheticCommand<RecordArguments>>,
     /// Record this executable instead of a built-in app. All following arguments are passed to it.
     #[arg(long, value_name = "PROGRAM", num_args = 1.., allow_hyphen_values = true)]
     native: Vec<OsString>,
