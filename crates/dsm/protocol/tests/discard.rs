@@ -1,18 +1,15 @@
 //! Discarded pages are zero in memory, in checkpoints and after replay, and a late request is
 //! harmless.
 
-use plurix_protocol::ConnectionId;
 use plurix_protocol::leader::Event;
+use plurix_wire::message::PageRange;
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBase, Discard, ShardHeader, ShardSummary, TeamCheckpointError, TeamCheckpointRequest,
-    TeamCheckpointResponse,
+    Discard, TeamCheckpointRequest, TeamCheckpointResponse,
 };
-use plurix_wire::message::{PageRange, ToLeader, ToStation};
-use plurix_wire::{CheckpointStrategy, CommitNumber, HostId, PageNumber, Rank, TeamId};
+use plurix_wire::{CheckpointStrategy, CommitNumber, PageNumber, TeamId};
 
-use crate::harness::server::{Server, ZERO, checkpoint_request, settings};
+use crate::harness::server::{Server, ZERO, settings};
 
-const TEAM: TeamId = TeamId(64);
 const DONE: TeamCheckpointResponse = TeamCheckpointResponse::Discarded {
     pages: 2,
     is_logged: true,
@@ -22,31 +19,14 @@ const RETRY: TeamCheckpointResponse = TeamCheckpointResponse::Discarded {
     is_logged: false,
 };
 
-fn send(server: &mut Server, request: TeamCheckpointRequest) -> Option<TeamCheckpointResponse> {
-    let message = ToLeader::TeamCheckpoint(server.sessions[0].tag, request);
-    match server.exchange(ConnectionId(99), message).pop()? {
-        ToStation::TeamCheckpoint(response) => Some(response),
-        other => panic!("{other:?}"),
-    }
-}
-
-/// Discards pages 1 and 2, and the checkpoint of [`TEAM`].
+/// Discards pages 1 and 2.
 fn discard(server: &mut Server, snapshot: CommitNumber) -> TeamCheckpointResponse {
     let request = Discard {
-        team: Some(TEAM),
+        team: Some(TeamId(64)),
         range: PageRange::new(PageNumber(1), 2),
         snapshot,
     };
-    send(server, TeamCheckpointRequest::Discard(request)).expect("a response")
-}
-
-fn checkpoint(server: &mut Server) {
-    server.handle(checkpoint_request());
-    // No checkpoint starts if nothing has changed since the last one.
-    if server.running.is_some() {
-        server.collect(16);
-        assert!(server.finish_checkpoint(true));
-    }
+    server.ask(TeamCheckpointRequest::Discard(request))
 }
 
 fn filled(strategy: CheckpointStrategy) -> Server {
@@ -61,7 +41,7 @@ fn discard_zeroes_only_its_range_in_memory_and_on_disk() {
         for is_on_disk in [false, true] {
             let mut server = filled(strategy);
             if is_on_disk {
-                checkpoint(&mut server);
+                server.checkpoint();
                 server.restart(false);
             }
             let snapshot = server.leader.last_commit();
@@ -70,7 +50,7 @@ fn discard_zeroes_only_its_range_in_memory_and_on_disk() {
                 let zero = [0, 1, 2, 3].map(|page| server.page(page) == ZERO);
                 assert_eq!(zero, [false, true, true, false]);
                 server.restart(false);
-                checkpoint(&mut server);
+                server.checkpoint();
             }
         }
     }
@@ -93,45 +73,4 @@ fn a_full_log_defers_a_discard() {
     server.handle(Event::LogSpace(8));
     assert_eq!(discard(&mut server, snapshot), RETRY);
     assert_ne!(server.page(1), ZERO);
-}
-
-#[test]
-fn discard_removes_the_team_checkpoint() {
-    let mut server = filled(CheckpointStrategy::NonBlocking);
-    let empty = server.leader.encode_state();
-    let Some(TeamCheckpointResponse::Latest { epoch, .. }) =
-        send(&mut server, TeamCheckpointRequest::GetLatest(TEAM))
-    else {
-        panic!("expected a `Latest` response");
-    };
-    let begin_shard = |ordinal| TeamCheckpointRequest::BeginShard {
-        host: HostId(0),
-        avoid: Vec::new(),
-        header: ShardHeader {
-            team: TEAM,
-            epoch,
-            ordinal,
-            base: CheckpointBase::Cumulative(CommitNumber(0)),
-            rank: Rank(0),
-            size: 1,
-        },
-    };
-    server.exchange(ConnectionId(98), ToLeader::StoreReport(Box::default()));
-    send(&mut server, begin_shard(1));
-    let end_shard = TeamCheckpointRequest::EndShard(ShardSummary {
-        state: vec![1],
-        ..ShardSummary::default()
-    });
-    send(&mut server, end_shard);
-    assert!(server.leader.encode_state().len() > empty.len());
-    let snapshot = server.leader.last_commit();
-    assert_eq!(discard(&mut server, snapshot), DONE);
-    assert_eq!(server.leader.encode_state().len(), empty.len());
-    assert_eq!(server.recovered().encode_state().len(), empty.len());
-    let late = send(&mut server, begin_shard(2));
-    let aborted = TeamCheckpointResponse::Rejected {
-        ordinal: 2,
-        reason: TeamCheckpointError::Aborted,
-    };
-    assert_eq!(late, Some(aborted));
 }

@@ -1,8 +1,8 @@
 //! Durability notifications: a station that requests one receives it as soon as the commit is on
 //! disk, and never earlier.
+use plurix_protocol::Time;
 use plurix_protocol::leader::Event;
 use plurix_protocol::station::{Outcome, Settings, State, Station};
-use plurix_protocol::{ConnectionId, Time};
 use plurix_wire::message::{
     Batch, IncarnationTag, Request, SessionRejection, ToLeader, ToStation, Violation, Welcome,
 };
@@ -86,27 +86,21 @@ fn durable_position_never_decreases() {
 }
 
 #[test]
-fn request_survives_reconnect() {
-    let mut cluster = with_one_commit(1);
-    request_durable(&mut cluster, 0, 1);
-    cluster.reconnect(0);
-    assert!(cluster.stations[0].has_durable_request());
-    cluster.mark_durable(1);
-    assert_eq!(durable_positions(&cluster), [1]);
-}
-
-#[test]
-fn request_survives_new_incarnation() {
-    let mut cluster = with_one_commit(1);
-    let incarnation = cluster.stations[0].incarnation();
-    request_durable(&mut cluster, 0, 1);
-    cluster.expire_session(0);
-    // The leader rejects the expired incarnation, and the station rejoins.
-    cluster.reconnect(0);
-    cluster.reconnect(0);
-    assert_ne!(cluster.stations[0].incarnation(), incarnation);
-    cluster.mark_durable(1);
-    assert_eq!(durable_positions(&cluster), [1]);
+fn request_survives_reconnect_and_new_incarnation() {
+    for has_expired in [false, true] {
+        let mut cluster = with_one_commit(1);
+        let incarnation = cluster.stations[0].incarnation();
+        request_durable(&mut cluster, 0, 1);
+        if has_expired {
+            cluster.rejoin(0);
+            assert_ne!(cluster.stations[0].incarnation(), incarnation);
+        } else {
+            cluster.reconnect(0);
+        }
+        assert!(cluster.stations[0].has_durable_request());
+        cluster.mark_durable(1);
+        assert_eq!(durable_positions(&cluster), [1]);
+    }
 }
 
 #[test]
@@ -132,7 +126,7 @@ fn request_for_unknown_commit_is_rejected() {
     let tag = IncarnationTag::new(incarnation, Generation(0));
     let through = CommitNumber(1);
     let message = ToLeader::Request(tag, Request::Durable { through });
-    cluster.handle_event(Event::Message(ConnectionId(0), message));
+    cluster.handle_event(Event::Message(cluster.connections[0].unwrap(), message));
     cluster.run();
     let rejection = SessionRejection::Violation(Violation::SnapshotFromTheFuture);
     assert_eq!(cluster.stations[0].state(), State::Rejected(rejection));

@@ -1,13 +1,11 @@
 //! Tests heap checkpoints against a reference map of pages. A checkpoint must match the heap at its
 //! position despite concurrent operations, and a leader recovered from it must match the original.
-use std::collections::BTreeSet;
 
 use plurix_protocol::leader::Event;
 use plurix_protocol::{Span, Time};
 use plurix_wire::message::Request;
 use plurix_wire::{CheckpointStrategy, PAGE_BYTES};
 use proptest::prelude::*;
-use proptest::strategy::Strategy as Draw;
 
 use crate::harness::server::*;
 
@@ -16,13 +14,7 @@ enum Op {
     /// A session, and the page, offset and bytes that it writes.
     Commit(usize, u32, usize, Vec<u8>),
     Fetch(u32),
-    /// Collects at most this number of pages for the running checkpoint.
-    Collect(usize),
-    Finish {
-        succeeds: bool,
-    },
-    RequestCheckpoint,
-    AdvanceTime(Span),
+    Checkpoint(CheckpointOp),
     Join,
     Leave(usize),
     Restart {
@@ -30,7 +22,7 @@ enum Op {
     },
 }
 
-fn any_op() -> impl Draw<Value = Op> {
+fn any_op() -> impl Strategy<Value = Op> {
     // Most writes go to a small set of hot pages.
     let page = prop_oneof![3 => 0..30u32, 1 => 0..PAGES];
     let commit = (0..4usize, page, 0..PAGE_BYTES - 64, 1..64usize, any::<u8>());
@@ -39,11 +31,7 @@ fn any_op() -> impl Draw<Value = Op> {
             Op::Commit(session, page, offset, vec![value; length])
         }),
         8 => (0..PAGES).prop_map(Op::Fetch),
-        25 => (1..12usize).prop_map(Op::Collect),
-        8 => any::<bool>().prop_map(|succeeds| Op::Finish { succeeds }),
-        4 => Just(Op::Finish { succeeds: true }),
-        3 => Just(Op::RequestCheckpoint),
-        10 => (1..30_000u64).prop_map(|us| Op::AdvanceTime(Span::from_micros(us))),
+        50 => CheckpointOp::any().prop_map(Op::Checkpoint),
         1 => Just(Op::Join),
         1 => (0..4usize).prop_map(Op::Leave),
         2 => (0..6u8).prop_map(|draw| Op::Restart { rolls_back: draw == 0 }),
@@ -61,10 +49,7 @@ fn apply(server: &mut Server, op: &Op) {
             server.fetch(0, page);
             server.check_page(page);
         }
-        Op::Collect(max_pages) => server.collect(max_pages),
-        Op::Finish { succeeds } => drop(server.finish_checkpoint(succeeds)),
-        Op::RequestCheckpoint => server.handle(checkpoint_request()),
-        Op::AdvanceTime(span) => server.advance(span),
+        Op::Checkpoint(op) => op.apply(server),
         Op::Join if count < 4 => server.join(),
         Op::Leave(session) if count > 1 => {
             server.request(session % count, Request::Leave);
@@ -76,26 +61,13 @@ fn apply(server: &mut Server, op: &Op) {
     server.batches();
 }
 
-/// Completes the running checkpoint and takes further ones, so that all pages are clean.
-fn finish_checkpoints(server: &mut Server) {
-    for round in 0..3 {
-        if round > 0 {
-            server.handle(checkpoint_request());
-        }
-        while server.leader.is_checkpointing() {
-            server.leader.expedite_checkpoint();
-            server.collect(64);
-            server.finish_checkpoint(true);
-        }
-    }
-}
-
 fn run(strategy: CheckpointStrategy, ops: &[Op]) {
     let mut server = Server::with_member(settings(strategy));
     for op in ops {
         apply(&mut server, op);
     }
-    finish_checkpoints(&mut server);
+    server.drain_checkpoints();
+    (0..2).for_each(|_| server.checkpoint());
     (0..PAGES).for_each(|page| server.check_page(page));
     // All pages are clean, so each tick may evict pages until the resident limit is met.
     (0..8).for_each(|_| server.handle(Event::Tick));
@@ -134,6 +106,15 @@ fn with_running_checkpoint(pages: u32) -> Server {
     server
 }
 
+/// Starts another checkpoint, and returns the pages that it collects.
+fn pages_of_next_checkpoint(mut server: Server) -> Vec<u32> {
+    server.handle(checkpoint_request());
+    server.leader.expedite_checkpoint();
+    server.collect(64);
+    let running = server.running.expect("a checkpoint is running");
+    running.collected.into_keys().collect()
+}
+
 #[test]
 fn pages_of_failed_checkpoint_are_in_the_next_one() {
     for collected in [1, 3, 10] {
@@ -141,12 +122,7 @@ fn pages_of_failed_checkpoint_are_in_the_next_one() {
         server.collect(collected);
         server.commit(0, 4, 9, &[2]);
         assert!(server.finish_checkpoint(false));
-        server.handle(checkpoint_request());
-        server.leader.expedite_checkpoint();
-        server.collect(64);
-        let running = server.running.as_ref().unwrap();
-        let pages: BTreeSet<u32> = running.collected.keys().copied().collect();
-        assert_eq!(pages, (0..10).collect());
+        assert_eq!(pages_of_next_checkpoint(server), Vec::from_iter(0..10));
     }
 }
 
@@ -157,11 +133,7 @@ fn only_pages_modified_since_last_checkpoint_are_collected() {
     server.collect(64);
     assert!(server.finish_checkpoint(true));
     server.commit(0, 20, 0, &[3]);
-    server.handle(checkpoint_request());
-    server.collect(64);
-    let running = server.running.as_ref().unwrap();
-    let pages: Vec<u32> = running.collected.keys().copied().collect();
-    assert_eq!(pages, [7, 20]);
+    assert_eq!(pages_of_next_checkpoint(server), [7, 20]);
 }
 
 #[test]

@@ -27,9 +27,7 @@ fn cluster_with_process(process: u64, checkpoints: StationCheckpoints) -> Cluste
             ..station::Settings::default()
         });
     }
-    while !cluster.server.finish_checkpoint(true) {
-        cluster.server.collect(64);
-    }
+    cluster.server.drain_checkpoints();
     cluster.handle_event(Event::Tick);
     cluster.run();
     cluster
@@ -63,8 +61,7 @@ fn first_lost(cluster: &Cluster) -> Option<u64> {
 
 /// Reads the first byte of each of `pages` in one transaction at the latest snapshot.
 fn read_latest(cluster: &mut Cluster, index: usize, pages: &[u32]) -> Vec<u8> {
-    cluster.stations[index].request_latest();
-    cluster.run();
+    cluster.request_latest(index);
     cluster.begin(index);
     pages.iter().for_each(|page| cluster.fetch(index, *page));
     let read = |page: &u32| cluster.byte(index, *page).expect("the page was fetched");
@@ -133,8 +130,7 @@ fn pending_fetch_gets_old_version_when_owner_fails() {
     let mut cluster = cluster(StationCheckpoints::Induced);
     commit(&mut cluster, 0, write_two_pages(1));
     cluster.slow[0] = true;
-    cluster.stations[1].request_latest();
-    cluster.run();
+    cluster.request_latest(1);
     cluster.begin(1);
     assert_eq!(cluster.miss(1, 1), Miss::Pending);
     cluster.run();
@@ -151,8 +147,7 @@ fn timed_out_station_learns_its_commits_were_rolled_back() {
     cluster.expire_session(0);
     assert_eq!(first_lost(&cluster), Some(1));
     cluster.slow[0] = true;
-    cluster.connect(0);
-    cluster.run();
+    cluster.reconnect(0);
     let rejection = SessionRejection::RolledBack {
         generation: Generation(0),
         rollback_point: CommitNumber(0),

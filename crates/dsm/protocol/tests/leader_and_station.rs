@@ -14,6 +14,7 @@ use plurix_wire::{
 };
 
 use crate::harness::cluster::{self, Cluster, HEAP_BYTES, read_first_cache_line, write_byte};
+use crate::harness::server::Server;
 
 /// Fetches a page for the running transaction.
 fn fetch(cluster: &mut Cluster, index: usize, page: u32) {
@@ -87,8 +88,7 @@ fn with_incomplete_group(page_is_too_new: bool) -> Cluster {
     cluster.flush_delayed();
     cluster.slow[1] = true;
     cluster.stations[1].prefetch(PageNumber(3), 1);
-    cluster.stations[1].request_latest();
-    cluster.run();
+    cluster.request_latest(1);
     cluster.deliver_queued(1, 1);
     cluster
 }
@@ -153,22 +153,13 @@ fn hot_cache_lines(sequence: u64, value: u8) -> ToStation {
     })
 }
 
-/// Returns a station that has joined a cluster with this failure timeout.
-fn joined(failure_timeout_ms: u32) -> Station {
-    let welcome = ToStation::Welcome(Welcome {
-        failure_timeout_ms,
-        ..cluster::welcome(0)
-    });
-    let mut station = Station::new(station::Settings::default());
-    station.connected(Time(0));
-    station.handle(Time(0), welcome).expect("a valid welcome");
-    station
-}
-
 #[test]
 fn heartbeat_interval_follows_failure_timeout() {
     for (failure_timeout_ms, interval_ms) in [(60_000, 100), (80, 20), (0, 1)] {
-        let mut station = joined(failure_timeout_ms);
+        let mut station = cluster::welcomed(Welcome {
+            failure_timeout_ms,
+            ..cluster::welcome(0)
+        });
         let due = Time(0) + Span::from_millis(interval_ms);
         assert_eq!(station.next_timeout(), due, "{failure_timeout_ms} ms");
         while station.poll().is_some() {}
@@ -181,7 +172,7 @@ fn heartbeat_interval_follows_failure_timeout() {
 
 #[test]
 fn repeated_cache_line_updates_are_merged() {
-    let mut station = joined(1000);
+    let mut station = cluster::welcomed(cluster::welcome(0));
     station.handle(Time(0), hot_cache_lines(1, 1)).unwrap();
     let once = station.queued_bytes();
     for sequence in 2..100 {
@@ -195,13 +186,11 @@ fn repeated_cache_line_updates_are_merged() {
 #[test]
 fn stale_reply_does_not_satisfy_latest_request() {
     let mut cluster = Cluster::new(2, |_| {});
-    cluster.stations[1].request_latest();
-    cluster.run();
+    cluster.request_latest(1);
     assert!(cluster.stations[1].has_latest());
     cluster.write(0, 3, 1);
     cluster.slow[1] = true;
-    cluster.stations[1].request_latest();
-    cluster.run();
+    cluster.request_latest(1);
     assert!(!cluster.stations[1].has_latest(), "still in transit");
     let count = cluster.queued_messages(1);
     cluster.deliver_queued(1, count);
@@ -221,13 +210,11 @@ fn prefetch_respects_outstanding_page_limit() {
 
 #[test]
 fn cache_is_trimmed_to_its_capacity() {
-    let mut cluster = Cluster::new(0, |_| {});
-    cluster.join(station::Settings {
+    let mut cluster = Cluster::pair(station::Settings {
         cache_pages_max: 4,
         read_ahead: 1,
         ..Default::default()
     });
-    cluster.join(station::Settings::default());
     for first in [0, 10, 20] {
         cluster.begin(0);
         (first..first + 7).for_each(|page| fetch(&mut cluster, 0, page));
@@ -316,50 +303,57 @@ fn configured_id_is_requested_again() {
 fn previous_id_is_reused_when_free() {
     let mut cluster = Cluster::new(2, |_| {});
     cluster.expire_session(0);
-    cluster.expire_session(1);
-    for _ in 0..2 {
-        cluster.reconnect(1);
-    }
+    cluster.rejoin(1);
     assert_eq!(cluster.stations[1].station(), Some(StationId(2)));
 }
 
-/// Returns how a leader rejects `message` after a rollback to the empty heap has started generation
-/// 3.
-fn rejection_after_rollback(message: ToLeader) -> Option<SessionRejection> {
-    let mut leader = new_leader();
+/// Returns how a leader rejects `message` after a rollback has started generation 3.
+fn rejection_after_rollback(mut leader: Leader, message: ToLeader) -> Option<SessionRejection> {
     leader.start(Time(0), Term(4), Some(Generation(3)));
     assert_eq!(leader.generation(), Generation(3));
-    rejection_of(&mut leader, message)
-}
-
-fn rejection_of(leader: &mut Leader, message: ToLeader) -> Option<SessionRejection> {
-    let event = Event::Message(ConnectionId(1), message);
-    leader.handle(Time(0), event);
+    leader.handle(Time(0), Event::Message(ConnectionId(1), message));
     std::iter::from_fn(|| leader.poll()).find_map(|command| match command {
         Command::Send(_, ToStation::Rejected(rejection)) => Some(rejection),
         _ => None,
     })
 }
 
-const ROLLED_BACK: Option<SessionRejection> = Some(SessionRejection::RolledBack {
-    generation: Generation(3),
-    rollback_point: CommitNumber(0),
-});
+fn rolled_back_to(commit: u64) -> Option<SessionRejection> {
+    Some(SessionRejection::RolledBack {
+        generation: Generation(3),
+        rollback_point: CommitNumber(commit),
+    })
+}
+
+fn join(generation: u32, last_seen: u64) -> ToLeader {
+    ToLeader::Join(Join {
+        generation: Generation(generation),
+        last_seen: CommitNumber(last_seen),
+        ..Join::default()
+    })
+}
 
 /// A resuming station is notified of a rollback even if the log lost its join record along with
-/// commits that the station has seen.
+/// commits that the station has seen. So is a station that was removed before the rollback, and
+/// therefore joins instead of resuming.
 #[test]
-fn resume_past_rollback_point_is_rejected_as_rolled_back() {
-    let resumes = |through| {
-        rejection_after_rollback(ToLeader::Resume(Resume {
+fn resume_or_rejoin_past_rollback_point_is_rejected_as_rolled_back() {
+    let resume = |through| {
+        ToLeader::Resume(Resume {
             incarnation: Incarnation(7),
             generation: Generation(2),
             through: CommitNumber(through),
             ..Resume::default()
-        }))
+        })
     };
-    assert_eq!(resumes(0), Some(SessionRejection::UnknownIncarnation));
-    assert_eq!(resumes(5), ROLLED_BACK);
+    for (message, expected) in [
+        (resume(0), Some(SessionRejection::UnknownIncarnation)),
+        (resume(5), rolled_back_to(0)),
+        (join(2, 0), None),
+        (join(2, 5), rolled_back_to(0)),
+    ] {
+        assert_eq!(rejection_after_rollback(new_leader(), message), expected);
+    }
 }
 
 /// A station that saw no lost commit may still have learned of one from another station in its
@@ -377,13 +371,7 @@ fn join_from_earlier_generation_is_rejected_if_it_saw_any_commit() {
             let stamp = Stamp::new(Generation(generation), Term(1), CommitNumber(number));
             leader.replay(&Record { stamp, body }).unwrap();
         }
-        leader.start(Time(0), Term(4), Some(Generation(3)));
-        let join = Join {
-            generation: Generation(generation),
-            last_seen: CommitNumber(seen),
-            ..Join::default()
-        };
-        rejection_of(&mut leader, ToLeader::Join(join))
+        rejection_after_rollback(leader, join(generation, seen))
     };
     for generation in 0..3 {
         assert_eq!(joins(generation, 0), None, "g{generation}");
@@ -398,33 +386,14 @@ fn join_from_earlier_generation_is_rejected_if_it_saw_any_commit() {
         (2, 1, 2),
         (2, 9, 2),
     ] {
-        let rejected = SessionRejection::RolledBack {
-            generation: Generation(3),
-            rollback_point: CommitNumber(rollback_point),
-        };
-        let joined = joins(generation, seen);
-        assert_eq!(joined, Some(rejected), "g{generation}c{seen}");
+        let expected = rolled_back_to(rollback_point);
+        assert_eq!(joins(generation, seen), expected, "g{generation}c{seen}");
     }
 }
 
 fn commit_body(sequence: u64) -> Body {
     let id = CommitId::new(Incarnation(7), CommitSequence(sequence));
     Body::commit(id, CommitSequence(0), write_byte(3, 1))
-}
-
-/// A station that was removed before a rollback joins instead of resuming, and must still be
-/// notified of the rollback.
-#[test]
-fn rejoin_past_rollback_point_is_rejected_as_rolled_back() {
-    let joins = |seen| {
-        rejection_after_rollback(ToLeader::Join(Join {
-            generation: Generation(2),
-            last_seen: CommitNumber(seen),
-            ..Join::default()
-        }))
-    };
-    assert_eq!(joins(0), None);
-    assert_eq!(joins(5), ROLLED_BACK);
 }
 
 #[test]
@@ -457,23 +426,13 @@ fn failed_station_stays_a_member_until_its_commit_is_logged() {
 
 #[test]
 fn rejected_resume_also_closes_the_old_connection() {
-    let mut leader = new_leader();
-    leader.start(Time(0), Term(1), None);
-    let mut send = |connection, message| {
-        let connection = ConnectionId(connection);
-        leader.handle(Time(0), Event::Message(connection, message));
-        let closed = std::iter::from_fn(|| leader.poll()).filter_map(|command| match command {
-            Command::Close { connection } => Some(connection.0),
-            _ => None,
-        });
-        closed.collect::<Vec<_>>()
-    };
-    assert_eq!(send(1, ToLeader::Join(Join::default())), []);
-    let beyond = PageRange::new(PageNumber(1 << 20), 1);
+    let mut server = Server::with_member(Settings::new(HEAP_BYTES, Durability::Memory));
+    assert_eq!(server.closed, []);
     let resume = ToLeader::Resume(Resume {
-        incarnation: Incarnation::of(Term(1), 1),
-        pages: vec![beyond],
+        incarnation: server.sessions[0].tag.incarnation,
+        pages: vec![PageRange::new(PageNumber(1 << 20), 1)],
         ..Resume::default()
     });
-    assert_eq!(send(2, resume), [1, 2]);
+    server.exchange(ConnectionId(2), resume);
+    assert_eq!(server.closed, [1, 2].map(ConnectionId));
 }

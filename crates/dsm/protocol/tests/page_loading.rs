@@ -1,6 +1,5 @@
 //! Loading pages from a slow disk. A request that needs such a page blocks only itself and later
 //! requests on its connection, and no concurrent update is lost.
-use plurix_protocol::Span;
 use plurix_protocol::leader::Event;
 use plurix_wire::message::{PageRange, Request, StreamItem};
 use plurix_wire::{CheckpointStrategy, CommitNumber, PAGE_BYTES, PageNumber};
@@ -42,11 +41,7 @@ fn restarted(pages: u32) -> Server {
     for page in 0..pages {
         server.commit(0, page, 0, &[page as u8 + 1]);
     }
-    server.handle(checkpoint_request());
-    while !server.finish_checkpoint(true) {
-        server.leader.expedite_checkpoint();
-        server.collect(64);
-    }
+    server.checkpoint();
     server.restart(false);
     assert!(server.leader.pages_in_memory() <= 1);
     server.batches();
@@ -59,7 +54,6 @@ fn load_all(server: &mut Server) -> Vec<(usize, Reply)> {
     let mut received = replies(server);
     while !server.loads.is_empty() {
         server.load(0);
-        server.run_commands();
         received.extend(replies(server));
     }
     received
@@ -137,7 +131,6 @@ fn cache_line_updates_are_sent_once_pages_are_loaded() {
             break;
         }
         server.load(0);
-        server.run_commands();
     }
     let expected: Vec<_> = (0..200).map(|page| (page, page as u8 + 1)).collect();
     assert_eq!(updates, expected);
@@ -176,13 +169,7 @@ enum Op {
     Latest(usize),
     /// Completes the pending disk read with this index.
     Load(usize),
-    /// Collects at most this number of pages for the running checkpoint.
-    Collect(usize),
-    Finish {
-        succeeds: bool,
-    },
-    RequestCheckpoint,
-    AdvanceTime(Span),
+    Checkpoint(CheckpointOp),
 }
 
 fn any_op() -> impl Strategy<Value = Op> {
@@ -193,10 +180,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         10 => (station(), page()).prop_map(|(station, page)| Op::Fetch(station, page)),
         2 => station().prop_map(Op::Latest),
         30 => (0..100usize).prop_map(Op::Load),
-        15 => (1..12usize).prop_map(Op::Collect),
-        8 => any::<bool>().prop_map(|succeeds| Op::Finish { succeeds }),
-        3 => Just(Op::RequestCheckpoint),
-        5 => (1..30_000u64).prop_map(|us| Op::AdvanceTime(Span::from_micros(us))),
+        31 => CheckpointOp::any().prop_map(Op::Checkpoint),
     ]
 }
 
@@ -217,14 +201,8 @@ fn apply(server: &mut Server, op: &Op) -> Option<(usize, Reply)> {
             return Some((station, Reply::Latest));
         }
         Op::Load(_) if server.loads.is_empty() => {}
-        Op::Load(index) => {
-            server.load(index % server.loads.len());
-            server.run_commands();
-        }
-        Op::Collect(max_pages) => server.collect(max_pages),
-        Op::Finish { succeeds } => drop(server.finish_checkpoint(succeeds)),
-        Op::RequestCheckpoint => server.handle(checkpoint_request()),
-        Op::AdvanceTime(span) => server.advance(span),
+        Op::Load(index) => server.load(index % server.loads.len()),
+        Op::Checkpoint(op) => op.apply(server),
     }
     None
 }

@@ -14,57 +14,48 @@ fn in_transaction() -> Cluster {
     cluster
 }
 
-fn assert_arrives(cluster: &mut Cluster) {
-    cluster.run();
-    assert!(cluster.stations[0].has_arrived(PageNumber(PAGE)));
-    assert_eq!(cluster.miss(0, PAGE), Miss::Installed);
+fn miss(cluster: &mut Cluster) {
+    assert_eq!(cluster.miss(0, PAGE), Miss::Pending);
 }
 
-#[test]
-fn page_missed_while_resuming_is_fetched_afterward() {
+fn assert_arrives(case: &str, events: fn(&mut Cluster)) {
     let mut cluster = in_transaction();
-    // The miss occurs while the welcome message is in transit.
-    cluster.slow[0] = true;
-    cluster.reconnect(0);
-    assert_eq!(cluster.miss(0, PAGE), Miss::Pending);
-    cluster.deliver_queued(0, 1);
+    events(&mut cluster);
     cluster.slow[0] = false;
-    assert_arrives(&mut cluster);
-}
-
-#[test]
-fn page_missed_while_disconnected_is_fetched_after_reconnect() {
-    let mut cluster = in_transaction();
-    cluster.close(0, false);
-    assert_eq!(cluster.miss(0, PAGE), Miss::Pending);
-    cluster.reconnect(0);
-    assert_arrives(&mut cluster);
-}
-
-#[test]
-fn lost_fetch_request_is_resent() {
-    let mut cluster = in_transaction();
-    assert_eq!(cluster.miss(0, PAGE), Miss::Pending);
-    cluster.reconnect(0);
-    assert_arrives(&mut cluster);
-}
-
-#[test]
-fn lost_fetch_reply_is_requested_again() {
-    let mut cluster = in_transaction();
-    cluster.slow[0] = true;
-    assert_eq!(cluster.miss(0, PAGE), Miss::Pending);
     cluster.run();
-    cluster.slow[0] = false;
-    cluster.reconnect(0);
-    assert_arrives(&mut cluster);
+    assert!(cluster.stations[0].has_arrived(PageNumber(PAGE)), "{case}");
+    assert_eq!(cluster.miss(0, PAGE), Miss::Installed, "{case}");
+}
+
+#[test]
+fn missed_page_arrives_despite_a_lost_connection() {
+    assert_arrives("the welcome is in transit", |cluster| {
+        cluster.slow[0] = true;
+        cluster.reconnect(0);
+        miss(cluster);
+    });
+    assert_arrives("the station is disconnected", |cluster| {
+        cluster.close(0, false);
+        miss(cluster);
+        cluster.reconnect(0);
+    });
+    assert_arrives("the request is lost", |cluster| {
+        miss(cluster);
+        cluster.reconnect(0);
+    });
+    assert_arrives("the reply is lost", |cluster| {
+        cluster.slow[0] = true;
+        miss(cluster);
+        cluster.run();
+        cluster.reconnect(0);
+    });
 }
 
 #[test]
 fn miss_of_aborted_transaction_is_not_refetched() {
     let mut cluster = in_transaction();
     cluster.close(0, false);
-    assert_eq!(cluster.miss(0, PAGE), Miss::Pending);
+    miss(&mut cluster);
     cluster.abort(0);
     cluster.begin(0);
     cluster.reconnect(0);

@@ -24,13 +24,8 @@ fn holders(cluster: &Cluster) -> Vec<bool> {
 /// Runs a read-modify-write transaction on the page and requests its commit without waiting for the
 /// result.
 fn submit(cluster: &mut Cluster, index: usize, value: u8) {
-    read(cluster, index);
+    cluster.read(index, PAGE);
     cluster.submit(index, read_first_cache_line(PAGE), write_byte(PAGE, value));
-}
-
-fn read(cluster: &mut Cluster, index: usize) {
-    cluster.begin(index);
-    cluster.fetch(index, PAGE);
 }
 
 /// Finishes the station's commit and returns its outcome, if the result has arrived.
@@ -60,7 +55,7 @@ fn others_wait_until_the_holder_has_committed() {
     let mut cluster = Cluster::new(3, |_| {});
     request_token(&mut cluster, 0);
     assert_eq!(holders(&cluster), [true, false, false]);
-    read(&mut cluster, 0);
+    cluster.read(0, PAGE);
     submit(&mut cluster, 1, 7);
     submit(&mut cluster, 2, 8);
     assert_eq!(outcome(&mut cluster, 1), None);
@@ -155,10 +150,9 @@ fn reads_proceed_while_commits_are_deferred() {
     let mut cluster = Cluster::new(2, |_| {});
     cluster.write(0, PAGE, 5);
     request_token(&mut cluster, 0);
-    cluster.stations[1].request_latest();
-    cluster.run();
+    cluster.request_latest(1);
     assert!(cluster.stations[1].has_latest());
-    read(&mut cluster, 1);
+    cluster.read(1, PAGE);
     assert_eq!(cluster.byte(1, PAGE), Some(5));
 }
 

@@ -3,7 +3,7 @@
 //! of these cases.
 use plurix_protocol::Time;
 use plurix_protocol::leader;
-use plurix_protocol::station::{Miss, Settings, Station, StreamError};
+use plurix_protocol::station::{Miss, Station, StreamError};
 use plurix_wire::message::{
     Commit, FetchedPage, PageContent, Request, Resume, SessionRejection, StreamItem, ToLeader,
     ToStation, Violation, Welcome,
@@ -34,10 +34,7 @@ fn zero_page() -> StreamItem {
 
 /// Returns a station that has joined at commit 5.
 fn joined() -> Station {
-    let mut station = Station::new(Settings::default());
-    station.connected(Time(0));
-    assert_accepts(&mut station, welcome(HEAP_BYTES));
-    station
+    cluster::welcomed(cluster::welcome(5))
 }
 
 fn assert_accepts(station: &mut Station, message: ToStation) {

@@ -5,10 +5,10 @@ use plurix_protocol::{Span, Time};
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
 
+use crate::harness::mock_view::weak_region;
 use crate::harness::team::Team;
 
-/// First page of the test region, which lies after the harness's own region.
-const FIRST: PageNumber = PageNumber(1024);
+const FIRST: PageNumber = PageNumber(0);
 const PAGES: u32 = 64;
 
 /// Returns two stations with a sequential region that do not retain pages outside a `hold_window`.
@@ -19,8 +19,9 @@ fn two_stations(hold_window: Span) -> Team {
         max_hold_window: hold_window,
         ..Settings::default()
     };
-    let (range, model) = (PageRange::new(FIRST, PAGES), Consistency::Sequential);
-    Team::pair(&settings, range, model, Placement::FirstTouch)
+    let mut region = weak_region(PAGES, 1, Placement::FirstTouch);
+    region.consistency = Consistency::Sequential;
+    Team::new(2, &settings, &region, None)
 }
 
 #[test]
@@ -41,35 +42,29 @@ fn strided_writes_do_not_steal_neighboring_pages() {
     }
 }
 
-#[test]
-fn page_read_after_every_barrier_is_pushed() {
-    let mut team = two_stations(Span(0));
+/// Lets station 0 store to a page in each of `rounds`, and station 1 load it if `is_read`. Returns
+/// the number of rounds in which the page was pushed to station 1.
+fn pushes(team: &mut Team, rounds: u8, is_read: bool) -> u32 {
     let mut pushed = 0;
-    for round in 0..40 {
+    for round in 0..rounds {
         team.store(0, FIRST, 0, round);
         team.barrier();
         pushed += u32::from(team.stations[1].view().access(FIRST) == Access::Read);
-        assert_eq!(team.load(1, FIRST, 0), round);
-        team.barrier();
+        if is_read {
+            assert_eq!(team.load(1, FIRST, 0), round);
+            team.barrier();
+        }
     }
-    assert!(pushed > 30, "{pushed}");
+    pushed
 }
 
 #[test]
-fn pushes_stop_when_page_is_no_longer_read() {
+fn page_is_pushed_only_while_it_is_read_after_every_barrier() {
+    let pushed = pushes(&mut two_stations(Span(0)), 40, true);
+    assert!(pushed > 30, "{pushed}");
     let mut team = two_stations(Span(0));
-    for round in 0..10 {
-        team.store(0, FIRST, 0, round);
-        team.barrier();
-        assert_eq!(team.load(1, FIRST, 0), round);
-        team.barrier();
-    }
-    let mut pushed = 0;
-    for round in 0..100 {
-        team.store(0, FIRST, 0, round);
-        team.barrier();
-        pushed += u32::from(team.stations[1].view().access(FIRST) == Access::Read);
-    }
+    pushes(&mut team, 10, true);
+    let pushed = pushes(&mut team, 100, false);
     assert!(pushed < 30, "{pushed}");
 }
 

@@ -1,23 +1,18 @@
 //! Tests of teams on a network that delays messages. The tests check the values that the programs
-//! load.
-use std::collections::{BTreeMap, VecDeque};
+//! load. Random race-free programs run in the simulator (`crates/testing/sim`).
 
-use plurix_protocol::team::{Access, Placement, Settings, Ticket};
+use plurix_protocol::team::{Access, Placement, Settings};
 use plurix_protocol::{Span, Time};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{ToPeer, WeakMessage};
 use plurix_wire::{PageNumber, Rank, SyncId};
-use proptest::prelude::*;
 
-use crate::harness::team::{LOCK, Team, any_placement};
+use crate::harness::mock_view::weak_region;
+use crate::harness::team::{LOCK, Team};
 
 const PAGES: u32 = 12;
 /// Maximum number of prefetched pages in flight.
 const PREFETCH_IN_FLIGHT_MAX: u32 = 6;
-const COUNTER: SyncId = SyncId(9);
-/// The page and byte that the lock guards.
-const GUARDED: (PageNumber, usize) = (PageNumber(3), 100);
-
 const P: PageNumber = PageNumber(0);
 
 /// Returns a team of `size` stations.
@@ -28,7 +23,8 @@ fn team_of(size: u16, placement: Placement, block_pages: u32) -> Team {
         diff_batch_bytes: 200,
         ..Settings::default()
     };
-    Team::new(size, &settings, (PAGES, block_pages, placement), None)
+    let region = weak_region(PAGES, block_pages, placement);
+    Team::new(size, &settings, &region, None)
 }
 
 #[test]
@@ -326,208 +322,4 @@ fn refresh_makes_published_writes_visible() {
     assert_eq!(team.load(1, P, 5), 3);
     assert_eq!(team.load(1, P, 6), 4, "local writes survive the refresh");
     assert_eq!(team.load(0, P, 6), 4);
-}
-
-/// An operation of a worker within one barrier interval.
-#[derive(Debug, Clone)]
-enum Op {
-    /// Stores to a byte that this station owns in the current interval.
-    Store(u32, u8),
-    /// Loads a byte that no other station stores to in the current interval.
-    Load(u32, u8),
-    /// Increments the byte that the lock guards.
-    LockedIncrement,
-    FetchAdd,
-    Prefetch(u32, u32),
-}
-
-fn any_op() -> impl Strategy<Value = Op> {
-    prop_oneof![
-        4 => (0..PAGES, any::<u8>()).prop_map(|(page, offset)| Op::Store(page, offset)),
-        4 => (0..PAGES, any::<u8>()).prop_map(|(page, offset)| Op::Load(page, offset)),
-        2 => Just(Op::LockedIncrement),
-        1 => Just(Op::FetchAdd),
-        1 => (0..PAGES, 1..PAGES).prop_map(|(first, count)| Op::Prefetch(first, count)),
-    ]
-}
-
-/// The progress of one worker.
-#[derive(Default)]
-struct Worker {
-    ops: VecDeque<Op>,
-    has_lock: bool,
-    ticket: Option<Ticket>,
-    has_arrived: bool,
-}
-
-/// A team that runs a race-free program, with the values that it must read. Byte ownership rotates
-/// in each interval.
-struct Fixture {
-    team: Team,
-    workers: Vec<Worker>,
-    /// The latest value stored to each byte, by page and offset.
-    expected: BTreeMap<(PageNumber, usize), u8>,
-    guarded_value: u8,
-    fetch_adds: u64,
-    fetch_add_results: Vec<u64>,
-    value: u8,
-}
-
-impl Fixture {
-    fn owned_offset(&self, station: usize, offset: u8) -> usize {
-        let size = self.team.stations.len();
-        // Adjacent bytes belong to different stations, and the assignment rotates in each interval.
-        let interval = self.team.interval(station).0 as usize;
-        200 + usize::from(offset) * size + (station + interval) % size
-    }
-
-    /// Tries to run the worker's next operation, and returns whether it completed.
-    fn run_next_op(&mut self, station: usize) -> bool {
-        let Some(op) = self.workers[station].ops.front().cloned() else {
-            return false;
-        };
-        let done = match op {
-            Op::Store(page, offset) => self.store(station, PageNumber(page), offset),
-            Op::Load(page, offset) => self.load(station, PageNumber(page), offset),
-            Op::LockedIncrement => self.locked_increment(station),
-            Op::FetchAdd => self.fetch_add(station),
-            Op::Prefetch(first, count) => {
-                let range = PageRange::new(PageNumber(first), count.min(PAGES - first));
-                self.team.stations[station].prefetch(range);
-                true
-            }
-        };
-        if done {
-            self.workers[station].ops.pop_front();
-        }
-        done
-    }
-
-    fn store(&mut self, station: usize, page: PageNumber, offset: u8) -> bool {
-        let offset = self.owned_offset(station, offset);
-        let is_ready = self.team.access(station, page, Access::Write);
-        if is_ready {
-            self.value = self.value.wrapping_add(1);
-            let view = self.team.stations[station].view_mut();
-            assert!(view.store(page, offset, self.value));
-            self.expected.insert((page, offset), self.value);
-        }
-        is_ready
-    }
-
-    fn load(&mut self, station: usize, page: PageNumber, offset: u8) -> bool {
-        let offset = self.owned_offset(station, offset);
-        let is_ready = self.team.access(station, page, Access::Read);
-        if is_ready {
-            let found = self.team.stations[station].view().load(page, offset);
-            let expected = *self.expected.get(&(page, offset)).unwrap_or(&0);
-            assert_eq!(found, Some(expected), "{page}+{offset}");
-        }
-        is_ready
-    }
-
-    fn locked_increment(&mut self, station: usize) -> bool {
-        let (page, offset) = GUARDED;
-        if !self.workers[station].has_lock {
-            self.workers[station].has_lock = self.team.acquire(station, LOCK);
-            let holders = self.workers.iter().filter(|worker| worker.has_lock);
-            assert!(holders.count() <= 1, "a lock is granted twice");
-            return false;
-        }
-        if !self.team.access(station, page, Access::Write) {
-            return false;
-        }
-        let view = self.team.stations[station].view_mut();
-        let found = view.load(page, offset).expect("the page is readable");
-        assert_eq!(found, self.guarded_value, "under the lock");
-        self.guarded_value = self.guarded_value.wrapping_add(1);
-        assert!(view.store(page, offset, self.guarded_value));
-        self.team.unlock(station);
-        self.workers[station].has_lock = false;
-        true
-    }
-
-    fn fetch_add(&mut self, station: usize) -> bool {
-        let peer = &mut self.team.stations[station];
-        let worker = &mut self.workers[station];
-        let Some(ticket) = worker.ticket else {
-            worker.ticket = Some(peer.add(COUNTER, 1).expect("no team error"));
-            self.fetch_adds += 1;
-            return false;
-        };
-        let Some(previous) = peer.take_previous_value(ticket) else {
-            return false;
-        };
-        self.fetch_add_results.push(previous);
-        worker.ticket = None;
-        true
-    }
-
-    /// Runs all workers until they have passed the next barrier.
-    fn run_interval(&mut self, plans: Vec<Vec<Op>>, choices: &mut dyn FnMut() -> usize) {
-        let before = self.team.interval(0);
-        for (worker, plan) in self.workers.iter_mut().zip(plans) {
-            worker.ops = plan.into();
-            worker.has_arrived = false;
-        }
-        for iteration in 0.. {
-            assert!(iteration < 100_000, "the team is stuck");
-            let station = choices() % self.workers.len();
-            if !choices().is_multiple_of(3) {
-                self.team.deliver(choices());
-            } else if !self.run_next_op(station)
-                && self.workers[station].ops.is_empty()
-                && !std::mem::replace(&mut self.workers[station].has_arrived, true)
-            {
-                self.team.arrive(station, None);
-            }
-            let peers = self.team.stations.iter();
-            let released = peers.filter(|peer| peer.interval() > before).count();
-            if released == self.workers.len() {
-                break;
-            }
-            let all_arrived = self.workers.iter().all(|worker| worker.has_arrived);
-            assert!(released == 0 || all_arrived, "the barrier opened early");
-        }
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
-    #[test]
-    fn race_free_programs_read_the_latest_writes(
-        size in 1..5_u16,
-        placement in any_placement(),
-        block_pages in prop_oneof![Just(1_u32), Just(4)],
-        plans in prop::collection::vec(
-            prop::collection::vec(prop::collection::vec(any_op(), 0..8), 4),
-            1..6,
-        ),
-        seed in any::<u64>(),
-    ) {
-        let team = team_of(size, placement, block_pages);
-        let mut fixture = Fixture {
-            workers: (0..size).map(|_| Worker::default()).collect(),
-            team,
-            expected: BTreeMap::new(),
-            guarded_value: 0,
-            fetch_adds: 0,
-            fetch_add_results: Vec::new(),
-            value: 0,
-        };
-        let mut state = seed | 1;
-        let mut choices = || {
-            // Marsaglia's xorshift.
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 20) as usize
-        };
-        for plan in plans {
-            fixture.run_interval(plan, &mut choices);
-        }
-        let mut fetch_add_results = fixture.fetch_add_results;
-        fetch_add_results.sort_unstable();
-        prop_assert!(fetch_add_results.iter().copied().eq(0..fixture.fetch_adds), "{fetch_add_results:?}");
-    }
 }

@@ -3,9 +3,8 @@
 use plurix_protocol::Span;
 use plurix_protocol::team::Consistency::{Sequential, Weak};
 use plurix_protocol::team::{Access, Consistency, Placement, Settings};
-use plurix_wire::PageNumber;
-use plurix_wire::message::PageRange;
 
+use crate::harness::mock_view::weak_region;
 use crate::harness::team::Team;
 
 /// Returns the number of page faults when two stations alternately update a region, half of
@@ -14,14 +13,15 @@ fn faults(consistency: Consistency, enable: fn(&mut Settings)) -> u32 {
     let mut settings = Settings::without_heuristics();
     (settings.wake_up_timeout, settings.page_hold_time) = (Span(0), Span(0));
     enable(&mut settings);
-    let range = PageRange::new(PageNumber(1024), 64);
-    let mut team = Team::pair(&settings, range, consistency, Placement::Block);
+    let mut region = weak_region(64, 1, Placement::Block);
+    region.consistency = consistency;
+    let mut team = Team::new(2, &settings, &region, None);
     let mut faults = 0;
     for round in 0..16 {
         let writer = round / 4 % 2;
         let reader = 1 - writer;
         for (station, count, access) in [(writer, 64, Access::Write), (reader, 32, Access::Read)] {
-            for page in range.pages().take(count) {
+            for page in region.range.pages().take(count) {
                 for access in [Access::Read, access] {
                     faults += u32::from(team.stations[station].view().access(page) < access);
                     team.wait_for_access(station, page, access);

@@ -8,12 +8,6 @@ use crate::harness::cluster::{Cluster, read_first_cache_line, write_byte};
 
 const PAGE: u32 = 3;
 
-/// Begins a transaction on station 0 and fetches the page.
-fn read(cluster: &mut Cluster) {
-    cluster.begin(0);
-    cluster.fetch(0, PAGE);
-}
-
 fn watch(cluster: &mut Cluster) {
     cluster.stations[0].abort_until_change(&read_first_cache_line(PAGE), &mut cluster.memories[0]);
     cluster.run();
@@ -28,17 +22,24 @@ fn write_second_cache_line(cluster: &mut Cluster) {
     cluster.commit(1, WriteSet::single(PageNumber(PAGE), 64, &[1; 8]));
 }
 
-/// Returns a cluster of two stations in which station 0 watches the page's first cache line.
-fn watching() -> Cluster {
-    let mut cluster = Cluster::new(2, |_| {});
-    read(&mut cluster);
+/// Lets station 0 read the page and watch its first cache line.
+fn watching(mut cluster: Cluster) -> Cluster {
+    cluster.read(0, PAGE);
     watch(&mut cluster);
     cluster
 }
 
+/// Returns a cluster in which station 0 watches a page that an earlier transaction has fetched.
+fn watching_cached_page() -> Cluster {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.read(0, PAGE);
+    cluster.abort(0);
+    watching(cluster)
+}
+
 #[test]
 fn watch_fires_without_batching_delay() {
-    let mut cluster = watching();
+    let mut cluster = watching(Cluster::new(2, |_| {}));
     assert!(!has_fired(&cluster));
     // The clock does not advance, so the leader would delay an unwatched update for batching.
     cluster.write(1, PAGE, 7);
@@ -51,7 +52,7 @@ fn watch_fires_without_batching_delay() {
 fn change_between_snapshot_and_watch_fires() {
     for has_arrived in [true, false] {
         let mut cluster = Cluster::new(2, |_| {});
-        read(&mut cluster);
+        cluster.read(0, PAGE);
         cluster.write(1, PAGE, 7);
         if has_arrived {
             cluster.flush_delayed();
@@ -77,7 +78,7 @@ fn delta_attached_to_fetched_page_fires() {
 
 #[test]
 fn changes_to_other_cache_lines_never_fire() {
-    let mut cluster = watching();
+    let mut cluster = watching(Cluster::new(2, |_| {}));
     for other in 0..20 {
         write_second_cache_line(&mut cluster);
         cluster.write(1, PAGE + 1 + other, 1);
@@ -90,14 +91,10 @@ fn changes_to_other_cache_lines_never_fire() {
 
 #[test]
 fn collapsed_queue_fires_like_individual_updates() {
-    let mut cluster = Cluster::new(0, |_| {});
-    cluster.join(Settings {
+    let mut cluster = watching(Cluster::pair(Settings {
         queue_bytes_max: 1,
         ..Settings::default()
-    });
-    cluster.join(Settings::default());
-    read(&mut cluster);
-    watch(&mut cluster);
+    }));
     for _ in 0..20 {
         write_second_cache_line(&mut cluster);
         cluster.flush_delayed();
@@ -110,9 +107,7 @@ fn collapsed_queue_fires_like_individual_updates() {
 
 #[test]
 fn watch_fires_only_for_complete_batch_group() {
-    let mut cluster = Cluster::new(2, |settings| settings.batch_bytes = 1);
-    read(&mut cluster);
-    watch(&mut cluster);
+    let mut cluster = watching(Cluster::new(2, |settings| settings.batch_bytes = 1));
     cluster.slow[0] = true;
     cluster.write(1, PAGE, 7);
     write_second_cache_line(&mut cluster);
@@ -133,16 +128,12 @@ fn watch_fires_only_for_complete_batch_group() {
 
 #[test]
 fn reconnect_fires_only_if_a_change_was_missed() {
-    let mut cluster = Cluster::new(2, |_| {});
-    read(&mut cluster);
-    cluster.abort(0);
-    read(&mut cluster);
-    watch(&mut cluster);
+    let mut cluster = watching_cached_page();
     cluster.reconnect(0);
     assert!(!has_fired(&cluster));
     cluster.write(1, PAGE, 7);
     assert!(has_fired(&cluster), "the watch survives a reconnect");
-    read(&mut cluster);
+    cluster.read(0, PAGE);
     watch(&mut cluster);
     cluster.slow[0] = true;
     cluster.write(1, PAGE, 8);
@@ -154,30 +145,22 @@ fn reconnect_fires_only_if_a_change_was_missed() {
 
 #[test]
 fn eviction_or_new_incarnation_fires() {
-    let mut cluster = Cluster::new(2, |_| {});
-    read(&mut cluster);
-    cluster.abort(0);
-    read(&mut cluster);
-    watch(&mut cluster);
+    let mut cluster = watching_cached_page();
     let (station, memory) = (&mut cluster.stations[0], &mut cluster.memories[0]);
     station.evict([PageNumber(PAGE)], memory);
     assert!(has_fired(&cluster), "evicted");
-    read(&mut cluster);
+    cluster.read(0, PAGE);
     watch(&mut cluster);
     assert!(!has_fired(&cluster));
-    cluster.expire_session(0);
-    cluster.reconnect(0);
-    cluster.reconnect(0);
+    cluster.rejoin(0);
     assert!(has_fired(&cluster), "the station timed out and rejoined");
 }
 
 #[test]
 fn transaction_of_ended_incarnation_does_not_wait() {
     let mut cluster = Cluster::new(2, |_| {});
-    read(&mut cluster);
-    cluster.expire_session(0);
-    cluster.reconnect(0);
-    cluster.reconnect(0);
+    cluster.read(0, PAGE);
+    cluster.rejoin(0);
     watch(&mut cluster);
     assert!(has_fired(&cluster));
 }
@@ -185,7 +168,7 @@ fn transaction_of_ended_incarnation_does_not_wait() {
 #[test]
 fn only_cache_lines_in_read_set_are_watched() {
     let mut cluster = Cluster::new(2, |_| {});
-    read(&mut cluster);
+    cluster.read(0, PAGE);
     let reads = [PageCacheLines::new(PageNumber(PAGE), CacheLineMask(0b10))];
     let (station, memory) = (&mut cluster.stations[0], &mut cluster.memories[0]);
     station.abort_until_change(&reads, memory);
@@ -200,13 +183,11 @@ fn only_cache_lines_in_read_set_are_watched() {
 
 #[test]
 fn watch_works_when_read_set_exceeds_cache() {
-    let mut cluster = Cluster::new(0, |_| {});
-    cluster.join(Settings {
+    let mut cluster = Cluster::pair(Settings {
         cache_pages_max: 1,
         ..Settings::default()
     });
-    cluster.join(Settings::default());
-    read(&mut cluster);
+    cluster.read(0, PAGE);
     cluster.fetch(0, PAGE + 1);
     watch(&mut cluster);
     assert!(!has_fired(&cluster));

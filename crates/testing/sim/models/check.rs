@@ -3,18 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash, Hasher};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use plurix_wire::CommitNumber;
+use plurix_wire::message::peer::{FromCoordinator, ToPeer, WeakMessage};
 use plurix_wire::message::{Batch, StreamItem};
 use stateright::report::{ReportData, ReportDiscovery, Reporter};
 use stateright::{Checker, HasDiscoveries, Model, Property};
-
-use crate::cluster::Setup;
-use crate::station_process::Program;
 
 /// The scenarios that occurred on any explored path, used to detect vacuous models.
 ///
@@ -39,6 +37,20 @@ impl Coverage {
             }
         }
     }
+
+    pub(crate) fn record_peer_message(&self, message: &ToPeer) {
+        match message {
+            ToPeer::FromCoordinator(FromCoordinator::Release(release))
+                if !release.weak.migrations.is_empty() =>
+            {
+                self.add(Scenario::HomeMigration)
+            }
+            ToPeer::Weak(WeakMessage::Fetch { subscription, .. }) if subscription.pushes > 0 => {
+                self.add(Scenario::Subscription);
+            }
+            _ => {}
+        }
+    }
 }
 
 /// A scenario that a model can be required to reach.
@@ -57,23 +69,30 @@ pub(crate) enum Scenario {
     MultiBatchGroup,
     /// A group of cache line refreshes ends at a commit that is no longer the latest.
     RefreshAtOldCommit,
+    /// The home of a weakly consistent page migrates.
+    HomeMigration,
+    /// A station subscribes to update pushes.
+    Subscription,
+}
+
+/// Ends the current step with a violation of `invariant`, unless it `holds`. The resulting state has
+/// no successors, so the checker's trace ends at the violating step.
+pub(crate) fn require(holds: bool, invariant: &'static str) {
+    if !holds {
+        resume_unwind(Box::new(invariant));
+    }
 }
 
 /// Explores all states, and panics if an invariant is violated or an `expected` scenario is never
 /// reached.
-pub(crate) fn check<P: Program>(name: &str, setup: Setup<P>, expected: &[Scenario]) {
-    verify(name, &setup);
-    let reached = setup.coverage.0.lock().expect("lock poisoned");
+pub(crate) fn check(name: &str, model: impl Checkable, expected: &[Scenario]) {
+    if let Some((invariant, trace)) = explore(name, &model) {
+        panic!("{name}: invariant violated: {invariant}\n{trace}");
+    }
+    let reached = model.coverage().0.lock().expect("lock poisoned");
     for scenario in expected {
         let is_reached = reached.contains(scenario);
         assert!(is_reached, "{name}: {scenario:?} was never reached");
-    }
-}
-
-/// Explores all states, and panics if an invariant is violated.
-pub(crate) fn verify(name: &str, model: &impl Checkable) {
-    if let Some((invariant, trace)) = explore(name, model) {
-        panic!("{name}: invariant violated: {invariant}\n{trace}");
     }
 }
 
@@ -86,7 +105,7 @@ pub(crate) fn expect_violation(name: &str, model: &impl Checkable, invariant: &'
     println!("{name}: found the expected violation: {invariant}\n{trace}");
 }
 
-/// A transition system whose states record invariant violations.
+/// A transition system whose steps check invariants with [`require`].
 pub(crate) trait Checkable: Clone + Send + Sync + 'static {
     /// A global state. States with the same hash are treated as equal.
     type State: Clone + Debug + Hash + Send + Sync;
@@ -98,8 +117,7 @@ pub(crate) trait Checkable: Clone + Send + Sync + 'static {
 
     fn apply(&self, state: &mut Self::State, step: Self::Step);
 
-    /// Returns the invariant that the transition into `state` violated, if any.
-    fn violation(state: &Self::State) -> Option<&'static str>;
+    fn coverage(&self) -> &Coverage;
 
     /// Returns whether `state` is within the bounds that keep the state space finite.
     fn is_within_bounds(&self, _state: &Self::State) -> bool {
@@ -111,17 +129,11 @@ pub(crate) trait Checkable: Clone + Send + Sync + 'static {
 struct Checked<M>(M);
 
 /// A state of a [`Checked`] model.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Hash)]
 struct Node<S> {
     state: S,
     /// The invariant that the last step violated. A step that panics also counts as a violation.
     violation: Option<&'static str>,
-}
-
-impl<S: Hash> Hash for Node<S> {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (&self.state, self.violation).hash(hasher);
-    }
 }
 
 impl<S: Hash> PartialEq for Node<S> {
@@ -135,8 +147,7 @@ impl<M: Checkable> Model for Checked<M> {
     type Action = M::Step;
 
     fn init_states(&self) -> Vec<Self::State> {
-        let state = self.0.initial_state();
-        let violation = M::violation(&state);
+        let (state, violation) = (self.0.initial_state(), None);
         vec![Node { state, violation }]
     }
 
@@ -150,8 +161,11 @@ impl<M: Checkable> Model for Checked<M> {
         let mut state = node.state.clone();
         let result = catch_unwind(AssertUnwindSafe(|| self.0.apply(&mut state, step)));
         let (violation, state) = match result {
-            Ok(()) => (M::violation(&state), state),
-            Err(_) => (Some("no step panics"), node.state.clone()),
+            Ok(()) => (None, state),
+            Err(payload) => {
+                let invariant = payload.downcast_ref().copied().unwrap_or("no step panics");
+                (Some(invariant), node.state.clone())
+            }
         };
         Some(Node { state, violation })
     }

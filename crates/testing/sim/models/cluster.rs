@@ -20,56 +20,25 @@ use plurix_protocol::station::{self, State};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::{CommitNumber, Durability, PAGE_BYTES};
 
-use crate::check::{Checkable, Coverage};
+use crate::check::{Checkable, Coverage, require};
 use crate::connection::{Connection, EndState};
 use crate::copy_on_write::Shared;
-use crate::invariants::{self, require};
+use crate::invariants::{FINAL_STATE, TERMINATION};
 use crate::page_server::Observed;
 use crate::station_process::{Process, Program, ProgramState};
 use crate::wal::Wal;
 
-/// Maximum number of faults of each kind that may still occur.
+/// A kind of fault. At most one fault occurs in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct FaultBudget {
-    pub(crate) leader_crashes: u8,
-    pub(crate) station_crashes: u8,
-    /// Connection losses that one end detects while both processes are alive.
-    pub(crate) disconnects: u8,
-    /// Sessions that the leader expires although their connection appears to work.
-    pub(crate) session_timeouts: u8,
-    /// Stalls of the leader, after which it sends a heartbeat to every station.
-    pub(crate) stalls: u8,
-}
-
-/// Budgets for no fault, or for a single fault of one kind.
-impl FaultBudget {
-    pub(crate) const NONE: Self = Self {
-        leader_crashes: 0,
-        station_crashes: 0,
-        disconnects: 0,
-        session_timeouts: 0,
-        stalls: 0,
-    };
-    pub(crate) const RESTART: Self = Self {
-        leader_crashes: 1,
-        ..Self::NONE
-    };
-    pub(crate) const STATION_CRASH: Self = Self {
-        station_crashes: 1,
-        ..Self::NONE
-    };
-    pub(crate) const DISCONNECT: Self = Self {
-        disconnects: 1,
-        ..Self::NONE
-    };
-    pub(crate) const SESSION_TIMEOUT: Self = Self {
-        session_timeouts: 1,
-        ..Self::NONE
-    };
-    pub(crate) const STALL: Self = Self {
-        stalls: 1,
-        ..Self::NONE
-    };
+pub(crate) enum Fault {
+    LeaderCrash,
+    StationCrash,
+    /// A connection loss that one end detects while both processes are alive.
+    Disconnect,
+    /// The leader expires a session although its connection appears to work.
+    SessionTimeout,
+    /// A stall of the leader, after which it sends a heartbeat to every station.
+    Stall,
 }
 
 /// An injected bug that the checker must find.
@@ -83,7 +52,7 @@ pub(crate) enum Bug {
     ServeNewerPage,
 }
 
-/// A model: programs, settings and fault budget.
+/// A model: programs, settings and the fault that may occur.
 #[derive(Debug, Clone)]
 pub(crate) struct Setup<P> {
     pub(crate) leader: leader::Settings,
@@ -99,7 +68,7 @@ pub(crate) struct Setup<P> {
     pub(crate) eager: bool,
     /// Whether the leader stops sending batches to a station that has not received those in flight.
     pub(crate) backpressure: bool,
-    pub(crate) faults: FaultBudget,
+    pub(crate) fault: Option<Fault>,
     pub(crate) programs: Vec<P>,
     /// Checks in a terminal state that the WAL contains the expected effects of the programs.
     pub(crate) goal: fn(&Wal, &[P]) -> bool,
@@ -108,7 +77,7 @@ pub(crate) struct Setup<P> {
 }
 
 impl<P> Setup<P> {
-    pub(crate) fn new(durability: Durability, programs: Vec<P>) -> Self {
+    pub(crate) fn new(durability: Durability, programs: Vec<P>, fault: Option<Fault>) -> Self {
         let mut leader = leader::Settings::new(8 * PAGE_BYTES as u64, durability);
         // With these timeouts, one regular tick expires a station that has been silent since the
         // previous tick, two expire a disconnected station, and the leader's heartbeat is due only
@@ -128,10 +97,10 @@ impl<P> Setup<P> {
             station,
             same_host: false,
             reuse_station_id: false,
-            joined: false,
+            joined: true,
             eager: false,
             backpressure: false,
-            faults: FaultBudget::NONE,
+            fault,
             programs,
             goal: |_, _| true,
             bug: None,
@@ -149,8 +118,8 @@ pub(crate) struct Cluster<P: Program> {
     /// Sorted by connection id.
     pub(crate) connections: Vec<Shared<Connection>>,
     pub(crate) observed: Shared<Observed>,
-    pub(crate) faults_left: FaultBudget,
-    pub(crate) violation: Option<&'static str>,
+    /// The fault that may still occur.
+    fault: Option<Fault>,
     pub(crate) clock: Time,
 }
 
@@ -187,8 +156,7 @@ impl<P: Program> Cluster<P> {
             stations: programs.map(Shared::new).collect(),
             connections: Vec::new(),
             observed: Shared::new(Observed::default()),
-            faults_left: setup.faults,
-            violation: None,
+            fault: setup.fault,
             clock: Time(1),
         };
         cluster.start_leader(setup);
@@ -222,9 +190,9 @@ impl<P: Program> Cluster<P> {
         self.connections.iter_mut().for_each(Shared::seal);
     }
 
-    pub(crate) fn add_connection(&mut self, conn: Connection) {
-        let at = self.connections.partition_point(|it| it.id < conn.id);
-        self.connections.insert(at, Shared::new(conn));
+    /// Removes the connections that are closed at both ends.
+    pub(crate) fn remove_closed_connections(&mut self) {
+        self.connections.retain(|conn| !conn.is_closed());
     }
 
     pub(crate) fn connection(&self, id: ConnectionId) -> Option<&Connection> {
@@ -235,11 +203,6 @@ impl<P: Program> Cluster<P> {
     pub(crate) fn connection_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
         let conn = self.connections.iter_mut().find(|conn| conn.id == id)?;
         Some(conn.get_mut())
-    }
-
-    /// Removes the connections that are closed at both ends.
-    pub(crate) fn remove_closed_connections(&mut self) {
-        self.connections.retain(|conn| !conn.is_closed());
     }
 
     /// Returns all steps that are possible in this state.
@@ -265,11 +228,12 @@ impl<P: Program> Cluster<P> {
         let leader_sees_close = conn.leader_can_see_close(setup.same_host);
         step(leader_sees_close, Step::LeaderSeesClose(id));
         step(conn.station_can_see_close(), Step::StationSeesClose(id));
-        let can_disconnect = self.faults_left.disconnects > 0 && !setup.same_host && conn.is_open();
+        let can_disconnect =
+            self.fault == Some(Fault::Disconnect) && !setup.same_host && conn.is_open();
         step(can_disconnect, Step::LeaderDisconnects(id));
         step(can_disconnect, Step::StationDisconnects(id));
         let has_session = conn.member.is_some() && conn.leader_end == EndState::Open;
-        let can_time_out = self.faults_left.session_timeouts > 0 && has_session;
+        let can_time_out = self.fault == Some(Fault::SessionTimeout) && has_session;
         step(can_time_out, Step::SessionTimeout(id));
     }
 
@@ -280,7 +244,7 @@ impl<P: Program> Cluster<P> {
         step(process.is_answered(), Step::FinishCommit(index));
         step(process.can_leave(), Step::Leave(index));
         let can_crash =
-            self.faults_left.station_crashes > 0 && process.state != ProgramState::Leaving;
+            self.fault == Some(Fault::StationCrash) && process.state != ProgramState::Leaving;
         step(can_crash, Step::CrashStation(index));
         // A retry would be rejected until the leader has noticed that the previous process exited.
         let has_old_connection = self.connections.iter().any(|conn| conn.station == index);
@@ -291,7 +255,7 @@ impl<P: Program> Cluster<P> {
 
     fn leader_steps(&self, setup: &Setup<P>, steps: &mut Vec<Step>) {
         let log = &self.log;
-        if self.faults_left.leader_crashes > 0 {
+        if self.fault == Some(Fault::LeaderCrash) {
             let all = log.records.len();
             let least = match setup.leader.durability {
                 Durability::Memory => all,
@@ -304,42 +268,34 @@ impl<P: Program> Cluster<P> {
             steps.extend(unsynced.map(|number| Step::Sync(CommitNumber(number))));
         }
         let mut step = |possible: bool, step: Step| steps.extend(possible.then_some(step));
-        step(self.faults_left.stalls > 0, Step::Stall);
+        step(self.fault == Some(Fault::Stall), Step::Stall);
         step(self.is_delaying(setup), Step::EndDelay);
         step(self.has_disconnected_member(), Step::ResumeTimeout);
     }
 
     fn apply(&mut self, setup: &Setup<P>, step: Step) {
+        if let Step::LeaderDisconnects(_)
+        | Step::StationDisconnects(_)
+        | Step::CrashLeader { .. }
+        | Step::CrashStation(_)
+        | Step::SessionTimeout(_)
+        | Step::Stall = step
+        {
+            self.fault = None;
+        }
         match step {
             Step::LeaderReceives(id) => self.leader_receives(setup, id),
             Step::StationReceives(id) => self.station_receives(setup, id),
-            Step::LeaderDisconnects(id) => {
-                self.faults_left.disconnects -= 1;
-                self.leader_disconnects(setup, id);
+            Step::LeaderDisconnects(id) | Step::LeaderSeesClose(id) => {
+                self.leader_disconnects(setup, id)
             }
-            Step::StationDisconnects(id) => {
-                self.faults_left.disconnects -= 1;
-                self.station_disconnects(id, EndState::Lost);
-            }
-            Step::LeaderSeesClose(id) => self.leader_disconnects(setup, id),
+            Step::StationDisconnects(id) => self.station_disconnects(id, EndState::Lost),
             Step::StationSeesClose(id) => self.station_disconnects(id, EndState::Closed),
-            Step::CrashLeader { kept } => {
-                self.faults_left.leader_crashes -= 1;
-                self.crash_leader(setup, kept);
-            }
-            Step::CrashStation(index) => {
-                self.faults_left.station_crashes -= 1;
-                self.crash(setup, index);
-            }
-            Step::SessionTimeout(id) => {
-                self.faults_left.session_timeouts -= 1;
-                self.expire_session(setup, id);
-            }
+            Step::CrashLeader { kept } => self.crash_leader(setup, kept),
+            Step::CrashStation(index) => self.crash(setup, index),
+            Step::SessionTimeout(id) => self.expire_session(setup, id),
             Step::ResumeTimeout => self.expire_disconnected(setup),
-            Step::Stall => {
-                self.faults_left.stalls -= 1;
-                self.stall(setup);
-            }
+            Step::Stall => self.stall(setup),
             Step::EndDelay => self.end_delay(setup),
             Step::Sync(number) => self.sync(setup, number),
             Step::Begin(index) => self.begin(index),
@@ -351,21 +307,20 @@ impl<P: Program> Cluster<P> {
         if setup.eager {
             self.run_eagerly(setup);
         }
-        if self.violation.is_none() && self.enabled_steps(setup).is_empty() {
+        if self.enabled_steps(setup).is_empty() {
             let programs: Vec<P> = self.stations.iter().map(|it| it.program.clone()).collect();
-            let reached = (setup.goal)(&self.log, &programs);
-            require!(self, reached, invariants::FINAL_STATE);
-            require!(self, self.is_done(), invariants::TERMINATION);
+            require((setup.goal)(&self.log, &programs), FINAL_STATE);
+            require(self.is_done(), TERMINATION);
         }
     }
 
     /// Advances every program that has a transaction in progress until it blocks.
     fn run_eagerly(&mut self, setup: &Setup<P>) {
         for index in 0..self.stations.len() {
-            while self.violation.is_none() && self.stations[index].is_answered() {
+            while self.stations[index].is_answered() {
                 self.finish_commit(index, setup);
             }
-            while self.violation.is_none() && self.stations[index].can_run() {
+            while self.stations[index].can_run() {
                 self.run(index, setup);
             }
         }
@@ -394,8 +349,8 @@ impl<P: Program> Checkable for Setup<P> {
         state.seal();
     }
 
-    fn violation(state: &Cluster<P>) -> Option<&'static str> {
-        state.violation
+    fn coverage(&self) -> &Coverage {
+        &self.coverage
     }
 }
 
@@ -403,6 +358,6 @@ impl<P: Program> Checkable for Setup<P> {
 impl<P: Program> Hash for Cluster<P> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (&self.leader, &self.log, &self.observed).hash(state);
-        (&self.stations, &self.connections, self.faults_left).hash(state);
+        (&self.stations, &self.connections, self.fault).hash(state);
     }
 }

@@ -1,7 +1,4 @@
 //! The invariants of the cluster models.
-//!
-//! A violation is recorded in the resulting state, which has no successors, so that the checker's
-//! trace ends at the violating step.
 
 pub(crate) const DENSE_NUMBERS: &str = "commit numbers have no gaps, and only members commit";
 pub(crate) const AT_MOST_ONCE: &str = "no commit id is committed twice";
@@ -17,13 +14,3 @@ pub(crate) const NO_PROTOCOL_ERROR: &str = "no correct process is accused of a p
 pub(crate) const FINAL_STATE: &str = "the final heap contains the effects of the programs";
 pub(crate) const TERMINATION: &str =
     "every run terminates with all programs done and all remaining stations joined";
-
-/// Records a violation of an invariant in the cluster state unless the condition holds.
-macro_rules! require {
-    ($cluster:expr, $holds:expr, $rule:expr) => {
-        if !$holds {
-            $cluster.violation.get_or_insert($rule);
-        }
-    };
-}
-pub(crate) use require;

@@ -12,7 +12,7 @@
 //!   membership  snapshot_reads  task_claims    models: programs, bounds, required coverage
 //! ```
 //!
-//! [`weak`] and [`sequential`] are self-contained models of a team: a few stations, one or two
+//! [`weak`] and [`sequential`] are instances of the [`team`] model: a few stations, one or two
 //! pages, and the messages between them.
 //!
 //! `cargo xtask model` checks all bounds. `cargo test` checks only the smaller ones.

@@ -7,7 +7,7 @@ use plurix_wire::Durability::{self, Durable, Memory};
 
 use crate::check::Scenario::{CommitRejected, OutcomeUnknown};
 use crate::check::{check, expect_violation};
-use crate::cluster::{Bug, FaultBudget, Setup};
+use crate::cluster::{Bug, Fault, Setup};
 use crate::invariants::{LOGGED_BEFORE_VISIBLE, OUTCOME_MATCHES_WAL};
 use crate::memory::{Cell, PageMiss, Tx};
 use crate::station_process::{Action, AttemptOutcome, Program};
@@ -89,7 +89,7 @@ fn increments_applied_once(log: &Wal, workers: &[Worker]) -> bool {
 }
 
 /// Creates a model whose stations have joined and run eagerly.
-fn setup(durability: Durability, scripts: &[&'static [Op]], faults: FaultBudget) -> Setup<Worker> {
+fn setup(durability: Durability, scripts: &[&'static [Op]], fault: Option<Fault>) -> Setup<Worker> {
     let worker = |&ops: &&'static [Op]| Worker {
         ops,
         ..Worker::default()
@@ -98,9 +98,7 @@ fn setup(durability: Durability, scripts: &[&'static [Op]], faults: FaultBudget)
     Setup {
         goal: increments_applied_once,
         eager: true,
-        joined: true,
-        faults,
-        ..Setup::new(durability, workers)
+        ..Setup::new(durability, workers, fault)
     }
 }
 
@@ -112,23 +110,23 @@ const INCREMENT_THEN_LEAVE: &[Op] = &[Op::Increment, Op::Leave];
 #[test]
 #[ignore = "slow"]
 fn slow_commits_apply_once_despite_any_single_fault() {
-    let faulty = |faults| setup(Memory, &[INCREMENT, INCREMENT], faults);
-    let crash = || faulty(FaultBudget::STATION_CRASH);
-    let mut joining = setup(Memory, &[INCREMENT, READ], FaultBudget::NONE);
+    let faulty = |fault| setup(Memory, &[INCREMENT, INCREMENT], fault);
+    let crash = || faulty(Some(Fault::StationCrash));
+    let mut joining = setup(Memory, &[INCREMENT, READ], None);
     joining.joined = false;
     let mut same_id = crash();
     same_id.reuse_station_id = true;
     let mut same_host = crash();
     (same_host.reuse_station_id, same_host.same_host) = (true, true);
-    let timeout = faulty(FaultBudget::SESSION_TIMEOUT);
+    let timeout = faulty(Some(Fault::SessionTimeout));
     let scripts = [INCREMENT_THEN_LEAVE, READ];
-    let leaving = setup(Memory, &scripts, FaultBudget::DISCONNECT);
+    let leaving = setup(Memory, &scripts, Some(Fault::Disconnect));
     let unknown = &[CommitRejected, OutcomeUnknown];
     let rejected = &[CommitRejected][..];
     for (name, setup, reached) in [
         ("join", joining, &[][..]),
-        ("restart", faulty(FaultBudget::RESTART), rejected),
-        ("disconnect", faulty(FaultBudget::DISCONNECT), rejected),
+        ("restart", faulty(Some(Fault::LeaderCrash)), rejected),
+        ("disconnect", faulty(Some(Fault::Disconnect)), rejected),
         ("station crash", crash(), rejected),
         ("station crash, same id", same_id, rejected),
         ("station crash, same id and host", same_host, rejected),
@@ -142,7 +140,7 @@ fn slow_commits_apply_once_despite_any_single_fault() {
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn commits_apply_once_despite_power_loss() {
-    let setup = setup(Durable, &[INCREMENT, INCREMENT], FaultBudget::RESTART);
+    let setup = setup(Durable, &[INCREMENT, INCREMENT], Some(Fault::LeaderCrash));
     check("membership, power loss", setup, &[CommitRejected]);
 }
 
@@ -150,7 +148,7 @@ fn commits_apply_once_despite_power_loss() {
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn commits_apply_once_with_interleaved_programs() {
     let scripts = [INCREMENT_THEN_READ, INCREMENT];
-    let mut setup = setup(Memory, &scripts, FaultBudget::SESSION_TIMEOUT);
+    let mut setup = setup(Memory, &scripts, Some(Fault::SessionTimeout));
     setup.eager = false;
     let reached = [CommitRejected, OutcomeUnknown];
     check("membership, interleaved, session timeout", setup, &reached);
@@ -158,14 +156,14 @@ fn commits_apply_once_with_interleaved_programs() {
 
 #[test]
 fn detects_ack_before_wal_sync() {
-    let mut setup = setup(Durable, &[INCREMENT], FaultBudget::RESTART);
+    let mut setup = setup(Durable, &[INCREMENT], Some(Fault::LeaderCrash));
     setup.bug = Some(Bug::AckBeforeSync);
     expect_violation("membership, early ack", &setup, LOGGED_BEFORE_VISIBLE);
 }
 
 #[test]
 fn detects_leader_that_forgets_outcomes() {
-    let mut setup = setup(Memory, &[INCREMENT], FaultBudget::RESTART);
+    let mut setup = setup(Memory, &[INCREMENT], Some(Fault::LeaderCrash));
     setup.bug = Some(Bug::ForgetOutcomes);
     expect_violation(
         "membership, forgotten outcomes",

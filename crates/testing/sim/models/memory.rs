@@ -114,7 +114,6 @@ pub(crate) struct Tx<'a> {
     pub(crate) reads: Vec<(Cell, u64)>,
     /// The incarnations that the transaction observed as failed.
     pub(crate) seen_failed: BTreeSet<Incarnation>,
-    read_cells: BTreeSet<Cell>,
     written: BTreeMap<Cell, u64>,
 }
 
@@ -125,15 +124,13 @@ impl<'a> Tx<'a> {
             station,
             reads: Vec::new(),
             seen_failed: BTreeSet::new(),
-            read_cells: BTreeSet::new(),
             written: BTreeMap::new(),
         }
     }
 
-    /// Reads a cell and adds it to the read set.
+    /// Reads a cell. A value that comes from the snapshot is added to the read set.
     pub(crate) fn read(&mut self, cell: Cell) -> Result<u64, PageMiss> {
         let value = self.memory.load(cell)?;
-        self.read_cells.insert(cell);
         if !self.written.contains_key(&cell) {
             self.reads.push((cell, value));
         }
@@ -173,7 +170,7 @@ impl<'a> Tx<'a> {
     /// Returns the cache lines that were read, in the format of a commit request.
     pub(crate) fn read_set(&self) -> Vec<PageCacheLines> {
         let mut lines: BTreeMap<PageNumber, CacheLineMask> = BTreeMap::new();
-        for cell in &self.read_cells {
+        for (cell, _) in &self.reads {
             lines.entry(cell.page).or_default().0 |= 1 << cell.cache_line;
         }
         let entry = |(page, lines)| PageCacheLines::new(page, lines);

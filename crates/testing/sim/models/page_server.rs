@@ -5,18 +5,17 @@ use std::collections::BTreeSet;
 
 use plurix_protocol::leader::{Command, Event, Leader};
 use plurix_protocol::{ConnectionId, Span};
-use plurix_wire::message::{Batch, IncarnationTag, Request, StreamItem, ToLeader, ToStation};
+use plurix_wire::message::{IncarnationTag, Request, StreamItem, ToLeader, ToStation};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CommitId, CommitNumber, Durability, Incarnation};
 
+use crate::check::require;
 use crate::cluster::{Bug, Cluster, Setup};
 use crate::connection::{Connection, EndState};
 use crate::invariants::{
     AT_MOST_ONCE, DENSE_NUMBERS, LOGGED_BEFORE_VISIBLE, OUTCOME_MATCHES_WAL, REJECTED_NOT_LOGGED,
-    require,
 };
 use crate::station_process::Program;
-use crate::wal::Wal;
 
 /// Free WAL space reported to the leader. A full WAL is covered by the seeded simulator instead.
 const WAL_SPACE: u64 = 1 << 20;
@@ -60,7 +59,7 @@ impl<P: Program> Cluster<P> {
         let log = &self.log;
         let mut acknowledged = self.observed.acknowledged.iter();
         let is_preserved = acknowledged.all(|(id, number)| log.number_of(*id) == Some(*number));
-        require!(self, is_preserved, OUTCOME_MATCHES_WAL);
+        require(is_preserved, OUTCOME_MATCHES_WAL);
         for conn in &mut self.connections {
             if conn.leader_end == EndState::Open {
                 conn.get_mut().close_leader_end(EndState::Lost);
@@ -211,17 +210,14 @@ impl<P: Program> Cluster<P> {
         let number = record.stamp.number;
         match &record.body {
             Body::Commit { id, .. } => {
-                let dense = number == log.number().next();
                 let mut members = log.members().into_iter();
                 let is_member = members.any(|member| member.incarnation == id.incarnation);
-                let twice = log.number_of(*id).is_some();
-                let rejected = observed.rejected.contains(id);
-                require!(self, dense && is_member, DENSE_NUMBERS);
-                require!(self, !twice, AT_MOST_ONCE);
-                require!(self, !rejected, REJECTED_NOT_LOGGED);
+                require(number == log.number().next() && is_member, DENSE_NUMBERS);
+                require(log.number_of(*id).is_none(), AT_MOST_ONCE);
+                require(!observed.rejected.contains(id), REJECTED_NOT_LOGGED);
             }
             Body::Left(incarnation) => _ = self.observed.get_mut().ended.insert(*incarnation),
-            _ => require!(self, number == log.number(), DENSE_NUMBERS),
+            _ => require(number == log.number(), DENSE_NUMBERS),
         }
         self.log.get_mut().records.push(record);
     }
@@ -232,18 +228,34 @@ impl<P: Program> Cluster<P> {
             Durability::Memory => log.number(),
             Durability::Durable => log.synced_number(),
         };
-        let revealed = match &message {
-            ToStation::Welcome(welcome) => welcome.through,
-            ToStation::Batch(batch) => latest_commit_in(batch),
-            _ => CommitNumber(0),
-        };
-        if let ToStation::Batch(batch) = &mut message {
-            setup.coverage.record_batch(batch, log.number());
-            inject_bug(setup, batch);
+        match &mut message {
+            ToStation::Welcome(welcome) => {
+                require(welcome.through <= promised, LOGGED_BEFORE_VISIBLE)
+            }
+            ToStation::Batch(batch) => {
+                require(batch.through <= promised, LOGGED_BEFORE_VISIBLE);
+                let member = self.connection(connection).and_then(|conn| conn.member);
+                let (incarnation, _) = member.expect("only members receive batches");
+                setup.coverage.record_batch(batch, log.number());
+                for item in &mut batch.items {
+                    require(latest_commit_in(item) <= promised, LOGGED_BEFORE_VISIBLE);
+                    let logged = |sequence| log.number_of(CommitId::new(incarnation, sequence));
+                    match item {
+                        StreamItem::Committed { sequence, number } => {
+                            require(logged(*sequence) == Some(*number), OUTCOME_MATCHES_WAL);
+                        }
+                        StreamItem::Rejected { sequence, .. } => {
+                            require(logged(*sequence).is_none(), OUTCOME_MATCHES_WAL);
+                        }
+                        StreamItem::Page(page) if setup.bug == Some(Bug::ServeNewerPage) => {
+                            page.base = CommitNumber(0);
+                        }
+                        _ => {}
+                    }
+                }
+            }
+            _ => {}
         }
-        let outcomes_match = self.outcomes_match_wal(connection, &message, log);
-        require!(self, revealed <= promised, LOGGED_BEFORE_VISIBLE);
-        require!(self, outcomes_match, OUTCOME_MATCHES_WAL);
         let Some(conn) = self.connection_mut(connection) else {
             return;
         };
@@ -253,23 +265,6 @@ impl<P: Program> Cluster<P> {
         if conn.station_end == EndState::Open {
             conn.to_station.push_back(message);
         }
-    }
-
-    /// Returns whether every commit outcome in `message` agrees with the WAL.
-    fn outcomes_match_wal(&self, connection: ConnectionId, message: &ToStation, log: &Wal) -> bool {
-        let ToStation::Batch(batch) = message else {
-            return true;
-        };
-        let Some((incarnation, _)) = self.connection(connection).and_then(|conn| conn.member)
-        else {
-            return false; // No member is on this connection.
-        };
-        let logged = |sequence: &_| log.number_of(CommitId::new(incarnation, *sequence));
-        batch.items.iter().all(|item| match item {
-            StreamItem::Committed { sequence, number } => logged(sequence) == Some(*number),
-            StreamItem::Rejected { sequence, .. } => logged(sequence).is_none(),
-            _ => true,
-        })
     }
 }
 
@@ -281,32 +276,13 @@ fn heartbeat_of(conn: &Connection) -> Option<(ConnectionId, ToLeader)> {
     (conn.leader_end == EndState::Open).then_some((conn.id, heartbeat))
 }
 
-/// Returns the highest commit number that `batch` makes visible to its station.
-fn latest_commit_in(batch: &Batch) -> CommitNumber {
-    let numbers = batch.items.iter().map(|item| match item {
+/// Returns the highest commit number that `item` makes visible to its station.
+fn latest_commit_in(item: &StreamItem) -> CommitNumber {
+    match item {
         StreamItem::Committed { number, .. } => *number,
         StreamItem::Delta(delta) => delta.number,
         StreamItem::Page(page) => page.base.max(page.held_from),
         StreamItem::CacheLines(lines) => lines.number,
-        StreamItem::Rejected { .. }
-        | StreamItem::Invalidated(_)
-        | StreamItem::Recall { .. }
-        | StreamItem::WriteBackAck
-        | StreamItem::Joined(_)
-        | StreamItem::Left(_)
-        | StreamItem::Latest
-        | StreamItem::Token => CommitNumber(0),
-    });
-    numbers.max().unwrap_or(CommitNumber(0)).max(batch.through)
-}
-
-/// Corrupts `batch` if the model injects [`Bug::ServeNewerPage`].
-fn inject_bug<P: Program>(setup: &Setup<P>, batch: &mut Batch) {
-    if setup.bug == Some(Bug::ServeNewerPage) {
-        for item in &mut batch.items {
-            if let StreamItem::Page(page) = item {
-                page.base = CommitNumber(0);
-            }
-        }
+        _ => CommitNumber(0),
     }
 }

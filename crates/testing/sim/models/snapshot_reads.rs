@@ -11,7 +11,7 @@ use crate::check::Scenario::{
     CacheLineRefresh, MultiBatchGroup, RefreshAtOldCommit, SnapshotTooOld,
 };
 use crate::check::{Scenario, check, expect_violation};
-use crate::cluster::{Bug, FaultBudget, Setup};
+use crate::cluster::{Bug, Fault, Setup};
 use crate::invariants;
 use crate::memory::{Cell, PageMiss, Tx};
 use crate::station_process::{Action, AttemptOutcome, Program};
@@ -68,13 +68,9 @@ impl Program for Role {
 }
 
 /// Creates a model in which both stations have joined and their steps interleave freely.
-fn setup(durability: Durability, commits: u64, reads: u64, faults: FaultBudget) -> Setup<Role> {
+fn setup(durability: Durability, commits: u64, reads: u64, fault: Option<Fault>) -> Setup<Role> {
     let programs = vec![Role::Writer(commits), Role::Reader(reads)];
-    let mut setup = Setup {
-        joined: true,
-        faults,
-        ..Setup::new(durability, programs)
-    };
+    let mut setup = Setup::new(durability, programs, fault);
     // The version store always retains the latest commit, regardless of its size.
     setup.leader.version_store_bytes_max = 1;
     setup
@@ -107,11 +103,11 @@ fn eager(mut setup: Setup<Role>) -> Setup<Role> {
 #[test]
 #[ignore = "slow"]
 fn slow_snapshot_holds_across_refetch_and_backlog_collapse() {
-    let memory = || setup(Memory, 3, 2, FaultBudget::NONE);
+    let memory = || setup(Memory, 3, 2, None);
     check("snapshot, refetch", memory(), &[SnapshotTooOld]);
     check("snapshot, collapse", collapsing(memory()), COLLAPSE);
     // Repeat the check in durable mode, in which commits wait for the WAL sync.
-    let durable = collapsing(setup(Durable, 3, 1, FaultBudget::STALL));
+    let durable = collapsing(setup(Durable, 3, 1, Some(Fault::Stall)));
     check("snapshot, collapse, durable", durable, &[MultiBatchGroup]);
     check_with_backpressure("snapshot, collapse, backpressure", collapsing(memory()));
 }
@@ -119,7 +115,7 @@ fn slow_snapshot_holds_across_refetch_and_backlog_collapse() {
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect() {
-    let setup = eager(setup(Memory, 2, 1, FaultBudget::DISCONNECT));
+    let setup = eager(setup(Memory, 2, 1, Some(Fault::Disconnect)));
     let reached = [CacheLineRefresh, SnapshotTooOld];
     check("snapshot, disconnect", setup, &reached);
 }
@@ -127,28 +123,28 @@ fn snapshot_holds_across_disconnect() {
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect_with_collapsed_backlog() {
-    let setup = eager(collapsing(setup(Memory, 2, 2, FaultBudget::DISCONNECT)));
+    let setup = eager(collapsing(setup(Memory, 2, 2, Some(Fault::Disconnect))));
     check("snapshot, collapse, disconnect", setup, COLLAPSE);
 }
 
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect_with_backpressure() {
-    let setup = eager(collapsing(setup(Memory, 3, 1, FaultBudget::DISCONNECT)));
+    let setup = eager(collapsing(setup(Memory, 3, 1, Some(Fault::Disconnect))));
     check_with_backpressure("snapshot, backpressure, disconnect", setup);
 }
 
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_power_loss_with_collapsed_backlog() {
-    let setup = eager(collapsing(setup(Durable, 2, 1, FaultBudget::RESTART)));
+    let setup = eager(collapsing(setup(Durable, 2, 1, Some(Fault::LeaderCrash))));
     let reached = [CacheLineRefresh, MultiBatchGroup];
     check("snapshot, collapse, power loss", setup, &reached);
 }
 
 #[test]
 fn detects_page_newer_than_its_version() {
-    let mut setup = setup(Memory, 2, 1, FaultBudget::NONE);
+    let mut setup = setup(Memory, 2, 1, None);
     setup.bug = Some(Bug::ServeNewerPage);
     expect_violation("snapshot, newer page", &setup, invariants::OPACITY);
 }

@@ -17,12 +17,13 @@ use plurix_protocol::station::{self, Miss, Outcome, State, Station};
 use plurix_wire::message::SessionRejection;
 use plurix_wire::{CommitId, CommitNumber, Durability, Incarnation, PageNumber, StationId};
 
-use crate::check::Scenario;
+use crate::check::{Scenario, require};
 use crate::cluster::{Cluster, Setup};
 use crate::connection::{Connection, EndState};
+use crate::copy_on_write::Shared;
 use crate::invariants::{
     CACHE_CONSISTENCY, FENCING, NO_PROTOCOL_ERROR, OPACITY, OUTCOME_MATCHES_WAL,
-    REJECTED_NOT_LOGGED, SERIALIZABILITY, UNKNOWN_OUTCOME, require,
+    REJECTED_NOT_LOGGED, SERIALIZABILITY, UNKNOWN_OUTCOME,
 };
 use crate::memory::{Cell, Memory, PageMiss, Tx};
 
@@ -185,7 +186,9 @@ impl<P: Program> Cluster<P> {
         process.connection_count += 1;
         process.connection = Some(id);
         process.station.connected(now);
-        self.add_connection(Connection::new(id, index));
+        let at = self.connections.partition_point(|it| it.id < id);
+        self.connections
+            .insert(at, Shared::new(Connection::new(id, index)));
         self.flush_station(index);
     }
 
@@ -213,11 +216,13 @@ impl<P: Program> Cluster<P> {
         let index = conn.station;
         let frame = conn.to_station.pop_front().expect("a frame in flight");
         let process = self.stations[index].get_mut();
-        let result = process.station.handle(now, frame);
-        require!(self, result.is_ok(), NO_PROTOCOL_ERROR);
+        require(
+            process.station.handle(now, frame).is_ok(),
+            NO_PROTOCOL_ERROR,
+        );
         if let State::Rejected(rejection) = self.stations[index].station.state() {
             let taken = matches!(rejection, SessionRejection::StationTaken(_));
-            require!(self, taken, NO_PROTOCOL_ERROR);
+            require(taken, NO_PROTOCOL_ERROR);
         }
         self.request_missing_page(index);
         self.flush_station(index);
@@ -301,12 +306,12 @@ impl<P: Program> Cluster<P> {
     }
 
     /// Checks that all cached pages match the heap at the station's snapshot.
-    fn check_memory(&mut self, index: usize) {
+    fn check_memory(&self, index: usize) {
         let process = &self.stations[index];
         let (log, at) = (&self.log, process.station.snapshot());
         let mut pages = process.memory.pages.iter();
         let same = at <= log.number() && pages.all(|(page, bytes)| **bytes == log.page(*page, at));
-        require!(self, same, CACHE_CONSISTENCY);
+        require(same, CACHE_CONSISTENCY);
     }
 
     /// Runs the program until it misses a page or requests a commit.
@@ -345,23 +350,12 @@ impl<P: Program> Cluster<P> {
                 }
             }
         }
-        self.check_reads(at, &reads, seen_failed);
+        // Every attempt, even one that will abort, observes the heap at its snapshot.
+        require(self.log.explains(&reads, at), OPACITY);
+        for incarnation in seen_failed {
+            require(self.log.last_commit_of(incarnation) <= Some(at), FENCING);
+        }
         self.flush_station(index);
-    }
-
-    /// Checks opacity: every attempt, even one that will abort, observes the heap at its snapshot.
-    fn check_reads(
-        &mut self,
-        at: CommitNumber,
-        reads: &[(Cell, u64)],
-        seen_failed: impl IntoIterator<Item = Incarnation>,
-    ) {
-        let log = &self.log;
-        let opaque = log.explains(reads, at);
-        let mut last_commits = seen_failed.into_iter().map(|it| log.last_commit_of(it));
-        let no_later_commit = last_commits.all(|last| last <= Some(at));
-        require!(self, opaque, OPACITY);
-        require!(self, no_later_commit, FENCING);
     }
 
     /// Reports the outcome of a commit to the program, and checks it against the WAL.
@@ -383,9 +377,8 @@ impl<P: Program> Cluster<P> {
         match outcome {
             Outcome::Committed(number) => {
                 let before = CommitNumber(number.0.saturating_sub(1));
-                let serial = log.explains(&reads, before);
-                require!(self, logged == Some(number), OUTCOME_MATCHES_WAL);
-                require!(self, serial, SERIALIZABILITY);
+                require(logged == Some(number), OUTCOME_MATCHES_WAL);
+                require(log.explains(&reads, before), SERIALIZABILITY);
                 if setup.leader.durability == Durability::Durable {
                     // Remember the acknowledged commit, to check that it survives a leader crash.
                     // In memory mode, acknowledged commits may be lost.
@@ -395,17 +388,17 @@ impl<P: Program> Cluster<P> {
             }
             Outcome::Rejected(_) => {
                 setup.coverage.add(Scenario::CommitRejected);
-                require!(self, logged.is_none(), REJECTED_NOT_LOGGED);
+                require(logged.is_none(), REJECTED_NOT_LOGGED);
                 self.observed.get_mut().rejected.extend(id);
             }
-            Outcome::SessionLost => require!(self, logged.is_none(), UNKNOWN_OUTCOME),
+            Outcome::SessionLost => require(logged.is_none(), UNKNOWN_OUTCOME),
             Outcome::Unknown => {
                 setup.coverage.add(Scenario::OutcomeUnknown);
                 let members = log.members();
                 let is_member = members.iter().any(|it| Some(it.incarnation) == incarnation);
                 let has_ended = incarnation
                     .is_some_and(|incarnation| self.observed.ended.contains(&incarnation));
-                require!(self, has_ended || !is_member, UNKNOWN_OUTCOME);
+                require(has_ended || !is_member, UNKNOWN_OUTCOME);
             }
         }
         if same_incarnation {

@@ -17,7 +17,7 @@ use plurix_protocol::Span;
 use plurix_wire::{Durability, Incarnation};
 
 use crate::check::{Scenario, check, expect_violation};
-use crate::cluster::{FaultBudget, Setup};
+use crate::cluster::{Fault, Setup};
 use crate::invariants;
 use crate::memory::{Cell, PageMiss, Tx};
 use crate::station_process::{Action, AttemptOutcome, Program};
@@ -117,17 +117,15 @@ fn completed_once(log: &Wal, _: &[TaskRunner]) -> bool {
 }
 
 /// Creates a model with two eager stations that have joined and receive updates without delay.
-fn setup(durability: Durability, faults: FaultBudget) -> Setup<TaskRunner> {
+fn setup(durability: Durability, fault: Option<Fault>) -> Setup<TaskRunner> {
     let runner = TaskRunner {
         stage: Stage::Poll,
         checks_claim: true,
     };
     let mut setup = Setup {
-        faults,
         goal: completed_once,
-        joined: true,
         eager: true,
-        ..Setup::new(durability, vec![runner.clone(), runner])
+        ..Setup::new(durability, vec![runner.clone(), runner], fault)
     };
     setup.leader.stream_delay = Span(0);
     setup
@@ -136,13 +134,13 @@ fn setup(durability: Durability, faults: FaultBudget) -> Setup<TaskRunner> {
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn task_completes_once_despite_station_crash() {
-    let setup = setup(Durability::Memory, FaultBudget::STATION_CRASH);
+    let setup = setup(Durability::Memory, Some(Fault::StationCrash));
     check("claims, station crash", setup, &[Scenario::CommitRejected]);
 }
 
 #[test]
 fn task_completes_once_despite_false_suspicion() {
-    let setup = setup(Durability::Memory, FaultBudget::SESSION_TIMEOUT);
+    let setup = setup(Durability::Memory, Some(Fault::SessionTimeout));
     let reached = [Scenario::CommitRejected, Scenario::OutcomeUnknown];
     check("claims, session timeout", setup, &reached);
 }
@@ -150,13 +148,13 @@ fn task_completes_once_despite_false_suspicion() {
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn task_completes_once_despite_power_loss() {
-    let setup = setup(Durability::Durable, FaultBudget::RESTART);
+    let setup = setup(Durability::Durable, Some(Fault::LeaderCrash));
     check("claims, power loss", setup, &[Scenario::CommitRejected]);
 }
 
 #[test]
 fn detects_completion_without_claim() {
-    let mut setup = setup(Durability::Memory, FaultBudget::SESSION_TIMEOUT);
+    let mut setup = setup(Durability::Memory, Some(Fault::SessionTimeout));
     for runner in &mut setup.programs {
         runner.checks_claim = false;
     }

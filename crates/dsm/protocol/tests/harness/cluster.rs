@@ -2,12 +2,12 @@
 //! connection failures.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use plurix_protocol::leader::{Event, Settings};
 use plurix_protocol::station::{InstallPages, Miss, Outcome, PageMemory, Station};
 use plurix_protocol::{ConnectionId, Span, Time, station};
-use plurix_wire::message::{Batch, PageCacheLines, StreamItem, ToLeader, ToStation, Welcome};
+use plurix_wire::message::{Batch, PageCacheLines, StreamItem, ToStation, Welcome};
 use plurix_wire::{
     CacheLineMask, CommitNumber, Durability, Incarnation, PAGE_BYTES, PageBytes, PageNumber,
     Section, StationId, StreamSequence, Term, WriteSet,
@@ -19,18 +19,6 @@ pub(crate) const HEAP_BYTES: u64 = 64 * PAGE_BYTES as u64;
 /// Maximum number of batches at one instant. Exceeding it indicates a livelock in the leader.
 const BATCHES_MAX: usize = 5_000;
 
-/// A connection. Messages that the leader sent before it closed its end are still delivered.
-struct Channel {
-    id: ConnectionId,
-    station: usize,
-    to_leader: VecDeque<ToLeader>,
-    to_station: VecDeque<ToStation>,
-    leader_open: bool,
-    station_open: bool,
-    /// Whether closing the connection proves that the station's process has exited.
-    process_exited: bool,
-}
-
 /// A leader and its stations.
 pub(crate) struct Cluster {
     pub(crate) server: Server,
@@ -40,146 +28,11 @@ pub(crate) struct Cluster {
     /// Messages to the stations marked here are queued until
     /// [`deliver_queued`](Cluster::deliver_queued) is called.
     pub(crate) slow: Vec<bool>,
-    channels: Vec<Channel>,
-    connections: u64,
+    /// Each station's connection, while the station's end is open.
+    pub(crate) connections: Vec<Option<ConnectionId>>,
 }
 
 impl Cluster {
-    /// Returns the channel whose station end is open.
-    fn channel(&mut self, index: usize) -> Option<&mut Channel> {
-        let mut channels = self.channels.iter_mut();
-        channels.find(|channel| channel.station == index && channel.station_open)
-    }
-
-    /// Opens a connection from a station to the leader.
-    pub(crate) fn connect(&mut self, index: usize) {
-        self.channels.push(Channel {
-            id: ConnectionId(self.connections),
-            station: index,
-            to_leader: VecDeque::new(),
-            to_station: VecDeque::new(),
-            leader_open: true,
-            station_open: true,
-            process_exited: false,
-        });
-        self.connections += 1;
-        let now = self.server.now;
-        self.stations[index].connected(now);
-    }
-
-    /// Closes the station's end of its connection, and drops the undelivered messages.
-    fn close_station_end(&mut self, index: usize, process_exited: bool) {
-        let Some(channel) = self.channel(index) else {
-            return;
-        };
-        (channel.station_open, channel.process_exited) = (false, process_exited);
-        channel.to_station.clear();
-        channel.to_leader.clear();
-        self.stations[index].disconnected();
-    }
-
-    /// Moves a station's outgoing messages to its channel.
-    fn send_from_station(&mut self, index: usize) {
-        let mut channels = self.channels.iter_mut();
-        let channel = channels.find(|channel| channel.station == index && channel.station_open);
-        let station = &mut self.stations[index];
-        if let Some(channel) = channel {
-            while let Some(message) = station.poll().cloned() {
-                channel.to_leader.push_back(message);
-            }
-        }
-    }
-
-    /// Delivers one message or the close event from the station's oldest connection to the leader.
-    fn deliver_to_leader(&mut self, index: usize) -> bool {
-        let mut channels = self.channels.iter_mut();
-        let Some(channel) = channels.find(|c| c.station == index && c.leader_open) else {
-            return false;
-        };
-        let connection = channel.id;
-        let event = match channel.to_leader.pop_front() {
-            Some(message) => Event::Message(connection, message),
-            None if channel.station_open => return false,
-            None => {
-                channel.leader_open = false;
-                let process_exited = channel.process_exited;
-                Event::Closed {
-                    connection,
-                    process_exited,
-                }
-            }
-        };
-        self.handle_event(event);
-        true
-    }
-
-    /// Delivers one message or the close event to a station.
-    fn deliver_to_station(&mut self, index: usize) -> bool {
-        let now = self.server.now;
-        let Some(channel) = self.channel(index) else {
-            return false;
-        };
-        match channel.to_station.pop_front() {
-            Some(message) => {
-                let result = self.stations[index].handle(now, message);
-                result.expect("the leader's message is valid");
-            }
-            None if channel.leader_open => return false,
-            None => self.close_station_end(index, false),
-        }
-        true
-    }
-
-    /// Passes `event` to the leader and routes the resulting messages.
-    pub(crate) fn handle_event(&mut self, event: Event) {
-        self.server.handle(Event::LogSpace(LOG_SPACE));
-        self.server.handle(event);
-        self.route_messages();
-    }
-
-    /// Moves the leader's outgoing messages to their channels.
-    fn route_messages(&mut self) {
-        self.server.run_commands();
-        let (sent, closed) = self.server.take_sent();
-        for (connection, message) in sent {
-            let mut channels = self.channels.iter_mut();
-            if let Some(channel) = channels.find(|c| c.id == connection && c.station_open) {
-                channel.to_station.push_back(message);
-            }
-        }
-        for channel in &mut self.channels {
-            channel.leader_open &= !closed.contains(&channel.id);
-        }
-        self.channels.retain(|c| c.leader_open || c.station_open);
-    }
-
-    /// The leader sends all batches that are due.
-    pub(crate) fn flush(&mut self) {
-        self.route_messages();
-        let flushed = (0..BATCHES_MAX).any(|_| !self.server.send_batch());
-        assert!(flushed, "livelock: the leader keeps sending batches");
-        self.route_messages();
-    }
-
-    /// Delivers messages in both directions until the cluster is quiescent.
-    pub(crate) fn run(&mut self) {
-        let mut is_quiet = false;
-        while !std::mem::replace(&mut is_quiet, true) {
-            for index in 0..self.stations.len() {
-                self.send_from_station(index);
-                while self.deliver_to_leader(index) {
-                    is_quiet = false;
-                }
-            }
-            self.flush();
-            for index in 0..self.stations.len() {
-                while !self.slow[index] && self.deliver_to_station(index) {
-                    is_quiet = false;
-                }
-            }
-        }
-    }
-
     /// Creates a leader with an empty heap and `count` joined stations.
     pub(crate) fn new(count: usize, adjust: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = Settings::new(HEAP_BYTES, Durability::Memory);
@@ -189,10 +42,17 @@ impl Cluster {
             stations: Vec::new(),
             memories: Vec::new(),
             slow: Vec::new(),
-            channels: Vec::new(),
-            connections: 0,
+            connections: Vec::new(),
         };
         (0..count).for_each(|_| cluster.join(station::Settings::default()));
+        cluster
+    }
+
+    /// Creates a cluster of two stations, the first of which has these settings.
+    pub(crate) fn pair(first: station::Settings) -> Self {
+        let mut cluster = Self::new(0, |_| {});
+        cluster.join(first);
+        cluster.join(station::Settings::default());
         cluster
     }
 
@@ -201,8 +61,60 @@ impl Cluster {
         self.stations.push(Station::new(settings));
         self.memories.push(Memory::default());
         self.slow.push(false);
-        self.connect(self.stations.len() - 1);
-        self.run();
+        self.connections.push(None);
+        self.reconnect(self.stations.len() - 1);
+    }
+
+    /// Passes `event` to the leader, whose log is never full.
+    pub(crate) fn handle_event(&mut self, event: Event) {
+        self.server.handle(Event::LogSpace(LOG_SPACE));
+        self.server.handle(event);
+    }
+
+    /// Delivers messages in both directions until the cluster is quiescent.
+    pub(crate) fn run(&mut self) {
+        let mut is_quiet = false;
+        while !std::mem::replace(&mut is_quiet, true) {
+            for index in 0..self.stations.len() {
+                while let Some(connection) = self.connections[index]
+                    && let Some(message) = self.stations[index].poll().cloned()
+                {
+                    if !self.server.closed.contains(&connection) {
+                        self.handle_event(Event::Message(connection, message));
+                        is_quiet = false;
+                    }
+                }
+            }
+            let flushed = (0..BATCHES_MAX).any(|_| !self.server.send_batch());
+            assert!(flushed, "livelock: the leader keeps sending batches");
+            self.server.run_commands();
+            for index in 0..self.stations.len() {
+                while !self.slow[index] && self.deliver_to_station(index) {
+                    is_quiet = false;
+                }
+            }
+        }
+    }
+
+    /// Delivers one message to a station, or closes its connection after the leader's last message.
+    fn deliver_to_station(&mut self, index: usize) -> bool {
+        if let Some(message) = self.pop_queued(index) {
+            let result = self.stations[index].handle(self.server.now, message);
+            result.expect("the leader's message is valid");
+            return true;
+        }
+        let closed = self.connections[index].take_if(|it| self.server.closed.contains(it));
+        closed
+            .inspect(|_| self.stations[index].disconnected())
+            .is_some()
+    }
+
+    /// Lets a station's session expire, and then lets the station join with a new incarnation.
+    pub(crate) fn rejoin(&mut self, index: usize) {
+        self.expire_session(index);
+        // The leader rejects the expired incarnation on the first connection.
+        self.reconnect(index);
+        self.reconnect(index);
     }
 
     /// Disconnects a station and advances time until its session expires. The other stations stay
@@ -228,18 +140,30 @@ impl Cluster {
         self.run();
     }
 
-    /// Reconnects a station without notifying the leader that the old connection has closed.
+    /// Connects a station without notifying the leader that its old connection has closed.
     pub(crate) fn reconnect(&mut self, index: usize) {
-        self.channels.retain(|channel| channel.station != index);
-        self.stations[index].disconnected();
-        self.connect(index);
+        if self.connections[index]
+            .replace(self.server.connect())
+            .is_some()
+        {
+            self.stations[index].disconnected();
+        }
+        self.stations[index].connected(self.server.now);
         self.run();
     }
 
     /// Closes a station's connection and notifies the leader.
     pub(crate) fn close(&mut self, index: usize, process_exited: bool) {
-        self.close_station_end(index, process_exited);
-        self.deliver_to_leader(index);
+        let connection = self.connections[index]
+            .take()
+            .expect("the station is connected");
+        self.stations[index].disconnected();
+        if !self.server.closed.contains(&connection) {
+            self.handle_event(Event::Closed {
+                connection,
+                process_exited,
+            });
+        }
     }
 
     /// Advances time until the leader has also sent the updates that it delays for batching.
@@ -252,14 +176,17 @@ impl Cluster {
     }
 
     /// Returns the number of messages queued for a slow station.
-    pub(crate) fn queued_messages(&mut self, index: usize) -> usize {
-        self.channel(index)
-            .map_or(0, |channel| channel.to_station.len())
+    pub(crate) fn queued_messages(&self, index: usize) -> usize {
+        let sent = self.server.sent.iter();
+        sent.filter(|(to, _)| Some(*to) == self.connections[index])
+            .count()
     }
 
     /// Removes the first message queued for a slow station.
     pub(crate) fn pop_queued(&mut self, index: usize) -> Option<ToStation> {
-        self.channel(index)?.to_station.pop_front()
+        let connection = self.connections[index]?;
+        let mut queued = self.server.sent.extract_if(.., |(to, _)| *to == connection);
+        queued.next().map(|(_, message)| message)
     }
 
     /// Delivers the first `count` messages queued for a slow station.
@@ -272,6 +199,18 @@ impl Cluster {
     pub(crate) fn begin(&mut self, index: usize) -> CommitNumber {
         let snapshot = self.stations[index].begin(&mut self.memories[index]);
         snapshot.expect("the station has joined")
+    }
+
+    /// Begins a transaction and fetches `page`.
+    pub(crate) fn read(&mut self, index: usize, page: u32) {
+        self.begin(index);
+        self.fetch(index, page);
+    }
+
+    /// Requests the latest snapshot and delivers all messages.
+    pub(crate) fn request_latest(&mut self, index: usize) {
+        self.stations[index].request_latest();
+        self.run();
     }
 
     pub(crate) fn abort(&mut self, index: usize) {
@@ -396,6 +335,15 @@ pub(crate) fn welcome(through: u64) -> Welcome {
         in_flight_max: 64,
         ..Welcome::default()
     }
+}
+
+/// Returns a station without a leader that has received `welcome`.
+pub(crate) fn welcomed(welcome: Welcome) -> Station {
+    let mut station = Station::new(station::Settings::default());
+    station.connected(Time(0));
+    let result = station.handle(Time(0), ToStation::Welcome(welcome));
+    result.expect("a valid welcome");
+    station
 }
 
 /// Returns a batch that forms a complete group up to commit `through`.

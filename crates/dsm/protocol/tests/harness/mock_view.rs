@@ -17,19 +17,24 @@ pub(crate) struct MockView {
     pub set_access_calls: usize,
 }
 
-/// Creates station `rank` of a team of `size`, with one region that starts at page 0.
-pub(crate) fn station(
-    (rank, size): (u16, u16),
-    settings: Settings,
-    (pages, block_pages, placement): (u32, u32, Placement),
-) -> Peer<MockView> {
-    let mut peer = Peer::new(Rank(rank), size, settings, MockView::default());
-    assert!(peer.add_region(Region {
+/// Returns a weakly consistent region that starts at page 0.
+pub(crate) fn weak_region(pages: u32, block_pages: u32, placement: Placement) -> Region {
+    Region {
         range: PageRange::new(PageNumber(0), pages),
         consistency: Consistency::Weak,
         block_pages,
         placement,
-    }));
+    }
+}
+
+/// Creates station `rank` of a team of `size`, with one region.
+pub(crate) fn station(
+    (rank, size): (u16, u16),
+    settings: Settings,
+    region: Region,
+) -> Peer<MockView> {
+    let mut peer = Peer::new(Rank(rank), size, settings, MockView::default());
+    assert!(peer.add_region(region));
     peer
 }
 

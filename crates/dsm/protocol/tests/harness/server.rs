@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use plurix_protocol::leader::{CheckpointSettings, Command, Event, Leader, ReplayError, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_wire::message::team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
 use plurix_wire::message::{
     Commit, IncarnationTag, Join, PageRange, Request, Resume, Status, StreamItem, ToLeader,
     ToStation,
@@ -16,6 +17,7 @@ use plurix_wire::{
     CheckpointStrategy, CommitNumber, CommitSequence, Durability, PAGE_BYTES, PageBytes,
     PageNumber, Term, WriteSet,
 };
+use proptest::prelude::*;
 
 pub(crate) const ZERO: PageBytes = [0; PAGE_BYTES];
 
@@ -54,9 +56,9 @@ pub(crate) struct Server {
     settings: Settings,
     pub(crate) leader: Leader,
     /// Sent messages that the test has not consumed yet.
-    sent: Vec<(ConnectionId, ToStation)>,
+    pub(crate) sent: Vec<(ConnectionId, ToStation)>,
     /// Connections that the leader has closed.
-    closed: Vec<ConnectionId>,
+    pub(crate) closed: Vec<ConnectionId>,
     /// Number of log syncs requested by the leader, and the latest commit at the time of the last
     /// request.
     pub(crate) syncs: (u32, CommitNumber),
@@ -78,7 +80,7 @@ pub(crate) struct Server {
     staged: StagedTeamCheckpoint,
     pub(crate) running: Option<RunningCheckpoint>,
     pub(crate) sessions: Vec<Session>,
-    pub(crate) connections: u64,
+    connections: u64,
 }
 
 impl Server {
@@ -117,15 +119,6 @@ impl Server {
         server
     }
 
-    /// Replaces the leader with one for the next term that has replayed the entire log.
-    pub(crate) fn restart_from_log(&mut self) {
-        let term = self.leader.term().next();
-        self.leader = self.replayed();
-        self.log.clear();
-        self.leader.start(self.now, term, None);
-        self.run_commands();
-    }
-
     pub(crate) fn handle(&mut self, event: Event) {
         self.leader.handle(self.now, event);
         self.run_commands();
@@ -137,8 +130,7 @@ impl Server {
             match command {
                 Command::Append(record) => self.append(record),
                 Command::Load { page } => {
-                    let bytes = read(&self.stored, page);
-                    self.loads.push((page, bytes));
+                    self.loads.push((page, read(&self.stored, page)));
                     if !self.is_slow {
                         self.load(0);
                     }
@@ -194,12 +186,6 @@ impl Server {
         self.log.push(record);
     }
 
-    /// Removes and returns all sent messages and closed connections.
-    pub(crate) fn take_sent(&mut self) -> (Vec<(ConnectionId, ToStation)>, Vec<ConnectionId>) {
-        let Self { sent, closed, .. } = self;
-        (std::mem::take(sent), std::mem::take(closed))
-    }
-
     /// Removes and returns the messages sent on `connection`.
     pub(crate) fn take_sent_on(&mut self, connection: ConnectionId) -> Vec<ToStation> {
         let messages = self.sent.extract_if(.., |(to, _)| *to == connection);
@@ -210,13 +196,22 @@ impl Server {
     pub(crate) fn load(&mut self, index: usize) {
         let (page, bytes) = self.loads.remove(index);
         self.loaded += 1;
-        self.leader.handle(self.now, Event::Loaded { page, bytes });
+        self.handle(Event::Loaded { page, bytes });
     }
 
     /// Delivers `message` to the leader, and returns the immediate replies on `from`.
     pub(crate) fn exchange(&mut self, from: ConnectionId, message: ToLeader) -> Vec<ToStation> {
         self.handle(Event::Message(from, message));
         self.take_sent_on(from)
+    }
+
+    /// Sends a request of the first session on a separate connection, and returns the response.
+    pub(crate) fn ask(&mut self, request: TeamCheckpointRequest) -> TeamCheckpointResponse {
+        let message = ToLeader::TeamCheckpoint(self.sessions[0].tag, request);
+        match self.exchange(ConnectionId(99), message).pop() {
+            Some(ToStation::TeamCheckpoint(response)) => response,
+            other => panic!("{other:?}"),
+        }
     }
 
     pub(crate) fn request(&mut self, session: usize, request: Request) {
@@ -273,7 +268,7 @@ impl Server {
             self.run_commands();
         }
         let mut items = Vec::new();
-        for (connection, message) in self.take_sent().0 {
+        for (connection, message) in self.sent.drain(..) {
             if let ToStation::Batch(batch) = message {
                 items.extend(batch.items.into_iter().map(|item| (connection, item)));
             }
@@ -398,6 +393,21 @@ impl Server {
         true
     }
 
+    /// Finishes the running heap checkpoint, and any that start immediately after it.
+    pub(crate) fn drain_checkpoints(&mut self) {
+        while self.leader.is_checkpointing() {
+            self.leader.expedite_checkpoint();
+            self.collect(64);
+            self.finish_checkpoint(true);
+        }
+    }
+
+    /// Takes a heap checkpoint, unless nothing has changed since the last one.
+    pub(crate) fn checkpoint(&mut self) {
+        self.handle(checkpoint_request());
+        self.drain_checkpoints();
+    }
+
     /// Returns a new leader that has replayed the entire log.
     fn replayed(&self) -> Leader {
         let mut leader = Leader::new(self.settings.clone());
@@ -478,6 +488,39 @@ impl Server {
     pub(crate) fn check_page(&self, page: u32) {
         let expected = self.heap.get(&page).unwrap_or(&ZERO);
         assert!(self.page(page) == *expected, "page {page}");
+    }
+}
+
+/// An operation that drives heap checkpoints in a property test.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CheckpointOp {
+    /// Collects at most this number of pages for the running checkpoint.
+    Collect(usize),
+    Finish {
+        succeeds: bool,
+    },
+    Request,
+    AdvanceTime(Span),
+}
+
+impl CheckpointOp {
+    pub(crate) fn any() -> impl Strategy<Value = Self> {
+        prop_oneof![
+            25 => (1..12usize).prop_map(Self::Collect),
+            4 => Just(Self::Finish { succeeds: false }),
+            8 => Just(Self::Finish { succeeds: true }),
+            3 => Just(Self::Request),
+            10 => (1..30_000u64).prop_map(|us| Self::AdvanceTime(Span::from_micros(us))),
+        ]
+    }
+
+    pub(crate) fn apply(self, server: &mut Server) {
+        match self {
+            Self::Collect(max_pages) => server.collect(max_pages),
+            Self::Finish { succeeds } => drop(server.finish_checkpoint(succeeds)),
+            Self::Request => server.handle(checkpoint_request()),
+            Self::AdvanceTime(span) => server.advance(span),
+        }
     }
 }
 

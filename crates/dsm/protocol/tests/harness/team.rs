@@ -4,14 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_protocol::Time;
-use plurix_protocol::team::{
-    Access, BarrierKind, Command, Consistency, Peer, Placement, Region, Settings,
-};
+use plurix_protocol::team::{Access, BarrierKind, Command, Peer, Region, Settings};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, ToPeer};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CommitNumber, Interval, PAGE_BYTES, PageBytes, PageNumber, Rank, SyncId};
-use proptest::prelude::*;
 
 use super::mock_view::{self, MockView};
 
@@ -19,15 +16,6 @@ pub(crate) const LOCK: SyncId = SyncId(7);
 
 /// Page contents. Pages that were never written are omitted.
 pub(crate) type Memory = BTreeMap<PageNumber, Box<PageBytes>>;
-
-pub(crate) fn any_placement() -> impl Strategy<Value = Placement> {
-    let all = [
-        Placement::FirstTouch,
-        Placement::Block,
-        Placement::Cyclic(2),
-    ];
-    prop::sample::select(all.to_vec())
-}
 
 /// The stations of a team and the network between them.
 pub(crate) struct Team {
@@ -66,11 +54,11 @@ impl Team {
     pub(crate) fn new(
         size: u16,
         settings: &Settings,
-        region: (u32, u32, Placement),
+        region: &Region,
         start: Option<(Memory, SyncState)>,
     ) -> Self {
         let station = |rank| {
-            let mut peer = mock_view::station((rank, size), settings.clone(), region);
+            let mut peer = mock_view::station((rank, size), settings.clone(), region.clone());
             if let Some((_, sync_state)) = &start {
                 peer.restore(sync_state.clone());
             }
@@ -96,25 +84,6 @@ impl Team {
             committed: 0,
             last_committed: None,
         }
-    }
-
-    /// Creates a team of two stations that has a second region, of `range`.
-    pub(crate) fn pair(
-        settings: &Settings,
-        range: PageRange,
-        consistency: Consistency,
-        placement: Placement,
-    ) -> Self {
-        let mut team = Self::new(2, settings, (1, 1, Placement::Block), None);
-        for station in &mut team.stations {
-            assert!(station.add_region(Region {
-                range,
-                consistency,
-                block_pages: 1,
-                placement
-            }));
-        }
-        team
     }
 
     /// Executes the stations' pending commands.

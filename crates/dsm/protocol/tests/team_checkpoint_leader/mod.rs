@@ -9,7 +9,7 @@ use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::shards::{ShardRef, StoreAddress, StoreOrders, StoreReport};
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBase, ShardHeader, ShardSummary, TeamCheckpoint, TeamCheckpointError,
+    CheckpointBase, Discard, ShardHeader, ShardSummary, TeamCheckpoint, TeamCheckpointError,
     TeamCheckpointRequest, TeamCheckpointResponse,
 };
 use plurix_wire::message::{PageRange, ToLeader, ToStation};
@@ -47,15 +47,13 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Self::with(settings())
-    }
-
-    fn with(settings: Settings) -> Self {
-        Self::with_stores(settings, &[0])
+        Self::with(|_| {}, &[0])
     }
 
     /// Creates a fixture with one store on each of `hosts`.
-    fn with_stores(settings: Settings, hosts: &[u64]) -> Self {
+    fn with(adjust: impl FnOnce(&mut Settings), hosts: &[u64]) -> Self {
+        let mut settings = settings();
+        adjust(&mut settings);
         let mut server = Server::with_member(settings);
         server.join();
         let store = |(address, host): (char, &u64)| StoreReport {
@@ -78,6 +76,11 @@ impl Fixture {
 
     fn handle(&mut self, event: Event) {
         self.server.handle(event);
+        self.settle();
+    }
+
+    /// Completes a requested WAL sync, and sorts the responses to the members' shards.
+    fn settle(&mut self) {
         let (_, requested) = self.server.syncs;
         if self.syncs_log && requested > self.server.leader.durable() {
             self.server.handle(Event::Durable(requested));
@@ -135,9 +138,9 @@ impl Fixture {
 
     /// Sends a request of rank 0 on a separate connection, and returns the response.
     fn ask(&mut self, request: TeamCheckpointRequest) -> TeamCheckpointResponse {
-        let connection = ConnectionId(99);
-        self.send(0, connection, request);
-        self.take_sent_on(connection).pop().expect("a response")
+        let response = self.server.ask(request);
+        self.settle();
+        response
     }
 
     /// Requests the latest checkpoint, which starts a new epoch.
@@ -149,6 +152,15 @@ impl Fixture {
             }
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Discards the team's checkpoint and the first `pages` pages.
+    fn discard(&mut self, pages: u32) -> TeamCheckpointResponse {
+        self.ask(TeamCheckpointRequest::Discard(Discard {
+            team: Some(TEAM),
+            range: PageRange::new(PageNumber(0), pages),
+            snapshot: self.server.leader.last_commit(),
+        }))
     }
 
     fn shard_header(&self, rank: usize, ordinal: u32, base: CheckpointBase) -> ShardHeader {
@@ -411,6 +423,23 @@ fn shards_from_an_old_epoch_are_rejected() {
 }
 
 #[test]
+fn discard_removes_the_team_checkpoint() {
+    let mut fixture = Fixture::new();
+    let empty = fixture.server.leader.encode_state().len();
+    fixture.checkpoint(1, cumulative(0), 5);
+    assert!(fixture.server.leader.encode_state().len() > empty);
+    let discarded = TeamCheckpointResponse::Discarded {
+        pages: 2,
+        is_logged: true,
+    };
+    assert_eq!(fixture.discard(2), discarded);
+    assert_eq!(fixture.server.leader.encode_state().len(), empty);
+    assert_eq!(fixture.server.recovered().encode_state().len(), empty);
+    fixture.announce(fixture.shard_header(0, 2, cumulative(0)), "");
+    assert_eq!(fixture.inbox(0), aborted(2));
+}
+
+#[test]
 fn non_member_gets_a_fatal_error() {
     let mut fixture = Fixture::new();
     fixture.server.sessions[1].tag.incarnation = Incarnation(77);
@@ -473,7 +502,7 @@ fn full_log_rejects_the_checkpoint() {
     fixture.handle(Event::LogSpace(1 << 20));
     assert_eq!(fixture.checkpoint(2, incremental(0), 6), committed(2, 1));
     let page = fixture.server.page(1);
-    fixture.server.restart_from_log();
+    fixture.server.restart(false);
     assert!(fixture.server.page(1) == page, "the replayed page differs");
 }
 
@@ -481,10 +510,7 @@ fn full_log_rejects_the_checkpoint() {
 fn commit_is_acknowledged_only_when_it_is_on_disk_and_on_a_quorum() {
     let events: [fn(CommitNumber) -> Event; 2] = [Event::Durable, Event::Logged];
     for [first, second] in [events, [events[1], events[0]]] {
-        let mut fixture = Fixture::with(Settings {
-            is_replicated: true,
-            ..settings()
-        });
+        let mut fixture = Fixture::with(|it| it.is_replicated = true, &[0]);
         fixture.syncs_log = false;
         assert_eq!(fixture.checkpoint(1, incremental(0), 5), vec![]);
         assert_eq!(fixture.server.syncs.1, CommitNumber(1), "a sync is running");
@@ -498,10 +524,7 @@ fn commit_is_acknowledged_only_when_it_is_on_disk_and_on_a_quorum() {
 
 #[test]
 fn checkpoint_waits_until_a_quorum_has_the_previous_one() {
-    let mut fixture = Fixture::with(Settings {
-        is_replicated: true,
-        ..settings()
-    });
+    let mut fixture = Fixture::with(|it| it.is_replicated = true, &[0]);
     fixture.checkpoint(1, incremental(0), 5);
     let records = fixture.server.log.len();
     fixture.checkpoint(2, incremental(1), 6);
@@ -543,10 +566,7 @@ fn heap_checkpoint_waits_for_partly_logged_team_checkpoint() {
 
 #[test]
 fn overdue_heap_checkpoint_does_not_spin_while_log_is_full() {
-    let mut fixture = Fixture::with(Settings {
-        checkpoint: periodic(Span(1), u64::MAX),
-        ..settings()
-    });
+    let mut fixture = Fixture::with(|it| it.checkpoint = periodic(Span(1), u64::MAX), &[0]);
     fixture.checkpoint(1, incremental(0), 5);
     fixture.handle(checkpoint_request());
     assert!(fixture.server.finish_checkpoint(false));
@@ -565,9 +585,8 @@ fn overdue_heap_checkpoint_does_not_spin_while_log_is_full() {
 fn restarted_leader_recovers_team_checkpoints() {
     let mut fixture = Fixture::new();
     fixture.checkpoint(1, incremental(0), 5);
-    fixture.handle(checkpoint_request());
-    fixture.server.collect(64);
-    assert!(fixture.server.finish_checkpoint(true));
+    fixture.server.checkpoint();
+    assert!(fixture.server.durable.is_some());
     assert_eq!(fixture.checkpoint(2, incremental(1), 6), committed(2, 2));
     fixture.server.restart(false);
     assert_eq!(fixture.last_commit(), 2, "commit numbers are not reused");

@@ -1,11 +1,11 @@
 //! The leader's management of shard stores: placement, deletion, re-replication, and the loss of
 //! shards.
 
-use plurix_protocol::leader::{Event, Settings};
+use plurix_protocol::leader::Event;
 use plurix_protocol::{ConnectionId, Span};
 use plurix_wire::message::shards::{CopyOrder, ShardId, ShardRef};
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBase, Discard, TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse,
+    CheckpointBase, TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse,
 };
 use plurix_wire::message::{PageRange, ToLeader, ToStation};
 use plurix_wire::wal_record::Stamp;
@@ -18,7 +18,7 @@ const CUMULATIVE: CheckpointBase = CheckpointBase::Cumulative(CommitNumber(0));
 impl Fixture {
     /// Creates a fixture with stores on `hosts`, whose leader may delete shards.
     fn on_hosts(hosts: &[u64]) -> Self {
-        let mut fixture = Self::with_stores(settings(), hosts);
+        let mut fixture = Self::with(|_| {}, hosts);
         fixture.server.leader.set_heap_checkpoints(Some(Vec::new()));
         fixture
     }
@@ -88,11 +88,7 @@ fn first_copy_is_on_the_own_host_and_the_others_are_on_distinct_hosts() {
         // With too few hosts, the copies are in different stores, which the ranks take in turn.
         (&[5, 5, 5], 2, ["ab", "bc"]),
     ] {
-        let settings = Settings {
-            replicas,
-            ..settings()
-        };
-        let mut fixture = Fixture::with_stores(settings, hosts);
+        let mut fixture = Fixture::with(|it| it.replicas = replicas, hosts);
         assert_eq!(fixture.checkpoint(1, CUMULATIVE, 5), committed(1, 1));
         assert_eq!([0, 1].map(|rank| fixture.placed(rank)), expected);
     }
@@ -156,11 +152,7 @@ fn previous_checkpoint_is_retained_until_the_next_one_starts() {
     assert_eq!(fixture.retained(), [3, 4]);
     fixture.close(SHARD[0], false);
     assert_eq!(fixture.retained(), [3], "checkpoint 4 was abandoned");
-    fixture.ask(TeamCheckpointRequest::Discard(Discard {
-        team: Some(TEAM),
-        range: PageRange::new(PageNumber(0), 0),
-        snapshot: CommitNumber(3),
-    }));
+    fixture.discard(0);
     assert_eq!(fixture.retained(), [], "the team has finished");
 }
 
@@ -226,11 +218,8 @@ fn shards_of_a_failed_draining_or_corrupt_store_are_copied() {
         let shard = fixture.stores[0].shards[0];
         fault(&mut fixture);
         fixture.pass(3, running);
-        let (sources, orders) = (
-            sources.chars().map(String::from).collect(),
-            fixture.report(2).copy,
-        );
-        assert_eq!(orders, [CopyOrder { shard, sources }]);
+        let sources = sources.chars().map(String::from).collect();
+        assert_eq!(fixture.report(2).copy, [CopyOrder { shard, sources }]);
         assert_eq!(fixture.server.status().shards.copying, 1);
         // A copy with other contents does not count.
         fixture.stores[2].shards = vec![ShardRef {
@@ -264,10 +253,8 @@ fn team_falls_back_to_the_previous_checkpoint_if_a_shard_is_lost() {
             panic!("{located:?}");
         };
         assert_eq!(shards.len(), 1);
-        assert_eq!(
-            (shards[0].shard.id.ordinal, shards[0].holders.len()),
-            (1, 1)
-        );
+        assert_eq!(shards[0].shard.id.ordinal, 1);
+        assert_eq!(shards[0].holders.len(), 1);
         fixture.server.restart(false);
     }
 }

@@ -9,7 +9,7 @@ use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, S
 use plurix_wire::{CommitNumber, Interval, PageNumber, Rank};
 
 use super::PAGES;
-use crate::harness::mock_view::{self, MockView};
+use crate::harness::mock_view::{self, MockView, weak_region};
 
 /// Returns the coordinator of a team of `size` stations. It is the home of the first pages.
 fn coordinator(size: u16) -> Peer<MockView> {
@@ -18,7 +18,7 @@ fn coordinator(size: u16) -> Peer<MockView> {
         read_ahead: 1,
         ..Settings::default()
     };
-    mock_view::station((0, size), settings, (PAGES, 1, Placement::Block))
+    mock_view::station((0, size), settings, weak_region(PAGES, 1, Placement::Block))
 }
 
 fn store(peer: &mut Peer<MockView>, page: u32) {
@@ -55,9 +55,9 @@ fn with_full_buffer() -> (Peer<MockView>, CheckpointBarrier) {
     (0..PAGES).for_each(|page| store(&mut solo, page));
     let (barrier, _) = pass_checkpoint(&mut solo);
     // These pages do not form a sequential stream, so each fault saves one page.
-    [6, 4, 2, 0]
-        .into_iter()
-        .for_each(|page| store(&mut solo, page));
+    for page in [6, 4, 2, 0] {
+        store(&mut solo, page);
+    }
     assert_eq!(solo.checkpoint_buffer_pages(), 4);
     (solo, barrier)
 }
@@ -116,7 +116,7 @@ fn write_protection_is_coalesced_across_protected_pages() {
 /// page.
 #[test]
 fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
-    let region = (257, 1, Placement::FirstTouch);
+    let region = weak_region(257, 1, Placement::FirstTouch);
     let mut peer = mock_view::station((1, 2), Settings::default(), region);
     peer.restore(SyncState::default());
     let cumulative = |number| CheckpointBase::Cumulative(CommitNumber(number));

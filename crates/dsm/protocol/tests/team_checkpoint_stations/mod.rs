@@ -10,10 +10,16 @@ use plurix_wire::message::team_checkpoint::{CheckpointBase, SyncState};
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Rank, SyncId};
 use proptest::prelude::*;
 
-use crate::harness::team::{Memory, Team, any_placement};
+use crate::harness::mock_view::weak_region;
+use crate::harness::team::{Memory, Team};
 
 const PAGES: u32 = 8;
 const SIZE: usize = 3;
+const PLACEMENTS: &[Placement] = &[
+    Placement::FirstTouch,
+    Placement::Block,
+    Placement::Cyclic(2),
+];
 const FLAG: SyncId = SyncId(3);
 const COUNTER: SyncId = SyncId(4);
 
@@ -24,8 +30,8 @@ fn team_of(placement: Placement, block_pages: u32, start: Option<(Memory, SyncSt
         diff_batch_bytes: 100,
         ..Settings::default()
     };
-    let region = (PAGES, block_pages, placement);
-    Team::new(SIZE as u16, &settings, region, start)
+    let region = weak_region(PAGES, block_pages, placement);
+    Team::new(SIZE as u16, &settings, &region, start)
 }
 
 /// Stores to the byte of `page` that belongs to `station`, unless that station is waiting at the
@@ -71,7 +77,7 @@ proptest! {
 
     #[test]
     fn checkpoint_equals_memory_at_the_barrier(
-        placement in any_placement(),
+        placement in prop::sample::select(PLACEMENTS),
         block_pages in prop_oneof![Just(1_u32), Just(2), Just(4)],
         ops in proptest::collection::vec(op(), 1..200),
     ) {
@@ -100,7 +106,7 @@ proptest! {
 
     #[test]
     fn checkpoint_needs_no_base_once_all_pages_are_loaded(
-        placement in any_placement(),
+        placement in prop::sample::select(PLACEMENTS),
         block_pages in prop_oneof![Just(1_u32), Just(2), Just(4)],
         filled in 0..PAGES,
         ops in proptest::collection::vec(op(), 1..200),
