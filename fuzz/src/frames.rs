@@ -14,6 +14,7 @@ use plurix_wire::{ClusterId, PAGE_BYTES};
 use serde::de::DeserializeOwned;
 
 use crate::generate::Generator;
+use crate::input::Input;
 use crate::mutate::{SplitMix64, random_bytes};
 use crate::{Seeds, diffs, write_set};
 
@@ -108,9 +109,9 @@ pub(crate) fn seeds<M: Message + DeserializeOwned>() -> Seeds {
     let mut seeds = BTreeMap::new();
     for number in 0..SAMPLES {
         let bytes = random_bytes(&mut SplitMix64::new(number), 400);
-        let mut generator = Generator::new(&bytes);
-        let mut message =
-            M::deserialize(&mut generator).expect("every message type can be generated");
+        let mut input = Input::new(&bytes);
+        let mut generator = Generator::new(&mut input, &|_, input| input.near(1));
+        let mut message: M = generator.generate();
         let kind = generator.variants.iter().take(2).copied();
         let kind = kind.collect::<Vec<_>>().join("-");
         let mut strings = strings.iter();

@@ -3,32 +3,55 @@
 
 use serde::de::value::Error;
 use serde::de::{
-    DeserializeSeed, EnumAccess, Error as _, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    DeserializeOwned, DeserializeSeed, EnumAccess, Error as _, IntoDeserializer, MapAccess,
+    SeqAccess, VariantAccess, Visitor,
 };
 use serde::{Deserializer, forward_to_deserialize_any};
 
 use crate::input::Input;
 
+/// Draws the number for a field, given as the names of its struct and of the field itself.
+pub(crate) type Numbers<'a> = &'a dyn Fn((&str, &str), &mut Input<'_>) -> u64;
+
 /// A deserializer that generates a value of any deserializable type.
-pub(crate) struct Generator<'b> {
-    input: Input<'b>,
+pub(crate) struct Generator<'a, 'b> {
+    input: &'a mut Input<'b>,
+    numbers: Numbers<'a>,
+    /// The innermost named field that is being generated. An enum variant has no struct name.
+    field: (&'static str, &'static str),
     /// Names of the chosen enum variants, outermost first.
     pub(crate) variants: Vec<&'static str>,
 }
 
-impl<'b> Generator<'b> {
-    pub(crate) fn new(bytes: &'b [u8]) -> Self {
+impl<'a, 'b> Generator<'a, 'b> {
+    pub(crate) fn new(input: &'a mut Input<'b>, numbers: Numbers<'a>) -> Self {
         Self {
-            input: Input::new(bytes),
+            input,
+            numbers,
+            field: ("", ""),
             variants: Vec::new(),
         }
     }
+
+    pub(crate) fn generate<T: DeserializeOwned>(&mut self) -> T {
+        T::deserialize(self).expect("every message type can be generated")
+    }
+
+    fn number(&mut self) -> u64 {
+        (self.numbers)(self.field, self.input)
+    }
 }
 
-/// Generates a given number of sequence elements, fields or map entries. For an enum, the number is
-/// the variant index.
-struct Items<'d, 'b>(&'d mut Generator<'b>, usize);
+/// Generates a given number of sequence elements or map entries. For an enum, the number is the
+/// variant index.
+struct Items<'d, 'a, 'b>(&'d mut Generator<'a, 'b>, usize);
+
+/// Generates the remaining fields of the struct with the given name.
+struct Fields<'d, 'a, 'b>(
+    &'d mut Generator<'a, 'b>,
+    &'static str,
+    &'static [&'static str],
+);
 
 /// Implements the `Deserializer` methods for simple types.
 macro_rules! draw {
@@ -40,16 +63,16 @@ macro_rules! draw {
     )+};
 }
 
-impl<'de> Deserializer<'de> for &mut Generator<'_> {
+impl<'de> Deserializer<'de> for &mut Generator<'_, '_> {
     type Error = Error;
 
     draw! {
         deserialize_bool: visit_bool(draw => draw.input.byte() % 2 == 1);
-        deserialize_u8: visit_u8(draw => draw.input.near(1) as u8);
-        deserialize_u16: visit_u16(draw => draw.input.near(1) as u16);
-        deserialize_u32: visit_u32(draw => draw.input.near(1) as u32);
-        deserialize_u64: visit_u64(draw => draw.input.near(1));
-        deserialize_i32: visit_i32(draw => draw.input.near(1) as i32);
+        deserialize_u8: visit_u8(draw => draw.number() as u8);
+        deserialize_u16: visit_u16(draw => draw.number() as u16);
+        deserialize_u32: visit_u32(draw => draw.number() as u32);
+        deserialize_u64: visit_u64(draw => draw.number());
+        deserialize_i32: visit_i32(draw => draw.number() as i32);
         deserialize_string: visit_string(draw => "a".repeat(draw.input.below(9)));
         deserialize_seq: visit_seq(draw => { let count = draw.input.below(3); Items(draw, count) });
         deserialize_map: visit_map(draw => { let count = draw.input.below(3); Items(draw, count) });
@@ -80,11 +103,11 @@ impl<'de> Deserializer<'de> for &mut Generator<'_> {
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_seq(Items(self, fields.len()))
+        visitor.visit_seq(Fields(self, name, fields))
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -104,7 +127,7 @@ impl<'de> Deserializer<'de> for &mut Generator<'_> {
     }
 }
 
-impl<'de> SeqAccess<'de> for Items<'_, '_> {
+impl<'de> SeqAccess<'de> for Items<'_, '_, '_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -119,7 +142,22 @@ impl<'de> SeqAccess<'de> for Items<'_, '_> {
     }
 }
 
-impl<'de> MapAccess<'de> for Items<'_, '_> {
+impl<'de> SeqAccess<'de> for Fields<'_, '_, '_> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
+        let field = self.2.split_off_first().copied().unwrap_or_default();
+        let outer = std::mem::replace(&mut self.0.field, (self.1, field));
+        let value = seed.deserialize(&mut *self.0);
+        self.0.field = outer;
+        value.map(Some)
+    }
+}
+
+impl<'de> MapAccess<'de> for Items<'_, '_, '_> {
     type Error = Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, k: K) -> Result<Option<K::Value>, Error> {
@@ -131,7 +169,7 @@ impl<'de> MapAccess<'de> for Items<'_, '_> {
     }
 }
 
-impl<'de> EnumAccess<'de> for Items<'_, '_> {
+impl<'de> EnumAccess<'de> for Items<'_, '_, '_> {
     type Error = Error;
     type Variant = Self;
 
@@ -141,7 +179,7 @@ impl<'de> EnumAccess<'de> for Items<'_, '_> {
     }
 }
 
-impl<'de> VariantAccess<'de> for Items<'_, '_> {
+impl<'de> VariantAccess<'de> for Items<'_, '_, '_> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<(), Error> {
@@ -161,6 +199,6 @@ impl<'de> VariantAccess<'de> for Items<'_, '_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_seq(Items(self.0, fields.len()))
+        visitor.visit_seq(Fields(self.0, "", fields))
     }
 }

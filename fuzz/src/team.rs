@@ -10,18 +10,14 @@ use plurix_protocol::team::message_log::MessageLog;
 use plurix_protocol::team::{
     Access, BarrierKind, Command, Consistency, Peer, Placement, Region, Settings,
 };
-use plurix_wire::diff::DiffsBuilder;
+use plurix_wire::diff::{Diffs, DiffsBuilder};
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{
-    Arrive, Determinant, DiffBatch, DiffCount, FromCoordinator, Grant, GrantContent, Home,
-    LockBatch, LockMessage, Notices, PageRequest, Pages, Release, ReleasedPages, SequentialMessage,
-    Subscription, SyncEvent, ToCoordinator, ToPeer, WeakArrival, WeakMessage, WeakRelease,
-    WriteNotice,
-};
+use plurix_wire::message::peer::{Pages, ToPeer, WeakMessage};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CACHE_LINE_BYTES, CommitNumber, Interval, PAGE_BYTES, PageNumber, Rank, SyncId};
 
 use crate::Seeds;
+use crate::generate::Generator;
 use crate::input::Input;
 
 /// Number of stations in the team.
@@ -117,13 +113,6 @@ pub(crate) fn check(bytes: &[u8]) {
     }
 }
 
-fn determinant(lock: SyncId) -> Determinant {
-    Determinant {
-        worker: 0,
-        event: SyncEvent::Lock(lock),
-    }
-}
-
 impl World<'_> {
     /// Performs one step. Returns whether the team continues.
     fn step(&mut self) -> bool {
@@ -200,166 +189,42 @@ impl World<'_> {
         true
     }
 
-    fn range(&mut self) -> PageRange {
-        let first = u64::from(FIRST_PAGE) + self.input.below(12) as u64;
-        let first = self.input.near(first) as u32;
-        let count = 1 + self.input.below(4) as u64;
-        PageRange::new(PageNumber(first), self.input.near(count) as u32)
-    }
-
-    fn ranges(&mut self) -> Vec<PageRange> {
-        (0..self.input.below(3)).map(|_| self.range()).collect()
-    }
-
-    fn rank(&mut self) -> Rank {
-        let rank = self.input.below(usize::from(TEAM_SIZE)) as u64;
-        Rank(self.input.near(rank) as u16)
-    }
-
-    fn homes(&mut self) -> Vec<Home> {
-        let home = |world: &mut Self| Home {
-            range: world.range(),
-            rank: world.rank(),
-        };
-        (0..self.input.below(3)).map(|_| home(self)).collect()
-    }
-
-    fn interval(&mut self) -> Interval {
-        let now = self.peer.interval().0;
-        Interval(self.input.near(now))
-    }
-
-    fn counts(&mut self) -> Vec<DiffCount> {
-        let length = self.input.below(3);
-        let count = |_| DiffCount {
-            from: self.rank(),
-            to: self.rank(),
-            count: self.input.below(3) as u64,
-        };
-        (0..length).map(count).collect()
-    }
-
-    fn notices(&mut self) -> Notices {
-        let (writer, release) = (self.rank(), self.input.near(1) as u32);
-        let released = |range| ReleasedPages {
-            writer,
-            release,
-            range,
-        };
-        Notices {
-            interval: self.interval(),
-            clock: vec![(self.rank(), release)],
-            pages: self.ranges().into_iter().map(released).collect(),
-        }
-    }
-
+    /// Returns a message whose numbers are mostly plausible.
     fn message(&mut self) -> ToPeer {
-        let lock = SyncId(self.input.below(2) as u32);
-        let (flag, counter, value) = (lock, lock, self.input.below(3) as u64);
-        let (interval, range, notices) = (self.interval(), self.range(), self.notices());
-        let batch = LockBatch {
-            locks: vec![lock],
-            successor: self.input.rarely(2).then(|| self.rank()),
+        let interval = self.peer.interval().0;
+        let numbers = |field: (&str, &str), input: &mut Input<'_>| {
+            let plausible = match field {
+                (_, "interval") => interval,
+                ("PageRange", "first") => u64::from(FIRST_PAGE) + input.below(12) as u64,
+                ("PageRange", "count") => 1 + input.below(4) as u64,
+                ("RankSet", "first") => input.below(1 << TEAM_SIZE) as u64,
+                ("RankSet", "more") => 0,
+                _ => input.below(usize::from(TEAM_SIZE)) as u64,
+            };
+            if input.rarely(2) {
+                input.near(plausible)
+            } else {
+                plausible
+            }
         };
-        match self.input.below(27) {
-            0 => WeakMessage::Claim { interval, range }.into(),
-            1 => WeakMessage::Claimed(self.homes()).into(),
-            2 => ToPeer::from(WeakMessage::Fetch {
-                interval,
-                range,
-                subscription: self.subscription(),
-            }),
-            3 => ToPeer::from(WeakMessage::Pages {
-                interval,
-                pages: self.pages(),
-            }),
-            4 => self.diffs(),
-            5 => WeakMessage::DiffAck(value).into(),
-            6 => self.arrive(),
-            7 => self.release(),
-            8 => ToPeer::Lock(LockMessage::Acquire(lock), notices),
-            9 => ToPeer::Lock(LockMessage::Revoke(lock, self.rank()), notices),
-            10 => ToPeer::Lock(LockMessage::Return(batch), notices),
-            11 => ToPeer::Lock(LockMessage::Grant(batch), notices),
-            12 => ToPeer::from(ToCoordinator::SetFlag {
-                flag,
-                value,
-                notices,
-            }),
-            13 => ToPeer::from(ToCoordinator::WaitFlag {
-                flag,
-                min_value: value,
-            }),
-            14 => ToPeer::from(FromCoordinator::FlagSet {
-                flag,
-                value,
-                notices,
-            }),
-            15 => ToPeer::from(ToCoordinator::FetchAdd {
-                counter,
-                value,
-                worker: self.input.rarely(2).then_some(0),
-            }),
-            16 => FromCoordinator::FetchAddResult(value).into(),
-            17 => ToPeer::Leave,
-            18 => ToPeer::from(SequentialMessage::Request(PageRequest {
-                interval,
-                requester: self.rank(),
-                range,
-                is_write: self.input.rarely(2),
-            })),
-            19 => SequentialMessage::ReadCopies(self.pages()).into(),
-            20 => ToPeer::from(SequentialMessage::Grant(Grant {
-                pages: self.pages(),
-                content: [
-                    GrantContent::Untouched,
-                    GrantContent::Cached,
-                    GrantContent::Attached,
-                ][self.input.below(3)],
-                copyset: (0..value).map(|_| self.rank()).collect(),
-            })),
-            21 => ToPeer::from(SequentialMessage::Invalidate {
-                range,
-                new_owner: self.rank(),
-            }),
-            22 => SequentialMessage::InvalidateAck(range).into(),
-            23 => ToCoordinator::LogDeterminants(vec![determinant(lock); value as usize]).into(),
-            24 => ToCoordinator::AwaitDeterminants(value as u32).into(),
-            25 => FromCoordinator::Determinants(vec![determinant(lock); value as usize]).into(),
-            _ => ToPeer::Abort,
-        }
-    }
-
-    fn subscription(&mut self) -> Subscription {
-        Subscription {
-            pushes: self.input.below(3) as u8,
-            delay: self.input.below(3) as u8,
-        }
-    }
-
-    fn arrive(&mut self) -> ToPeer {
-        let arrive = Arrive {
-            interval: self.interval(),
-            weak: WeakArrival {
-                write_notices: self.ranges(),
-                migration_requests: self.ranges(),
-                diffs: self.counts(),
-            },
-            contribution: self.input.rarely(3).then(|| vec![1, 2]),
-            kind: match self.input.rarely(3) {
-                true => BarrierKind::Checkpoint(CHECKPOINT_BASE),
-                false => BarrierKind::PhaseEnd,
-            },
+        // Weight each protocol by its number of messages.
+        let protocol = self.input.below(30);
+        let mut generator = Generator::new(&mut self.input, &numbers);
+        let mut message = match protocol {
+            0..6 => ToPeer::Weak(generator.generate()),
+            6..12 => ToPeer::Sequential(generator.generate()),
+            12..19 => ToPeer::ToCoordinator(generator.generate()),
+            19..23 => ToPeer::FromCoordinator(generator.generate()),
+            23..27 => ToPeer::Lock(generator.generate(), generator.generate()),
+            _ => generator.generate(),
         };
-        match self.input.rarely(2) {
-            true => ToCoordinator::Arrive(arrive).into(),
-            false => ToCoordinator::Arrivals(vec![(self.rank(), arrive)]).into(),
+        if let ToPeer::Weak(WeakMessage::Diffs(batch)) = &mut message {
+            batch.diffs = self.diffs();
+        } else if let Some(pages) = message.pages_mut() {
+            pages.range.count = pages.range.count.min(4);
+            *pages = self.filled(pages.range, 4);
         }
-    }
-
-    fn pages(&mut self) -> Pages {
-        let range = self.range();
-        self.filled(PageRange::new(range.first, range.count.min(4)), 4)
+        message
     }
 
     /// Returns `range` with its full contents or, for one in `empty_odds` inputs, with none. The
@@ -372,7 +237,7 @@ impl World<'_> {
         Pages { range, bytes }
     }
 
-    fn diffs(&mut self) -> ToPeer {
+    fn diffs(&mut self) -> Diffs {
         let mut builder = DiffsBuilder::new();
         let mut page = FIRST_PAGE + self.input.below(11) as u32;
         for _ in 0..self.input.below(3) {
@@ -380,37 +245,7 @@ impl World<'_> {
             builder.push_cache_line(PageNumber(page), line, mask, &[9; CACHE_LINE_BYTES]);
             page += 1 + self.input.below(3) as u32;
         }
-        let diffs = DiffBatch {
-            interval: self.interval(),
-            diffs: builder.finish(),
-        };
-        WeakMessage::Diffs(diffs).into()
-    }
-
-    fn release(&mut self) -> ToPeer {
-        let ranges = self.ranges();
-        let has_sole_writer: Vec<_> = ranges.iter().map(|_| self.input.rarely(2)).collect();
-        let notice = |(range, has_sole_writer): (_, bool)| WriteNotice {
-            range,
-            sole_writer: has_sole_writer.then(|| self.rank()),
-        };
-        let write_notices = std::iter::zip(ranges, has_sole_writer).map(notice);
-        let write_notices = write_notices.collect();
-        let release = Release {
-            interval: self.interval(),
-            weak: WeakRelease {
-                write_notices,
-                migrations: self.homes(),
-                diffs: self.counts(),
-            },
-            contributions: vec![Some(vec![1])],
-            is_relayed: self.input.rarely(2),
-            checkpoint: self.input.rarely(3).then_some(CheckpointBarrier {
-                ordinal: 1,
-                base: CHECKPOINT_BASE,
-            }),
-        };
-        FromCoordinator::Release(release).into()
+        builder.finish()
     }
 }
 

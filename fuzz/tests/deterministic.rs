@@ -1,8 +1,9 @@
 //! Runs every fuzz target without libFuzzer, on the regression inputs, the committed seeds, and
 //! deterministic pseudo-random inputs.
 
-use std::fs;
+use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use plurix_fuzz::mutate::{self, SplitMix64};
 use plurix_fuzz::{TARGETS, Target};
@@ -75,29 +76,15 @@ fn corpus_mutations_pass() {
         for number in 0..INPUTS {
             let mut random = SplitMix64::new((index as u64) << 32 | number);
             let input = mutate::input(&mut random, &seeds, target.input_bytes_max);
-            let report = FailureReporter(target, number, &input);
-            (target.check)(&input);
-            drop(report);
-        }
-    }
-}
-
-/// If dropped during a panic, saves the failing input and prints how to add it as a regression.
-struct FailureReporter<'a>(&'a Target, u64, &'a [u8]);
-
-impl Drop for FailureReporter<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let Self(target, number, input) = self;
-            let path = std::env::temp_dir().join(format!("plurix-{}-{number}", target.name));
-            let saved = fs::write(&path, input);
-            eprintln!(
-                "input {number} of {} failed; saved to {} ({saved:?}); move it to \
-                 fuzz/regressions/{}",
-                target.name,
-                path.display(),
-                target.name
-            );
+            if catch_unwind(|| (target.check)(&input)).is_err() {
+                let path = env::temp_dir().join(format!("plurix-{}-{number}", target.name));
+                fs::write(&path, input).expect("the failing input can be saved");
+                panic!(
+                    "move {} to fuzz/regressions/{}",
+                    path.display(),
+                    target.name
+                );
+            }
         }
     }
 }
