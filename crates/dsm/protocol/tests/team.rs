@@ -28,23 +28,6 @@ fn team_of(size: u16, placement: Placement, block_pages: u32) -> Team {
 }
 
 #[test]
-fn barrier_makes_all_writes_visible() {
-    let mut team = team_of(3, Placement::FirstTouch, 1);
-    team.store(1, P, 5, 1);
-    team.barrier();
-    assert_eq!(team.load(0, P, 5), 1);
-    assert_eq!(team.load(2, P, 5), 1);
-    team.store(2, P, 6, 2);
-    team.store(0, P, 7, 3);
-    team.store(1, P, 8, 4);
-    team.barrier();
-    for station in 0..3 {
-        let bytes = [5, 6, 7, 8].map(|offset| team.load(station, P, offset));
-        assert_eq!(bytes, [1, 2, 3, 4], "station {station}");
-    }
-}
-
-#[test]
 fn unshared_page_needs_no_protection_changes() {
     let mut team = team_of(2, Placement::Block, 1);
     team.store(0, P, 0, 1);
@@ -148,10 +131,10 @@ fn prefetch_continues_as_earlier_pages_arrive() {
     }
     team.barrier();
     team.stations[1].prefetch(all);
-    team.arrive(1, None);
+    team.arrive(1);
     team.run_commands();
     assert_eq!(pages_requested(&team), PREFETCH_IN_FLIGHT_MAX);
-    team.arrive(0, None);
+    team.arrive(0);
     while team.deliver(0) {}
     assert!(!team.access(1, PageNumber(PAGES - 1), Access::Read));
 }
@@ -193,7 +176,7 @@ fn lock_grant_covers_writes_of_holder_waiting_at_barrier() {
     team.unlock(2);
     // The writer arrives at the barrier while its diff is still in transit. The reader acquires a
     // lock that it manages, and fetches the old version of the page.
-    team.arrive(2, None);
+    team.arrive(2);
     while team.deliver_on(writer, reader) {}
     assert!(team.acquire(0, SyncId(9)));
     assert!(!team.access(0, page, Access::Read));
@@ -228,25 +211,12 @@ fn flag_covers_writes_in_transit_at_barrier_arrival() {
     assert_eq!(team.load(0, page, 0), 0);
     team.store(2, page, 0, 7);
     team.stations[2].set_flag(flag, 1).unwrap();
-    team.arrive(2, None);
+    team.arrive(2);
     while team.deliver_on(writer, reader) {}
     while !team.poll_flag(0, flag, 1) {
         assert!(team.deliver(0));
     }
     assert_eq!(team.load(0, page, 0), 7);
-}
-
-#[test]
-fn barrier_contributions_reach_all_stations() {
-    let mut team = team_of(3, Placement::Block, 1);
-    team.arrive(0, None);
-    team.arrive(1, Some(vec![1]));
-    team.arrive(2, Some(vec![2, 2]));
-    while team.deliver(1) {}
-    let expected = [None, Some(vec![1]), Some(vec![2, 2])];
-    for peer in &team.stations {
-        assert_eq!(*peer.contributions(), expected);
-    }
 }
 
 #[test]

@@ -75,8 +75,8 @@ pub(crate) enum Scenario {
     Subscription,
 }
 
-/// Ends the current step with a violation of `invariant`, unless it `holds`. The resulting state has
-/// no successors, so the checker's trace ends at the violating step.
+/// Ends the current step with a violation of `invariant`, unless it `holds`. The resulting state
+/// has no successors, so the checker's trace ends at the violating step.
 pub(crate) fn require(holds: bool, invariant: &'static str) {
     if !holds {
         resume_unwind(Box::new(invariant));

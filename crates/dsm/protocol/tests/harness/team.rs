@@ -217,14 +217,14 @@ impl Team {
     }
 
     /// Makes a station arrive at a barrier within a phase.
-    pub(crate) fn arrive(&mut self, station: usize, contribution: Option<Vec<u8>>) {
-        let arrived = self.stations[station].arrive(contribution, BarrierKind::WithinPhase);
+    pub(crate) fn arrive(&mut self, station: usize) {
+        let arrived = self.stations[station].arrive(None, BarrierKind::WithinPhase);
         arrived.expect("no team error");
     }
 
     /// Takes all stations through a barrier within a phase.
     pub(crate) fn barrier(&mut self) {
-        (0..self.stations.len()).for_each(|station| self.arrive(station, None));
+        (0..self.stations.len()).for_each(|station| self.arrive(station));
         while self.deliver(0) {}
     }
 

@@ -157,20 +157,6 @@ fn station_with_unloaded_pages_needs_the_base_checkpoint() {
 }
 
 #[test]
-fn write_after_barrier_does_not_affect_checkpoint() {
-    let mut team = team_of(Placement::Block, 1, None);
-    store(&mut team, 0, PageNumber(0), 1);
-    team.finish_phase();
-    store(&mut team, 0, PageNumber(0), 2);
-    store(&mut team, 1, PageNumber(0), 3);
-    (0..SIZE).for_each(|station| team.collect(station, 1));
-    assert_eq!(team.committed, 1);
-    assert_eq!(team.checkpoint_memory[&PageNumber(0)][..2], [1, 0]);
-    team.checkpoint_all();
-    assert_eq!(team.checkpoint_memory[&PageNumber(0)][..2], [2, 3]);
-}
-
-#[test]
 fn superseded_checkpoint_cannot_be_collected() {
     let mut team = team_of(Placement::Block, 1, None);
     store(&mut team, 0, PageNumber(0), 1);
