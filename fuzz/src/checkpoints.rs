@@ -11,7 +11,7 @@ use plurix_protocol::Time;
 use plurix_protocol::leader::{self, Leader};
 use plurix_server::{ServerError, recovery};
 use plurix_store::simulated::{Machine, SimulatedDisk};
-use plurix_store::{BootId, CheckpointError, CheckpointRequest, CollectedPage, Options, Store};
+use plurix_store::{BootId, CheckpointRequest, CollectedPage, Options, Store, StoreError};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{
     CheckpointStrategy, ClusterId, Compression, Durability, PAGE_BYTES, PageBytes, PageNumber,
@@ -23,7 +23,9 @@ use crate::wal::{Files, HEAP_BYTES, PAGES, commit, files, fix_header_checksum, j
 
 const HEADER_BYTES: usize = 4096;
 const FOOTER_BYTES: usize = 128;
-const ENTRY_BYTES: usize = 20;
+/// Where the footer has the offset, length and checksum of the index, and of the leader's state.
+const INDEX_SECTION: usize = 16;
+const STATE_SECTION: usize = 36;
 /// Maximum number of edits per input. More would only slow fuzzing down.
 const EDITS_MAX: usize = 32;
 /// A checkpoint that has not finished after this many polls is considered stuck.
@@ -163,7 +165,7 @@ fn checkpoint(
     strategy: CheckpointStrategy,
     pages: Vec<CollectedPage>,
     state: Vec<u8>,
-) -> Result<(), CheckpointError> {
+) -> Result<(), StoreError> {
     let stamp = store.last();
     store.begin_checkpoint(CheckpointRequest {
         stamp,
@@ -220,7 +222,7 @@ fn corrupt_bytes(input: &mut Input<'_>, name: &str, bytes: &mut [u8]) {
         0 => (0, 64),
         1 => (length.saturating_sub(FOOTER_BYTES), length),
         2 => {
-            let at = footer_field(bytes, 64).unwrap_or(0);
+            let at = footer_field(bytes, INDEX_SECTION).unwrap_or(0);
             (at, at.saturating_add(200))
         }
         _ => (0, length),
@@ -240,44 +242,44 @@ fn footer_field(file: &[u8], at: usize) -> Option<usize> {
 
 /// Recomputes all checksums, and updates the manifests' entries for the checkpoint files.
 fn fix_checksums(files: &mut Files) {
-    let mut footers = BTreeMap::new();
+    let mut replacements = Vec::new();
     for (name, bytes) in files.iter_mut() {
         if !name.starts_with("images/") || bytes.len() < HEADER_BYTES + FOOTER_BYTES {
             continue;
         }
         fix_header_checksum(bytes, HEADER_BYTES);
-        let index = checksum_of_array(bytes, 64, ENTRY_BYTES).unwrap_or(0);
-        let state = checksum_of_array(bytes, 80, 1).unwrap_or(0);
         let footer_at = bytes.len() - FOOTER_BYTES;
-        let footer = &mut bytes[footer_at..];
-        footer[96..100].copy_from_slice(&index.to_le_bytes());
-        footer[100..104].copy_from_slice(&state.to_le_bytes());
-        fix_header_checksum(footer, FOOTER_BYTES);
-        let crc: [u8; 4] = footer[12..16].try_into().expect("four bytes");
-        footers.insert(name.clone(), (crc, bytes.len() as u64));
-    }
-    for (name, bytes) in files {
-        if !name.starts_with("manifest.") || bytes.len() < 64 {
-            continue;
+        for section in [INDEX_SECTION, STATE_SECTION] {
+            let crc = section_checksum(bytes, section).unwrap_or(0);
+            bytes[footer_at + section + 16..][..4].copy_from_slice(&crc.to_le_bytes());
         }
-        for record in bytes[64..].chunks_exact_mut(32) {
-            let id = u32::from_le_bytes(*record.first_chunk().expect("32 bytes"));
-            let Some((crc, length)) = footers.get(&format!("images/{id:010}.image")) else {
-                break;
-            };
-            record[4..8].copy_from_slice(crc);
-            record[8..16].copy_from_slice(&length.to_le_bytes());
+        fix_header_checksum(&mut bytes[footer_at..], FOOTER_BYTES);
+        let intact = original().files.iter().find(|(other, _)| other == name);
+        replacements.extend(intact.map(|(_, old)| (manifest_entry(old), manifest_entry(bytes))));
+    }
+    for (_, bytes) in files.iter_mut().filter(|it| it.0.starts_with("manifest.")) {
+        for (old, new) in &replacements {
+            if let Some(at) = bytes.windows(old.len()).position(|it| it == old) {
+                bytes[at..][..new.len()].copy_from_slice(new);
+            }
         }
         fix_header_checksum(bytes, usize::MAX);
     }
 }
 
-/// Returns the checksum of an array in a checkpoint file, or `None` if the array is out of bounds.
-/// Its offset and its number of elements are at offset `field` of the footer.
-fn checksum_of_array(file: &[u8], field: usize, element_bytes: usize) -> Option<u32> {
-    let (at, count) = (footer_field(file, field)?, footer_field(file, field + 8)?);
-    let end = at.checked_add(count.checked_mul(element_bytes)?)?;
-    file.get(at..end).map(crc32fast::hash)
+/// Returns the footer checksum and the length of a checkpoint file, as a manifest encodes them.
+fn manifest_entry(file: &[u8]) -> Vec<u8> {
+    let checksum = &file[file.len() - FOOTER_BYTES..][12..16];
+    [checksum, &(file.len() as u64).to_le_bytes()].concat()
+}
+
+/// Returns the checksum of a section of a checkpoint file, or `None` if it is out of bounds.
+fn section_checksum(file: &[u8], section: usize) -> Option<u32> {
+    let (at, length) = (
+        footer_field(file, section)?,
+        footer_field(file, section + 8)?,
+    );
+    file.get(at..at.checked_add(length)?).map(crc32fast::hash)
 }
 
 fn apply(heap: &mut Heap, record: &Record) {

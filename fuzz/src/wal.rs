@@ -10,7 +10,7 @@ use std::time::Duration;
 use plurix_protocol::Time;
 use plurix_protocol::leader::{self, Leader};
 use plurix_store::simulated::{Machine, SimulatedDisk};
-use plurix_store::{AppendError, BootId, Options, ReplayError, Store};
+use plurix_store::{AppendError, BootId, Options, Store, StoreError};
 use plurix_wire::message::Member;
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
@@ -266,7 +266,7 @@ fn append(
     Ok(())
 }
 
-fn read(machine: &Machine, options: Options) -> Result<Vec<Record>, ReplayError> {
+fn read(machine: &Machine, options: Options) -> Result<Vec<Record>, StoreError> {
     let mut store = Store::create_or_open(machine.disk(), options).expect("it was opened before");
     let mut records = Vec::new();
     store.replay(|record| {

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::keys::{self, Keys, KeysError};
-use super::secret::{Secret, SecretError};
+use super::keys::{self, CredentialsError, Keys};
+use super::secret::Secret;
 
 /// The credentials that a cluster member presents to its peers and requires from them.
 #[derive(Debug, Clone, Default)]
@@ -18,18 +18,6 @@ pub struct Credentials {
     /// Allows unencrypted connections to other machines if there are no keys. An attacker on the
     /// network path can then read and modify all traffic.
     pub insecure_plain: bool,
-}
-
-/// An error while loading credentials from a key directory.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum CredentialsError {
-    /// The TLS keys are missing or invalid.
-    #[error(transparent)]
-    Keys(#[from] KeysError),
-    /// The shared secret is unreadable or invalid.
-    #[error(transparent)]
-    Secret(#[from] SecretError),
 }
 
 impl Credentials {

@@ -24,12 +24,12 @@ use std::time::Duration;
 
 pub use address::{Address, AddressError, host_id};
 pub use connection::{Connection, NetError, Traffic};
-pub use credentials::{Credentials, CredentialsError};
+pub use credentials::Credentials;
 pub use handshake::ConnectError;
-pub use keys::Keys;
+pub use keys::{CredentialsError, Keys};
 pub use leader_discovery::LeaderLocator;
 pub use listener::{ListenError, Listener};
-pub use secret::{Secret, SecretError};
+pub use secret::Secret;
 pub use spinner::{SHM_POLLS_PER_SOCKET_POLL, Spinner};
 pub use tls::TlsError;
 pub use unix::can_use_abstract_sockets;

@@ -14,46 +14,10 @@ use super::credentials::Credentials;
 use super::transport::Stream;
 use super::unix;
 
-/// An error while setting up a [`Listener`].
+/// An error while setting up a [`Listener`]. The message names the address and a remedy.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ListenError {
-    /// Another process is listening on the address.
-    #[error("{0} is in use by another process; choose another address or stop that process")]
-    InUse(Address),
-    /// The address is not assigned to this machine.
-    #[error(
-        "{0} is not an address of this machine; listen on one that 'ip address' shows, or on \
-         0.0.0.0 for all interfaces"
-    )]
-    NotLocal(Address),
-    /// The path exists and is not a socket. The file is left untouched.
-    #[error("{0} exists and is not a socket; choose another path, or move the file away")]
-    NotASocket(Address),
-    /// The socket path exceeds the kernel's length limit.
-    #[error("{0} is too long for a socket; choose a path of up to {SOCKET_PATH_MAX} bytes")]
-    PathTooLong(Address),
-    /// Binding failed for another reason.
-    #[error("cannot listen on {address}: {source}; choose an address that this user can bind")]
-    Io {
-        /// The address that could not be bound.
-        address: Address,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// The address is reachable from other machines, but no TLS keys are configured.
-    #[error(
-        "{0} is reachable from other machines; pass --keys (see plurix cluster keys issue), \
-         listen on 127.0.0.1 or a Unix socket, or allow unencrypted traffic with --insecure-plain"
-    )]
-    KeysNeeded(Address),
-    /// The address is reachable from other machines without TLS, but no shared secret is
-    /// configured.
-    #[error(
-        "{0} is reachable from other machines; without TLS it needs a shared secret (--secret-file)"
-    )]
-    SecretNeeded(Address),
-}
+#[error("{0}")]
+pub struct ListenError(String);
 
 #[derive(Debug)]
 enum Socket {
@@ -84,7 +48,7 @@ impl Listener {
             rustix::io::ioctl_fionbio(&listener, true)?;
             Ok(listener)
         });
-        listener.map_err(|source| ListenError::from_io(address.clone(), source))
+        listener.map_err(|source| ListenError::from_io(address, &source))
     }
 
     /// Binds the abstract Unix sockets that local stations use instead of this listener's TCP port,
@@ -114,15 +78,19 @@ impl Listener {
         address: &Address,
         credentials: &Credentials,
     ) -> Result<(), ListenError> {
-        if address.is_local() || credentials.keys.is_some() {
-            Ok(())
+        let remedy = if address.is_local() || credentials.keys.is_some() {
+            return Ok(());
         } else if !credentials.insecure_plain {
-            Err(ListenError::KeysNeeded(address.clone()))
+            "pass --keys (see plurix cluster keys issue), listen on 127.0.0.1 or a Unix socket, or \
+             allow unencrypted traffic with --insecure-plain"
         } else if credentials.secret.is_none() {
-            Err(ListenError::SecretNeeded(address.clone()))
+            "without TLS it needs a shared secret (--secret-file)"
         } else {
-            Ok(())
-        }
+            return Ok(());
+        };
+        Err(ListenError(format!(
+            "{address} is reachable from other machines; {remedy}"
+        )))
     }
 
     /// Returns the address that the listener is bound to.
@@ -148,18 +116,31 @@ impl Listener {
 }
 
 impl ListenError {
-    fn from_io(address: Address, source: io::Error) -> Self {
-        match (&address, source.kind()) {
+    fn from_io(address: &Address, error: &io::Error) -> Self {
+        Self(match (address, error.kind()) {
             (Address::Unix(path), io::ErrorKind::AddrInUse)
                 if unix::abstract_name(path).is_none() && !unix::is_socket_file(path) =>
             {
-                Self::NotASocket(address)
+                format!(
+                    "{address} exists and is not a socket; choose another path, or move the file \
+                     away"
+                )
             }
-            (Address::Unix(_), io::ErrorKind::InvalidInput) => Self::PathTooLong(address),
-            (_, io::ErrorKind::AddrInUse) => Self::InUse(address),
-            (_, io::ErrorKind::AddrNotAvailable) => Self::NotLocal(address),
-            _ => Self::Io { address, source },
-        }
+            (Address::Unix(_), io::ErrorKind::InvalidInput) => format!(
+                "{address} is too long for a socket; choose a path of up to {SOCKET_PATH_MAX} bytes"
+            ),
+            (_, io::ErrorKind::AddrInUse) => format!(
+                "{address} is in use by another process; choose another address or stop that \
+                 process"
+            ),
+            (_, io::ErrorKind::AddrNotAvailable) => format!(
+                "{address} is not an address of this machine; listen on one that 'ip address' \
+                 shows, or on 0.0.0.0 for all interfaces"
+            ),
+            _ => format!(
+                "cannot listen on {address}: {error}; choose an address that this user can bind"
+            ),
+        })
     }
 }
 

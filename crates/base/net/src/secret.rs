@@ -1,12 +1,14 @@
 //! The cluster's shared secret, and the HMAC proofs that authenticate peers with it.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use hmac::{Hmac, KeyInit, Mac};
 use plurix_wire::ClusterId;
 use plurix_wire::handshake::{Nonce, Proof, transcript};
 use sha2::Sha256;
+
+use crate::keys::CredentialsError;
 
 /// Minimum length of a secret. A shorter one could be brute-forced from a recorded handshake.
 const MIN_SECRET_BYTES: usize = 16;
@@ -14,29 +16,6 @@ const MIN_SECRET_BYTES: usize = 16;
 /// A cluster's shared secret. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Vec<u8>);
-
-/// An error while loading a [`Secret`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum SecretError {
-    /// The secret file cannot be read.
-    #[error("cannot read the secret file {path}: {source}")]
-    Unreadable {
-        /// The path of the secret file.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: std::io::Error,
-    },
-    /// The secret is too short.
-    #[error(
-        "the secret has {found} bytes, but at least {MIN_SECRET_BYTES} are required; \
-         generate one with: openssl rand -hex 32"
-    )]
-    TooShort {
-        /// The length of the secret in bytes.
-        found: usize,
-    },
-}
 
 /// The side of a connection that produces a proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,19 +39,23 @@ pub(crate) struct ProofContext {
 
 impl Secret {
     /// Creates a secret from `bytes`, which must be at least 16 bytes long.
-    pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, SecretError> {
+    pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, CredentialsError> {
         let bytes = bytes.into();
         if bytes.len() < MIN_SECRET_BYTES {
-            return Err(SecretError::TooShort { found: bytes.len() });
+            return Err(CredentialsError(format!(
+                "the secret has {} bytes, but at least {MIN_SECRET_BYTES} are required; generate \
+                 one with: openssl rand -hex 32",
+                bytes.len()
+            )));
         }
         Ok(Self(bytes))
     }
 
     /// Reads the secret from a file, ignoring leading and trailing whitespace.
-    pub fn from_file(path: &Path) -> Result<Self, SecretError> {
-        let bytes = std::fs::read(path).map_err(|source| SecretError::Unreadable {
-            path: path.to_owned(),
-            source,
+    pub fn from_file(path: &Path) -> Result<Self, CredentialsError> {
+        let bytes = std::fs::read(path).map_err(|error| {
+            let path = path.display();
+            CredentialsError(format!("cannot read the secret file {path}: {error}"))
         })?;
         Self::new(bytes.trim_ascii())
     }

@@ -51,7 +51,7 @@ macro_rules! choice {
 }
 
 /// The failures that an acknowledged commit survives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum Durability {
     /// Commits survive process crashes. A power failure may lose commits and starts a new
     /// generation.

@@ -11,6 +11,8 @@
 //! configuration. This is joint consensus (Ongaro, Ousterhout, "In Search of an Understandable
 //! Consensus Algorithm", USENIX ATC 2014, section 6).
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::{ServerId, Term};
 use crate::message::RaftRole;
 
@@ -73,7 +75,7 @@ impl Server {
 
 /// A replica's Raft hard state, which is stored independently of its log. It must be persisted
 /// before any message that depends on it is sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct HardState {
     /// This server's id.
     pub id: ServerId,

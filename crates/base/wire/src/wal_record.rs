@@ -23,6 +23,7 @@
 //!   below this commit loses data that was acknowledged as durable.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::encoding::{u32_at, u64_at};
@@ -47,7 +48,7 @@ const COMMIT_PREFIX: usize = 24;
 const TEAM_PREFIX: usize = 12;
 
 /// The generation, term and commit number at which a record was written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Stamp {
     /// The generation of the heap.
     pub generation: Generation,

@@ -146,17 +146,17 @@ fn certificate_path(path: &Path) -> PathBuf {
 }
 
 fn print_text(Output { path, certificate }: &Output<'_>) {
-    let hosts = match (certificate.hosts(), certificate.is_authority()) {
+    let hosts = match (&certificate.hosts[..], certificate.is_authority) {
         (_, true) => "none (certificate authority)".to_owned(),
         ([], false) => "none (client only)".to_owned(),
         (hosts, false) => hosts.join(", "),
     };
     let at = |seconds| format_date(Duration::from_secs(seconds));
-    let (from, to) = (at(certificate.not_before()), at(certificate.not_after()));
+    let (from, to) = (at(certificate.not_before), at(certificate.not_after));
     output::print_line(format_args!("file      {path}"));
-    output::print_line(format_args!("name      {}", certificate.name()));
-    output::print_line(format_args!("issuer    {}", certificate.issuer()));
-    output::print_line(format_args!("serial    {}", certificate.serial()));
+    output::print_line(format_args!("name      {}", certificate.name));
+    output::print_line(format_args!("issuer    {}", certificate.issuer));
+    output::print_line(format_args!("serial    {}", certificate.serial));
     output::print_line(format_args!("hosts     {hosts}"));
     output::print_line(format_args!("valid     {from} to {to}"));
 }

@@ -121,14 +121,14 @@ fn restore(
             backup.timeline().number
         ));
     }
-    let (dir, cluster) = (dir.display(), restored.cluster);
-    let status = restored.checkpoint.status();
+    let (dir, cluster) = (dir.display(), restored.cluster());
+    let status = restored.checkpoint(None)?.status();
     let (position, pages) = (format_position(&status), status.pages);
     let json = serde_json::json!({
         "dir": dir.to_string(),
         "cluster": cluster.to_string(),
-        "heap_bytes": restored.heap_bytes,
-        "source_id": restored.source_id.0,
+        "heap_bytes": restored.heap_bytes(),
+        "source_id": status.id,
         "checkpoint": CheckpointRow::new(status),
     });
     output::print_result(options.json, &json, |_| {

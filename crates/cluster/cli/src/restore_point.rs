@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use plurix::RestorePoint;
-use plurix::checkpoints::{InspectError, inspect};
+use plurix::checkpoints::{StoreError, inspect};
 
 use crate::UsageError;
 
@@ -37,7 +37,7 @@ impl RestoreArgs {
         };
         let found = inspect(dir).and_then(|found| found.checkpoint(id).map(drop));
         match found {
-            Err(error @ (InspectError::NoStore { .. } | InspectError::NotFound(_))) => {
+            Err(error @ StoreError::NotFound(_)) => {
                 Err(UsageError(format!("--restore: {error}")).into())
             }
             found => Ok(found?),

@@ -17,7 +17,7 @@ const CHANGES: u64 = 60;
 /// File layout constants; see `docs/file-format.md`.
 const BLOCK_BYTES: usize = 4096;
 const FOOTER_BYTES: usize = 128;
-const INDEX_OFFSET: usize = 64;
+const INDEX_OFFSET: usize = 16;
 const VERSION_OFFSET: usize = 8;
 const CHECKSUM_OFFSET: usize = 12;
 

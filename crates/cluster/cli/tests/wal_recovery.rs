@@ -219,7 +219,8 @@ fn corrupt_wal_is_reported_and_not_loaded() {
 pub(crate) fn simulate_reboot(heap: &Path) {
     let file = heap.join("cluster");
     let mut identity = fs::read(&file).unwrap();
-    identity[48] ^= 0xff;
+    // The boot ID precedes a one-byte generation and durability mode.
+    *identity.iter_mut().nth_back(2).unwrap() ^= 0xff;
     let covered = [&identity[..12], &identity[16..]].concat();
     identity[12..16].copy_from_slice(&crc32fast::hash(&covered).to_le_bytes());
     fs::write(file, identity).unwrap();

@@ -115,6 +115,6 @@ pub use zerocopy;
 pub mod net {
     pub use plurix_net::{
         Address, AddressError, ConnectError, Credentials, CredentialsError, Keys, ListenError,
-        MAX_TIMEOUT, NetError, Secret, SecretError, TlsError, keys,
+        MAX_TIMEOUT, NetError, Secret, TlsError, keys,
     };
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use plurix_store::{CheckpointDescriptor, CheckpointFileRef};
+use plurix_store::{CheckpointDescriptor, CheckpointFileInfo};
 use plurix_wire::message::shards::ShardRef;
 
 use crate::BackupError;
@@ -70,7 +70,7 @@ fn file_prefix(timeline: Timeline) -> String {
     format!("{FILES_FOLDER}/t{:016x}-", timeline.id)
 }
 
-pub(crate) fn file_object_name(timeline: Timeline, file: &CheckpointFileRef) -> String {
+pub(crate) fn file_object_name(timeline: Timeline, file: &CheckpointFileInfo) -> String {
     let prefix = file_prefix(timeline);
     format!("{prefix}{:010}-{:08x}", file.id.0, file.checksum)
 }

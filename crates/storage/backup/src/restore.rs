@@ -5,21 +5,17 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use plurix_store::{
-    CheckpointFileError, CheckpointFileRef, FileRange, Imported, Progress, RealDisk, import_files,
-};
+use plurix_store::{Inspector, Part, Progress, RealDisk, ShardFile, StoreError};
 use plurix_sys::private;
-use plurix_wire::message::shards::ShardRef;
 
 use crate::catalog::{self, file_object_name, find_shard};
 use crate::objects::Target;
 use crate::{Backup, BackupError, Location, Selection};
 
 /// Downloads an object to the given directory and checks it. The inner error is damage.
-type Verify<'a> = &'a dyn Fn(&Path) -> io::Result<Result<(), CheckpointFileError>>;
+type Verify<'a> = &'a dyn Fn(&Path) -> io::Result<Result<(), StoreError>>;
 
 /// Read access to the backups in one location.
-#[derive(Debug)]
 pub struct Backups(Target);
 
 impl Backups {
@@ -66,7 +62,7 @@ impl Backups {
             for file in description.files() {
                 let name = file_object_name(backup.name.timeline, &file);
                 backup.problems.extend(verify_once(&name, &|scratch| {
-                    description.verify_file(&file, scratch, &mut |_, to| self.get(&name, to))
+                    description.verify_file(&file, scratch, |to| self.get(&name, to))
                 })?);
             }
             for &shard in &description.shards {
@@ -74,7 +70,7 @@ impl Backups {
                     Ok(name) => verify_once(&name, &|scratch| {
                         let path = scratch.join("shard");
                         self.get(&name, &path)?;
-                        Ok(FileRange::open(&path).and_then(|file| file.verify_shard(shard)))
+                        Ok(ShardFile::open(&path).and_then(|file| file.verify_shard(shard)))
                     })?,
                     Err(problem) => Some(problem),
                 };
@@ -114,8 +110,8 @@ impl Backups {
         }
     }
 
-    /// Creates the data directory `dir` from `backup`, checking every checksum. `progress` counts
-    /// pages.
+    /// Creates the data directory `dir` from `backup`, checking every checksum, and opens it.
+    /// `progress` counts pages.
     ///
     /// # Errors
     /// If the backup is incomplete or corrupt, or `dir` is not empty. No heap is left in `dir`.
@@ -125,37 +121,30 @@ impl Backups {
         dir: &Path,
         segment_bytes: u64,
         progress: Progress<'_>,
-    ) -> Result<Imported, BackupError> {
+    ) -> Result<Inspector, BackupError> {
         let (Some(description), []) = (&backup.description, &backup.problems[..]) else {
-            return Err(BackupError::Unusable {
-                checkpoint: backup.checkpoint(),
-                timeline: backup.timeline().number,
-                problems: backup.problems.join("; "),
-            });
+            return Err(BackupError::Refused(format!(
+                "cannot restore checkpoint {} of timeline {}: {}; find a complete backup with \
+                 --list and choose it with --checkpoint-id",
+                backup.checkpoint(),
+                backup.timeline().number,
+                backup.problems.join("; ")
+            )));
         };
         let (timeline, files) = (backup.timeline(), catalog::list_files(&self.0)?);
-        let download = |name: &str, to: &Path| {
+        let download = |part, to: &Path| {
+            let name = match part {
+                Part::File(file) => file_object_name(timeline, &file),
+                Part::Shard(shard) => {
+                    find_shard(&files, timeline, shard).map_err(io::Error::other)?
+                }
+            };
             let location = &self.0.location;
-            self.get(name, to)
+            self.get(&name, to)
                 .map_err(|error| io::Error::new(error.kind(), format!("from {location}: {error}")))
         };
-        let fetch = &mut |file: &CheckpointFileRef, to: &Path| {
-            download(&file_object_name(timeline, file), to)
-        };
-        let fetch_shard = &mut |shard: ShardRef, to: &Path| {
-            let name = find_shard(&files, timeline, shard).map_err(io::Error::other)?;
-            download(&name, to)
-        };
-        let (disk, is_replica) = (&mut RealDisk::new(dir), false);
-        let imported = import_files(
-            description,
-            disk,
-            segment_bytes,
-            is_replica,
-            fetch,
-            fetch_shard,
-            progress,
-        );
-        Ok(imported?)
+        let is_replica = false;
+        description.import(dir, segment_bytes, is_replica, download, progress)?;
+        Ok(Inspector::open(&RealDisk::new(dir))?)
     }
 }

@@ -99,14 +99,19 @@ impl Selection {
         let mut conflicting = BTreeSet::from_iter(conflicting);
         if !conflicting.is_empty() {
             conflicting.insert(timeline);
-            let timelines = conflicting.into_iter().collect();
-            return Err(match self.checkpoint {
-                Some(checkpoint) => BackupError::AmbiguousCheckpoint {
-                    checkpoint,
-                    timelines,
-                },
-                None => BackupError::Diverged(timelines),
-            });
+            let timelines =
+                Vec::from_iter(conflicting.iter().map(Timeline::to_string)).join(" and ");
+            return Err(BackupError::Refused(match self.checkpoint {
+                Some(checkpoint) => format!(
+                    "checkpoint {checkpoint} differs between timelines {timelines}; choose one \
+                     with --timeline-id"
+                ),
+                None => format!(
+                    "the newest backup is ambiguous: timelines {timelines} have diverged and were \
+                     written concurrently; compare them with --list and choose one with \
+                     --timeline-id"
+                ),
+            }));
         }
         // Prefer an intact backup if this checkpoint was backed up several times, but never fall
         // back to an older checkpoint.
@@ -125,7 +130,9 @@ impl Selection {
             None => {}
         }
         let backups = backups.len();
-        BackupError::NoMatch { wanted, backups }
+        BackupError::Refused(format!(
+            "found no backup of {wanted} ({backups} backups in all; --list shows them)"
+        ))
     }
 }
 

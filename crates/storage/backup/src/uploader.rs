@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
 
-use plurix_store::{CheckpointDescriptor, InspectError, Inspector, RealDisk, ShardSource};
+use plurix_store::{CheckpointDescriptor, Inspector, RealDisk, ShardFile, ShardSource, StoreError};
 use plurix_wire::message::shards::ShardRef;
 
 use crate::catalog::{
@@ -52,11 +52,11 @@ impl Uploader {
             let description = backup.and_then(|backup| backup.description);
             let found = description.as_ref().map(CheckpointDescriptor::cluster);
             if let Some(found) = found.filter(|found| *found != newest.cluster()) {
-                return Err(BackupError::OtherCluster {
-                    location: options.location.clone(),
-                    found,
-                    expected: newest.cluster(),
-                });
+                let (location, expected) = (&options.location, newest.cluster());
+                return Err(BackupError::Refused(format!(
+                    "{location} holds backups of cluster {found}, not {expected}; choose another \
+                     location"
+                )));
             }
             if Some(name.timeline.id) == stored_id {
                 own.push((name, description));
@@ -239,7 +239,7 @@ impl Uploader {
                 continue;
             }
             if !available.contains(&checkpoint_file) {
-                return Err(InspectError::Removed { id }.into());
+                return Err(StoreError::Removed(id).into());
             }
             match File::open(local.file_path(checkpoint_file.id)) {
                 Ok(file) => opened.push((name, file, checkpoint_file.bytes)),
@@ -247,7 +247,7 @@ impl Uploader {
                     let now = Inspector::open(&RealDisk::new(&options.dir))?.describe(None)?;
                     let is_pruned = now.files().all(|needed| needed != checkpoint_file);
                     if is_pruned {
-                        return Err(InspectError::Removed { id }.into());
+                        return Err(StoreError::Removed(id).into());
                     }
                     return Err(local_error(options, error));
                 }
@@ -255,8 +255,9 @@ impl Uploader {
             }
         }
         for shard in missing_shards {
-            let mut file = shards.open(shard)?;
-            let bytes = file.remaining();
+            let ShardFile {
+                mut file, bytes, ..
+            } = shards.open(shard)?;
             let name = format!("{}{bytes}", shard_prefix(self.timeline, shard));
             self.target.put(&name, &mut file, bytes)?;
             listing.files.insert(name, bytes);

@@ -4,7 +4,7 @@
 //!
 //! ```no_run
 //! # use plurix_server as plurix;
-//! fn main() -> Result<(), plurix::checkpoints::InspectError> {
+//! fn main() -> Result<(), plurix::checkpoints::StoreError> {
 //!     let found = plurix::checkpoints::inspect("heap")?;
 //!     for checkpoint in found.checkpoints() {
 //!         println!("{} holds {} pages", checkpoint.id, checkpoint.pages);
@@ -17,9 +17,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use plurix_store::{
-    CheckpointFileError, CheckpointFileInfo, FileRange, FileState, FileVerification, Imported,
-    InspectError, Inspector, LEASE_PREFIX, LOCK_FILE, Progress, ShardSource, VERSION_FILE,
-    is_launcher_file,
+    CheckpointFileInfo, FileState, FileVerification, Inspector, LEASE_PREFIX, LOCK_FILE, Progress,
+    ShardFile, ShardSource, StoreError, VERSION_FILE, is_launcher_file,
 };
 use plurix_store::{Options, RealDisk, Store, boot_id};
 use plurix_wire::ClusterId;
@@ -27,7 +26,7 @@ use plurix_wire::ClusterId;
 pub use crate::shards::{RemoteShards, ShardReader};
 
 /// Opens the checkpoints in `dir` for inspection. A page server may be running there.
-pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, InspectError> {
+pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, StoreError> {
     Inspector::open(&RealDisk::new(dir))
 }
 

@@ -58,7 +58,7 @@ impl PageServer {
                     let server = self.run_final_backup(Some(connection))?;
                     return server.shut_down(connection);
                 }
-                LoopAction::Leave => return self.run_final_backup(None)?.leave(),
+                LoopAction::Leave => return self.run_final_backup(None)?.leave(None),
                 LoopAction::RollBack => self = self.roll_back()?,
                 LoopAction::Restart(snapshot_source) => self = self.restart(snapshot_source)?,
             }
@@ -165,7 +165,7 @@ impl PageServer {
             && self.core.leader().connection_of(tag.incarnation) == Some(connection)
             && self.core.leader().team_warning(tag.incarnation) != Some(warning)
         {
-            self.events.emit(ServerEvent::TeamWarning(warning.clone()));
+            self.events.emit(ServerEvent::Warning(warning.clone()));
         }
         match kind {
             PeerEventKind::Server(message) => {
@@ -214,7 +214,7 @@ impl PageServer {
             }
             self.peers.blocking(|| self.core.tick(now))?;
             while let Some(it) = (self.shards.take_warning()).or_else(|| self.core.take_warning()) {
-                self.events.emit(ServerEvent::ShardWarning(it));
+                self.events.emit(ServerEvent::Warning(it));
             }
             let mut next = LoopAction::Continue;
             for connection in self.peers.expire() {
@@ -312,7 +312,11 @@ impl PageServer {
                 Output::BecameLeader(term) => self.events.emit(ServerEvent::BecameLeader { term }),
                 Output::RollBack => return Ok(LoopAction::RollBack),
                 Output::CommitsDiscarded { first, .. } => {
-                    self.events.emit(ServerEvent::CommitsDiscarded { first })
+                    self.events.emit(ServerEvent::Notice(format!(
+                        "a station failed while it held the only copy of its commits from {} \
+                         onward; no other station had seen them, so no rollback is needed",
+                        first.0
+                    )));
                 }
                 Output::Restart => return Ok(LoopAction::Restart(None)),
                 Output::FetchSnapshot(from) => return Ok(LoopAction::Restart(Some(from))),
@@ -363,7 +367,7 @@ impl PageServer {
     /// requester.
     fn shut_down(mut self, connection: ConnectionId) -> Result<(), ServerError> {
         if self.replicated.is_some() {
-            return self.shut_down_cluster(connection);
+            return self.leave(Some(connection));
         }
         while self.core.poll_final_checkpoint(self.now()) {
             self.process_outputs(self.now())?;

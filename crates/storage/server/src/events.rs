@@ -1,39 +1,18 @@
 //! Events that a running page server reports to its operator.
 
 use std::fmt;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::Duration;
 
 use plurix_protocol::leader::Leader;
-use plurix_store::{Checkpoint, CheckpointError, DiskPressure, LogSpace};
-use plurix_wire::{CheckpointId, CommitNumber, Generation, Term};
+use plurix_store::{Checkpoint, DiskPressure, LogSpace, StoreError};
+use plurix_wire::{CheckpointId, CommitNumber, Term};
 use tracing::{info, warn};
 
 /// A non-fatal event that may be of interest to an operator.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum ServerEvent {
-    /// There is no disk space for the next WAL segment. Commits continue until the current segment
-    /// is full, and are rejected after that.
-    LogSpaceLow {
-        /// The WAL directory.
-        log: PathBuf,
-        /// The error from the file system.
-        error: Arc<io::Error>,
-    },
-    /// Disk space for the WAL is available again.
-    LogSpaceRestored {
-        /// The WAL directory.
-        log: PathBuf,
-    },
-    /// The disk is so full that checkpoints are taken early, and commits may have to wait for them.
-    /// Reported only once.
-    DiskNearlyFull {
-        /// The heap directory.
-        dir: PathBuf,
-    },
     /// This page server has been elected leader.
     BecameLeader {
         /// The term of its leadership.
@@ -42,18 +21,6 @@ pub enum ServerEvent {
     /// This page server reopens its store as a follower, because it lost leadership or its WAL
     /// diverged from the leader's.
     Restarting,
-    /// A station failed while it held the only copy of committed data, so the heap was rolled back
-    /// to the latest checkpoint.
-    RolledBack {
-        /// The last commit in that checkpoint.
-        commit: CommitNumber,
-    },
-    /// A station failed while it held the only copy of its latest commits. No other station had
-    /// seen them, so they were discarded without a rollback.
-    CommitsDiscarded {
-        /// The first discarded commit.
-        first: CommitNumber,
-    },
     /// A checkpoint has started.
     CheckpointStarted {
         /// Id of the checkpoint.
@@ -71,29 +38,17 @@ pub enum ServerEvent {
         /// Time since the server became ready.
         elapsed: Duration,
     },
-    /// A station has reconnected that had seen commits which a rollback discarded.
-    CommitsLost {
-        /// The generation that the rollback started.
-        generation: Generation,
-        /// The commit to which the heap was rolled back.
-        rollback_point: CommitNumber,
-        /// Number of later commits that the station had seen. This is a lower bound on the number
-        /// lost.
-        lost: u64,
-    },
     /// A checkpoint failed and will be retried.
     CheckpointFailed {
         /// The cause of the failure.
-        error: Arc<CheckpointError>,
+        error: StoreError,
         /// Whether the previous attempt also failed.
         repeated: bool,
     },
-    /// A checkpoint succeeded after one or more failures.
-    CheckpointsResumed,
-    /// A station reports that its team is waiting, or that a checkpoint of the team is overdue.
-    TeamWarning(String),
-    /// A shard of a team checkpoint could not be written, is corrupt, or has lost a copy.
-    ShardWarning(String),
+    /// A problem that an operator should act on, such as a full disk or a lost shard.
+    Warning(String),
+    /// Another notable event, such as a rollback or the end of a problem.
+    Notice(String),
 }
 
 impl ServerEvent {
@@ -113,52 +68,17 @@ impl ServerEvent {
     /// Returns whether the event reports a problem that an operator should act on.
     #[must_use]
     pub fn is_warning(&self) -> bool {
-        matches!(
-            self,
-            Self::LogSpaceLow { .. }
-                | Self::DiskNearlyFull { .. }
-                | Self::CommitsLost { .. }
-                | Self::CheckpointFailed { .. }
-                | Self::TeamWarning(_)
-                | Self::ShardWarning(_)
-        )
+        matches!(self, Self::Warning(_) | Self::CheckpointFailed { .. })
     }
 }
 
 impl fmt::Display for ServerEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LogSpaceLow { log, error } => write!(
-                f,
-                "warning: no space for the next WAL segment in {}: {error}; free some disk space, \
-                 or commits will stall when the current segment is full",
-                log.display()
-            ),
-            Self::LogSpaceRestored { log } => {
-                write!(f, "the WAL in {} has free space again", log.display())
-            }
-            Self::DiskNearlyFull { dir } => write!(
-                f,
-                "warning: the disk of {} is nearly full: checkpoints are taken early to keep the \
-                 WAL short, which may delay commits; free some disk space",
-                dir.display()
-            ),
             Self::BecameLeader { term } => {
                 write!(f, "this page server is the leader in term {}", term.0)
             }
             Self::Restarting => write!(f, "another page server leads; restarting as a follower"),
-            Self::RolledBack { commit } => write!(
-                f,
-                "rolled back to the latest checkpoint, at commit {}: a station failed while it \
-                 held the only copy of later commits",
-                commit.0
-            ),
-            Self::CommitsDiscarded { first } => write!(
-                f,
-                "a station failed while it held the only copy of its commits from {} onward; no \
-                 other station had seen them, so no rollback is needed",
-                first.0
-            ),
             Self::CheckpointStarted { id, commit } => {
                 write!(f, "checkpoint {} started at commit {}", id.0, commit.0)
             }
@@ -174,24 +94,12 @@ impl fmt::Display for ServerEvent {
                 let seconds = elapsed.as_secs_f64();
                 write!(f, "preloaded {pages} pages in {seconds:.1} s")
             }
-            Self::CommitsLost {
-                generation,
-                rollback_point,
-                lost,
-            } => write!(
-                f,
-                "warning: a station had seen {lost} commits that were lost in a rollback: \
-                 generation {} started at commit {}",
-                generation.0, rollback_point.0
-            ),
             Self::CheckpointFailed { error, .. } => write!(
                 f,
                 "warning: checkpoint failed: {error}; earlier checkpoints are unaffected"
             ),
-            Self::TeamWarning(warning) | Self::ShardWarning(warning) => {
-                write!(f, "warning: {warning}")
-            }
-            Self::CheckpointsResumed => write!(f, "checkpointing has resumed"),
+            Self::Warning(text) => write!(f, "warning: {text}"),
+            Self::Notice(text) => f.write_str(text),
         }
     }
 }
@@ -212,13 +120,14 @@ impl EventReporter {
     /// retries in between.
     pub(super) fn report_log_space(&mut self, space: &LogSpace, log: &Path) {
         let event = match space {
-            LogSpace::DiskFull(error) if !self.is_log_space_low => ServerEvent::LogSpaceLow {
-                log: log.to_owned(),
-                error: Arc::clone(error),
-            },
-            LogSpace::Available if self.is_log_space_low => ServerEvent::LogSpaceRestored {
-                log: log.to_owned(),
-            },
+            LogSpace::DiskFull(error) if !self.is_log_space_low => ServerEvent::Warning(format!(
+                "no space for the next WAL segment in {}: {error}; free some disk space, or \
+                 commits will stall when the current segment is full",
+                log.display()
+            )),
+            LogSpace::Available if self.is_log_space_low => {
+                ServerEvent::Notice(format!("the WAL in {} has free space again", log.display()))
+            }
             LogSpace::Available | LogSpace::Preparing | LogSpace::DiskFull(_) => return,
         };
         self.is_log_space_low = !self.is_log_space_low;
@@ -229,23 +138,26 @@ impl EventReporter {
     /// segment.
     pub(super) fn report_pressure(&mut self, pressure: DiskPressure, log: &Path) {
         if pressure != DiskPressure::Low && !std::mem::replace(&mut self.was_nearly_full, true) {
-            let dir = log.parent().unwrap_or(log).to_owned();
-            self.emit(ServerEvent::DiskNearlyFull { dir });
+            self.emit(ServerEvent::Warning(format!(
+                "the disk of {} is nearly full: checkpoints are taken early to keep the WAL short, \
+                 which may delay commits; free some disk space",
+                log.parent().unwrap_or(log).display()
+            )));
         }
     }
 
     /// Reports the outcome of a checkpoint.
-    pub(super) fn report_checkpoint(&mut self, outcome: Result<Checkpoint, CheckpointError>) {
+    pub(super) fn report_checkpoint(&mut self, outcome: Result<Checkpoint, StoreError>) {
         let had_failed = std::mem::replace(&mut self.has_failed, outcome.is_err());
         match outcome {
             Ok(checkpoint) => self.emit(ServerEvent::CheckpointCompleted(Box::new(checkpoint))),
             Err(error) => self.emit(ServerEvent::CheckpointFailed {
-                error: Arc::new(error),
+                error,
                 repeated: had_failed,
             }),
         }
         if had_failed && !self.has_failed {
-            self.emit(ServerEvent::CheckpointsResumed);
+            self.emit(ServerEvent::Notice("checkpointing has resumed".into()));
         }
     }
 
@@ -254,11 +166,11 @@ impl EventReporter {
         let lost = leader.lost_commits();
         if lost > self.reported_lost {
             self.reported_lost = lost;
-            self.emit(ServerEvent::CommitsLost {
-                generation: leader.generation(),
-                rollback_point: leader.rollback_point(),
-                lost,
-            });
+            let (generation, commit) = (leader.generation().0, leader.rollback_point().0);
+            self.emit(ServerEvent::Warning(format!(
+                "a station had seen {lost} commits that were lost in a rollback: generation \
+                 {generation} started at commit {commit}"
+            )));
         }
     }
 

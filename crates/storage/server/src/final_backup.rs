@@ -9,7 +9,6 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use plurix_net::Address;
 use plurix_protocol::ConnectionId;
 use plurix_wire::CommitNumber;
 use plurix_wire::message::replication::ToServer;
@@ -53,9 +52,7 @@ impl PageServer {
     }
 
     fn remote_shards(&self) -> RemoteShards {
-        let local = self.peers.addresses().into_iter().take(1);
-        let servers = Address::Any(local.chain(self.options.servers.iter().cloned()).collect());
-        RemoteShards::for_server(&self.options, self.startup_info.cluster, &servers)
+        RemoteShards::for_peers(&self.options, self.startup_info.cluster, &self.peers)
     }
 
     /// Runs the event loop until the final backups are complete. `requester` is the connection that

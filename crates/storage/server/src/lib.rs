@@ -43,17 +43,16 @@ mod store_only;
 mod temp_dir;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use plurix_memory::HeapMemory;
-use plurix_protocol::leader::{CheckpointSettings, ReplayError as HistoryError, Settings};
+use plurix_protocol::leader::{self, CheckpointSettings, Settings};
 use plurix_protocol::{Span, Time};
 use plurix_store::{
-    AppendError, OpenError, RealDisk, Recovered, RecoveryBase, ReplayError, RestoreError, Store,
-    UnreadablePage, boot_id,
+    AppendError, RealDisk, Recovered, RecoveryBase, Store, StoreError, UnreadablePage, boot_id,
 };
 pub use plurix_store::{Checkpoint, Skipped};
 pub use plurix_wire::CheckpointId;
@@ -69,7 +68,7 @@ pub use options::{CheckpointOptions, RestorePoint, ServerOptions};
 use peers::Peers;
 use plurix_net::{Address, ConnectError, ListenError, Listener, Spinner};
 use replica::Replicated;
-use shards::ShardService;
+use shards::{RemoteShards, ShardService};
 pub use store_only::StoreServer;
 pub use temp_dir::TemporaryDir;
 
@@ -81,20 +80,16 @@ const ADDRESS_SPACE_FACTOR: u64 = 4;
 /// Maximum number of pages collected for a checkpoint, or preloaded, in one loop iteration. This is
 /// about 20 µs of work, which does not noticeably delay requests.
 const PAGES_PER_ITERATION: usize = 128;
+/// Maximum number of concurrent stations.
+const STATIONS_MAX: u32 = 1024;
 
 /// An error that prevents a page server from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerError {
-    /// The heap directory could not be opened.
+    /// The heap could not be opened, rolled back or recovered.
     #[error(transparent)]
-    Open(#[from] OpenError),
-    /// The heap could not be rolled back to a checkpoint, and is unchanged.
-    #[error(transparent)]
-    Restore(#[from] RestoreError),
-    /// The WAL could not be replayed.
-    #[error(transparent)]
-    Replay(#[from] ReplayError),
+    Store(#[from] StoreError),
     /// The WAL could not be written.
     #[error(transparent)]
     Append(#[from] AppendError),
@@ -103,7 +98,7 @@ pub enum ServerError {
     Unreadable(#[from] UnreadablePage),
     /// The leader state in the checkpoint to recover from is invalid.
     #[error(transparent)]
-    Base(#[from] HistoryError),
+    Base(#[from] leader::ReplayError),
     /// The checkpoint for the final backup could not be written.
     #[error(
         "the final checkpoint could not be written, so the backup lacks the latest commits; check \
@@ -119,20 +114,9 @@ pub enum ServerError {
     /// A listen address could not be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The heap size is not a multiple of the page size, or is out of range.
-    #[error("invalid heap size of {0} bytes: expected a multiple of 4096 from 1 MiB to 16 TiB")]
-    InvalidHeapSize(u64),
-    /// Two options cannot be combined. The message names them by their command-line spelling.
+    /// The options are invalid, or do not match the directory or the other page servers.
     #[error("{0}")]
-    IncompatibleOptions(&'static str),
-    /// Snooping on the traffic between stations could not be started.
-    #[error("{context}: {source}")]
-    Snooping {
-        /// The operation that failed.
-        context: String,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    Refused(String),
     /// This server could not be identified in the list of page server addresses.
     #[error(
         "cannot identify this server in the list of page servers; make it listen on the address \
@@ -148,32 +132,6 @@ pub enum ServerError {
          list all of them, or run standalone if they are permanently gone"
     )]
     ReplicatedHeap,
-    /// The local heap was never replicated, and another page server already has a heap.
-    #[error(
-        "the page server at {0} already has a heap, and the local heap is not a replica of it; \
-         start with an empty directory to receive a snapshot"
-    )]
-    ConflictingHeap(String),
-    /// The directory holds the identity of the page server at another address.
-    #[error(
-        "{0} is the directory of the page server at {1}, or a copy of it; start this server with \
-         its own directory, or with an empty one to receive a snapshot"
-    )]
-    OtherMember(PathBuf, String),
-    /// The directory belongs to another cluster than the other page servers.
-    #[error(
-        "{} holds data of cluster {stored}, but the other page servers belong to cluster \
-         {joined}; join the right cluster, or choose an empty directory",
-        dir.display()
-    )]
-    WrongCluster {
-        /// The data directory.
-        dir: PathBuf,
-        /// The cluster that the directory belongs to.
-        stored: ClusterId,
-        /// The cluster of the other page servers.
-        joined: ClusterId,
-    },
     /// This leader's disk is full, and a quorum of up-to-date followers can take over.
     #[error(
         "no disk space left for the WAL, so another page server takes over; free some disk space"
@@ -186,14 +144,36 @@ pub enum ServerError {
     #[error("{context}: {source}")]
     System {
         /// The operation that failed.
-        context: &'static str,
+        context: String,
         /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-fn system_error(context: &'static str) -> impl FnOnce(io::Error) -> ServerError {
-    move |source| ServerError::System { context, source }
+impl ServerError {
+    /// Reports that `dir` holds the identity of the page server at another address.
+    fn other_member(dir: &Path, address: &str) -> Self {
+        Self::Refused(format!(
+            "{} is the directory of the page server at {address}, or a copy of it; start this \
+             server with its own directory, or with an empty one to receive a snapshot",
+            dir.display()
+        ))
+    }
+
+    fn wrong_cluster(dir: &Path, stored: ClusterId, joined: ClusterId) -> Self {
+        Self::Refused(format!(
+            "{} holds data of cluster {stored}, but the other page servers belong to cluster \
+             {joined}; join the right cluster, or choose an empty directory",
+            dir.display()
+        ))
+    }
+}
+
+fn system_error(context: &str) -> impl Fn(io::Error) -> ServerError {
+    move |source| ServerError::System {
+        context: context.to_owned(),
+        source,
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -362,12 +342,9 @@ impl PageServer {
         wakers: Wakers,
         origin: Instant,
     ) -> Result<Self, ServerError> {
-        // Try a local socket first, because this server may not reach its own public address.
-        let local = peers.addresses().into_iter().take(1);
-        let servers = Address::Any(local.chain(options.servers.iter().cloned()).collect());
-        let (cluster, snooped) = (startup_info.cluster, peers.snoop_cache());
+        let remote = RemoteShards::for_peers(&options, startup_info.cluster, &peers);
         Ok(Self {
-            shards: ShardService::start(&options, cluster, (address, &servers), snooped)?,
+            shards: ShardService::start(&options, &remote, address, peers.snoop_cache())?,
             core,
             peers,
             startup_info,
@@ -430,15 +407,6 @@ impl PageServer {
     }
 }
 
-impl std::fmt::Debug for PageServer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PageServer")
-            .field("startup_info", &self.startup_info)
-            .field("addresses", &self.addresses())
-            .finish_non_exhaustive()
-    }
-}
-
 fn leader_settings(options: &ServerOptions, heap_bytes: u64) -> Settings {
     let mut settings = Settings::new(heap_bytes, options.durability);
     settings.version_store_bytes_max = options.version_store_bytes;
@@ -448,13 +416,12 @@ fn leader_settings(options: &ServerOptions, heap_bytes: u64) -> Settings {
     settings.replicas = options.replicas.max(1);
     settings.token_lease_max = span(options.token_lease_max);
     settings.backlog_bytes_max = options.backlog_bytes;
-    settings.stations_max = options.stations_max;
+    settings.stations_max = STATIONS_MAX;
     settings.failure_timeout = span(options.failure_timeout);
     if !options.servers.is_empty() {
         settings.election_timeout = span(options.election_timeout);
     }
     settings.resume_timeout = span(options.failure_timeout);
-    settings.stream_delay = span(options.stream_delay);
     settings.checkpoint = options.checkpoint.map(|checkpoint| CheckpointSettings {
         strategy: checkpoint.strategy,
         interval: span(checkpoint.interval),
@@ -514,12 +481,6 @@ fn open_store(
     synced: &Arc<OwnedFd>,
     cluster: Option<ClusterId>,
 ) -> Result<(Store<RealDisk>, u64, bool), ServerError> {
-    if let Some(bytes) = options.heap_bytes
-        && (!bytes.is_multiple_of(plurix_wire::PAGE_BYTES as u64)
-            || !ServerOptions::heap_bytes_range().contains(&bytes))
-    {
-        return Err(ServerError::InvalidHeapSize(bytes));
-    }
     let cluster = cluster.map_or_else(checkpoints::random_cluster_id, Ok);
     let cluster = cluster.map_err(system_error("cannot generate a cluster id"))?;
     let boot = boot_id().map_err(system_error("cannot read the boot id"))?;
@@ -542,7 +503,9 @@ fn open_store(
     let bytes = addresses.map_or(DEFAULT_HEAP_BYTES, |it| it.len() / ADDRESS_SPACE_FACTOR);
     let bytes = bytes.next_multiple_of(plurix_wire::PAGE_BYTES as u64);
     match open(bytes) {
-        Err(OpenError::HeapSizeMismatch { existing, .. }) => Ok((open(existing)?, existing, false)),
+        Err(StoreError::HeapSizeMismatch { existing, .. }) => {
+            Ok((open(existing)?, existing, false))
+        }
         opened => Ok((opened?, bytes, bytes < DEFAULT_HEAP_BYTES)),
     }
 }

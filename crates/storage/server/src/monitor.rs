@@ -2,7 +2,8 @@
 //!
 //! The event loop replies between two iterations. The status is only computed on request.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use plurix_wire::message::Status;
@@ -12,30 +13,17 @@ use super::{lock, wake};
 
 /// A handle for querying the status of a [`PageServer`](crate::PageServer) in this process.
 #[derive(Debug, Clone)]
-pub struct Monitor(Arc<Shared>);
-
-#[derive(Debug)]
-struct Shared {
+pub struct Monitor {
     wake: Arc<OwnedFd>,
-    replies: Mutex<Replies>,
-    replied: Condvar,
-}
-
-/// The latest status, and the number of replies so far.
-#[derive(Debug, Default)]
-struct Replies {
-    count: u64,
-    latest: Option<Arc<Status>>,
+    /// The reply channel of each unanswered query.
+    waiting: Arc<Mutex<Vec<Sender<Arc<Status>>>>>,
 }
 
 impl Monitor {
     /// Creates a monitor that wakes the event loop through `wake`.
     pub(super) fn new(wake: Arc<OwnedFd>) -> Self {
-        Self(Arc::new(Shared {
-            wake,
-            replies: Mutex::default(),
-            replied: Condvar::new(),
-        }))
+        let waiting = Arc::default();
+        Self { wake, waiting }
     }
 
     /// Returns the current status of the page server.
@@ -44,22 +32,18 @@ impl Monitor {
     /// is blocked on its disk.
     #[must_use]
     pub fn status(&self, timeout: Duration) -> Option<Arc<Status>> {
-        let shared = &self.0;
-        let replies = lock(&shared.replies);
-        let before = replies.count;
-        wake(&shared.wake);
-        let is_stale = |replies: &mut Replies| replies.count == before;
-        let replied = &shared.replied;
-        let waited = replied.wait_timeout_while(replies, timeout, is_stale);
-        let (replies, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        (replies.count > before).then(|| replies.latest.clone())?
+        let (sender, reply) = channel();
+        lock(&self.waiting).push(sender);
+        wake(&self.wake);
+        reply.recv_timeout(timeout).ok()
     }
 
     /// Delivers `status` to all waiting threads.
     pub(super) fn publish(&self, status: Status) {
-        let mut replies = lock(&self.0.replies);
-        replies.count += 1;
-        replies.latest = Some(Arc::new(status));
-        self.0.replied.notify_all();
+        let status = Arc::new(status);
+        for sender in lock(&self.waiting).drain(..) {
+            // The receiver is disconnected if its query has timed out.
+            let _ = sender.send(Arc::clone(&status));
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use plurix_net::{Address, Credentials};
 use plurix_wire::{
-    CheckpointId, CheckpointStrategy, Coherence, Compression, Durability, Snooping,
+    CheckpointId, CheckpointStrategy, Coherence, Compression, Durability, PAGE_BYTES, Snooping,
     StationCheckpoints,
 };
 
@@ -85,16 +85,11 @@ pub struct ServerOptions {
     /// Maximum size of the updates queued for a slow station before they are coalesced, in bytes.
     /// Default: 4 MiB.
     pub backlog_bytes: usize,
-    /// Maximum number of concurrent stations. Default: 1024.
-    pub stations_max: u32,
     /// A station that sends nothing for this long is declared failed. Default: 2 s.
     pub failure_timeout: Duration,
     /// Followers elect a new leader after the leader has sent nothing for this long. A follower
     /// uses the leader's value if that is longer. Default: 600 ms.
     pub election_timeout: Duration,
-    /// How long non-urgent updates are delayed so that they can be sent in one batch. Default: 300
-    /// µs.
-    pub stream_delay: Duration,
     /// How long the event loop busy-polls its connections before it sleeps. Default: 50 µs.
     pub spin: Duration,
     /// Size of a WAL segment, in bytes. Default: 64 MiB.
@@ -142,10 +137,8 @@ impl ServerOptions {
             version_store_bytes: 64 << 20,
             token_lease_max: Duration::from_secs(1),
             backlog_bytes: 4 << 20,
-            stations_max: 1024,
             failure_timeout: Duration::from_secs(2),
             election_timeout: Duration::from_millis(600),
-            stream_delay: Duration::from_micros(300),
             spin: Duration::from_micros(50),
             segment_bytes: 64 << 20,
             is_temporary: false,
@@ -171,11 +164,19 @@ impl ServerOptions {
         plurix_store::Options::segment_bytes_range()
     }
 
-    /// Rejects unsupported combinations of options. Opening a page server does this too.
+    /// Rejects invalid options and unsupported combinations. Opening a page server does this too.
     ///
     /// # Errors
-    /// [`ServerError::IncompatibleOptions`].
+    /// [`ServerError::Refused`], with the command-line spelling of the options.
     pub fn validate(&self) -> Result<(), ServerError> {
+        if let Some(bytes) = self.heap_bytes
+            && (!bytes.is_multiple_of(PAGE_BYTES as u64)
+                || !Self::heap_bytes_range().contains(&bytes))
+        {
+            return Err(ServerError::Refused(format!(
+                "invalid heap size of {bytes} bytes: expected a multiple of 4096 from 1 MiB to 16 TiB"
+            )));
+        }
         let is_authenticated = self.credentials.keys.is_some() || self.credentials.secret.is_some();
         let is_protected = is_authenticated && !self.credentials.insecure_plain;
         let invalidates = self.coherence == Coherence::Invalidate;
@@ -207,7 +208,7 @@ impl ServerOptions {
         } else {
             return Ok(());
         };
-        Err(ServerError::IncompatibleOptions(message))
+        Err(ServerError::Refused(message.into()))
     }
 }
 

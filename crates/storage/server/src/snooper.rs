@@ -9,10 +9,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use plurix_net::datagrams::{PacketCapture, PageDatagram, PageReceiver, digest};
-use plurix_wire::{ClusterId, PAGE_BYTES, Snooping, UdpAddress};
+use plurix_wire::{ClusterId, PAGE_BYTES, Snooping};
 
 use super::shards::{SnoopCache, SnoopedPage};
-use super::{ServerError, ServerOptions, lock, spawn};
+use super::{ServerError, ServerOptions, lock, spawn, system_error};
 
 /// How often the thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,32 +32,31 @@ struct Shared {
     is_stopped: bool,
 }
 
-/// The socket from which page datagrams are received.
-enum Source {
-    Multicast(PageReceiver),
-    Capture(PacketCapture),
-}
+/// Receives one packet, and returns the page datagram that it completes, if any.
+type Source = Box<dyn FnMut() -> io::Result<Option<PageDatagram>> + Send>;
 
 impl Snooper {
     /// Starts the snooping thread, or returns `None` if `options` disables snooping.
-    ///
-    /// # Errors
-    /// Returns [`ServerError::Snooping`] if the socket or the thread cannot be created.
     pub(super) fn start(
         options: &ServerOptions,
         cluster: ClusterId,
     ) -> Result<Option<Self>, ServerError> {
-        let failed = |context: String| move |source| ServerError::Snooping { context, source };
-        let source = match options.snooping {
+        let source: Source = match options.snooping {
             Snooping::Off => return Ok(None),
-            Snooping::Multicast(group) => Source::group(group)
-                .map_err(failed(format!("cannot join multicast group {group}")))?,
+            Snooping::Multicast(group) => {
+                let context = format!("cannot join multicast group {group}");
+                let failed = system_error(&context);
+                let mut receiver = PageReceiver::join_group(group).map_err(&failed)?;
+                (receiver.set_read_timeout(Some(POLL_INTERVAL))).map_err(failed)?;
+                Box::new(move || receiver.receive())
+            }
             Snooping::Capture => {
                 let interface = options.snooped_interface.as_deref();
-                let interface_name = interface.unwrap_or("all interfaces");
-                let context =
-                    format!("cannot capture on {interface_name} (needs root or CAP_NET_RAW)");
-                Source::capture(interface).map_err(failed(context))?
+                let name = interface.unwrap_or("all interfaces");
+                let context = format!("cannot capture on {name} (needs root or CAP_NET_RAW)");
+                let opened = PacketCapture::open(interface, POLL_INTERVAL);
+                let mut capture = opened.map_err(system_error(&context))?;
+                Box::new(move || capture.receive())
             }
         };
         let shared = Arc::new(Mutex::new(Shared {
@@ -68,8 +67,7 @@ impl Snooper {
         let for_thread = (Arc::clone(&shared), Arc::clone(&cache));
         let capacity = options.snooped_bytes / PAGE_BYTES;
         let run = move || listen(source, &for_thread.0, &for_thread.1, capacity);
-        let thread = spawn("plurix-snoop", run)
-            .map_err(failed("cannot start the snooping thread".to_owned()))?;
+        let thread = spawn("plurix-snoop", run).map_err(system_error("cannot start a thread"))?;
         Ok(Some(Self {
             shared,
             cache,
@@ -93,31 +91,10 @@ impl Drop for Snooper {
     }
 }
 
-impl Source {
-    fn group(group: UdpAddress) -> io::Result<Self> {
-        let receiver = PageReceiver::join_group(group)?;
-        receiver.set_read_timeout(Some(POLL_INTERVAL))?;
-        Ok(Self::Multicast(receiver))
-    }
-
-    fn capture(interface: Option<&str>) -> io::Result<Self> {
-        let capture = PacketCapture::open(interface)?;
-        capture.set_read_timeout(POLL_INTERVAL)?;
-        Ok(Self::Capture(capture))
-    }
-
-    fn receive(&mut self) -> io::Result<Option<PageDatagram>> {
-        match self {
-            Self::Multicast(receiver) => receiver.receive(),
-            Self::Capture(capture) => capture.receive(),
-        }
-    }
-}
-
 /// The main loop of the snooping thread. `cache` holds at most `capacity` pages.
 fn listen(mut source: Source, shared: &Mutex<Shared>, cache: &Mutex<SnoopCache>, capacity: usize) {
     loop {
-        let datagram = match source.receive() {
+        let datagram = match source() {
             Ok(datagram) => datagram,
             Err(error) if error.kind() == ErrorKind::WouldBlock => None,
             // Retry, because the interface may be down only temporarily.

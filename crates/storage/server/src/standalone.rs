@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use plurix_store::{AppendError, ReplayError};
+use plurix_store::{AppendError, StoreError};
 use rustix::fd::OwnedFd;
 
 use super::core::Core;
@@ -45,7 +45,7 @@ pub(super) fn recover(
         Ok((core, info))
     };
     match open(false) {
-        Err(ServerError::Replay(ReplayError::RetainedCommit { .. })) => open(true),
+        Err(ServerError::Store(StoreError::RetainedCommit(_))) => open(true),
         opened => opened,
     }
 }
@@ -60,8 +60,11 @@ impl PageServer {
         drop(self.core);
         let (mut core, _) = recover(&self.options, &self.synced)?;
         core.start_term(now)?;
-        let commit = core.leader().last_commit();
-        self.events.emit(ServerEvent::RolledBack { commit });
+        let commit = core.leader().last_commit().0;
+        self.events.emit(ServerEvent::Notice(format!(
+            "rolled back to the latest checkpoint, at commit {commit}: a station failed while it \
+             held the only copy of later commits"
+        )));
         let mut server = Self { core, ..self };
         server.process_outputs(now)?;
         Ok(server)

@@ -52,9 +52,10 @@ impl StoreServer {
         let socket = address.and_then(|it| it.to_string().parse::<SocketAddr>().ok());
         let is_wildcard = socket.is_some_and(|it| it.ip().is_unspecified());
         let Some(address) = address.filter(|_| !is_wildcard) else {
-            return Err(ServerError::IncompatibleOptions(
+            return Err(ServerError::Refused(
                 "stations cannot connect to a wildcard address; --listen on one address of this \
-                 machine, or advertise one with --address",
+                 machine, or advertise one with --address"
+                    .into(),
             ));
         };
         for address in &options.listen {
@@ -66,14 +67,7 @@ impl StoreServer {
             None => directory.set_cluster(cluster)?,
             Some(stored) if stored == cluster => {}
             // The leader of another cluster would order the deletion of all shards.
-            Some(stored) => {
-                let (dir, joined) = (options.dir.clone(), cluster);
-                return Err(ServerError::WrongCluster {
-                    dir,
-                    stored,
-                    joined,
-                });
-            }
+            Some(stored) => return Err(ServerError::wrong_cluster(&options.dir, stored, cluster)),
         }
         let wakers = Wakers::new()?;
         let mut peers = Peers::listen(options, cluster, &wakers)?;
@@ -86,14 +80,19 @@ impl StoreServer {
         let assigned = peers.addresses().pop();
         let assigned = assigned.filter(|_| address.to_string().ends_with(":0"));
         let address = assigned.unwrap_or_else(|| address.clone());
-        let addresses = (address.to_string(), join);
+        let remote = RemoteShards::for_server(options, cluster, join);
         Ok(Self {
-            shards: ShardService::start(options, cluster, addresses, peers.snoop_cache())?,
+            shards: ShardService::start(
+                options,
+                &remote,
+                address.to_string(),
+                peers.snoop_cache(),
+            )?,
             directory,
             peers,
             cluster,
             address,
-            remote: RemoteShards::for_server(options, cluster, join),
+            remote,
             events: EventReporter::default(),
             stop: Arc::new(StopHandle { wake: wakers.stop }),
         })
@@ -151,20 +150,12 @@ impl StoreServer {
             }
             self.peers.expire();
             while let Some(warning) = self.shards.take_warning() {
-                self.events.emit(ServerEvent::ShardWarning(warning));
+                self.events.emit(ServerEvent::Warning(warning));
             }
         }
         drop((self.shards, self.directory));
         self.peers.shut_down();
         Ok(())
-    }
-}
-
-impl std::fmt::Debug for StoreServer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StoreServer")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
     }
 }
 

@@ -6,11 +6,12 @@ use std::io;
 use plurix_wire::{Generation, Term};
 
 use crate::checkpoint_file::format as file_format;
-use crate::disk::{Directory, Disk, LockError, NewSegment};
-use crate::error::{FileError, InspectError, OpenError};
-use crate::identity::{self, Identity};
+use crate::disk::{Directory, Disk, NewSegment};
+use crate::error::{FileError, StoreError};
+use crate::identity::{self, HARD_STATE_FILE, Identity};
 use crate::options::Options;
-use crate::{hard_state, segment};
+use crate::preamble::Metadata as _;
+use crate::segment;
 
 /// Suffix of a file that is still being written. The file is renamed after it has been synced.
 pub(crate) const TEMP_SUFFIX: &str = ".new";
@@ -33,9 +34,6 @@ pub fn is_launcher_file(entry: &str) -> bool {
     prefixes.iter().any(|it| entry.starts_with(it))
 }
 
-/// Upper bound on the size of an identity file in any format version.
-const IDENTITY_BYTES_MAX: u64 = 4096;
-
 /// Returns whether the data directory has an entry called `name`.
 pub(crate) fn contains(directory: &dyn Directory, name: &str) -> Result<bool, FileError> {
     Ok(directory.list("")?.iter().any(|entry| entry == name))
@@ -47,29 +45,15 @@ pub(crate) fn paths_in(directory: &dyn Directory, parent: &str) -> Result<Vec<St
     Ok(entries.map(|entry| format!("{parent}/{entry}")).collect())
 }
 
-/// Reads a whole file. Returns `None` if it is longer than `bytes_max`.
-pub(crate) fn read_file(
-    directory: &dyn Directory,
-    name: &str,
-    bytes_max: u64,
-) -> Result<Option<Vec<u8>>, FileError> {
-    let length = directory.length(name)?;
-    if length > bytes_max {
-        return Ok(None);
-    }
-    let mut bytes = Vec::new();
-    directory.read(name, 0..0, &mut bytes)?;
-    bytes.resize(length as usize, 0);
-    Ok(Some(bytes))
-}
-
 /// Lists the data directory, or returns an empty list if it does not exist. Rejects a directory
 /// that contains unrelated files, before anything is written to it.
-pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, OpenError> {
-    let path = directory.path("");
+pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, StoreError> {
+    let path = directory.path("").display().to_string();
     let entries = directory.list("");
     let entries = entries.map_err(|error| match error.source.kind() {
-        io::ErrorKind::NotADirectory => OpenError::NotADirectory { path: path.clone() },
+        io::ErrorKind::NotADirectory => StoreError::Refused(format!(
+            "{path} is not a directory; specify a directory, or a path where one can be created"
+        )),
         _ => error.into(),
     })?;
     if is_store(&entries) {
@@ -83,7 +67,7 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
         INCOMING_DIR,
         TIMELINE_FILE,
         // A replicated page server keeps its hard state when its heap is removed.
-        hard_state::NAME,
+        HARD_STATE_FILE,
         // A replicated page server listens on this socket before it has a heap.
         "socket",
         "lost+found",
@@ -94,10 +78,9 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
             && entry.strip_suffix(TEMP_SUFFIX) != Some(identity::NAME)
     });
     match foreign {
-        Some(entry) => Err(OpenError::Foreign {
-            directory: path,
-            entry: entry.clone(),
-        }),
+        Some(entry) => Err(StoreError::Refused(format!(
+            "{path} contains {entry:?}, which Plurix has not written; choose an empty directory"
+        ))),
         None => Ok(entries),
     }
 }
@@ -108,33 +91,34 @@ pub(crate) fn is_store(entries: &[String]) -> bool {
 }
 
 /// Returns an error unless `directory` contains an initialized store.
-pub(crate) fn check_existing(directory: &dyn Directory) -> Result<(), InspectError> {
+pub(crate) fn check_existing(directory: &dyn Directory) -> Result<(), StoreError> {
     if is_store(&checked_entries(directory)?) {
         return Ok(());
     }
-    let directory = directory.path("");
-    Err(InspectError::NoStore { directory })
+    let path = directory.path("").display().to_string();
+    let message = format!("{path} is not a page server data directory; check the path");
+    Err(StoreError::NotFound(message))
 }
 
 /// Takes the exclusive lock on the data directory.
-pub(crate) fn lock(disk: &mut impl Disk) -> Result<(), OpenError> {
+pub(crate) fn lock(disk: &mut impl Disk) -> Result<(), StoreError> {
     let directory = disk.directory();
-    disk.lock().map_err(|error| match error {
-        LockError::Held { pid } => OpenError::Locked {
-            directory: directory.path(""),
-            pid,
-        },
-        LockError::Io(source) => directory.file_error("lock", "", source).into(),
+    disk.lock().map_err(|error| match error.kind() {
+        io::ErrorKind::ResourceBusy => StoreError::Refused(format!(
+            "{} is in use by {error}; stop it, or choose another directory",
+            directory.path("").display()
+        )),
+        _ => directory.file_error("lock", "", error).into(),
     })
 }
 
 pub(crate) fn open_identity(
     directory: &dyn Directory,
     options: &Options,
-) -> Result<Identity, OpenError> {
+) -> Result<Identity, StoreError> {
     let identity = read_identity(directory)?;
     if identity.heap_bytes != options.heap_bytes {
-        return Err(OpenError::HeapSizeMismatch {
+        return Err(StoreError::HeapSizeMismatch {
             directory: directory.path(""),
             existing: identity.heap_bytes,
             requested: options.heap_bytes,
@@ -144,13 +128,9 @@ pub(crate) fn open_identity(
 }
 
 /// Reads and validates the identity file.
-pub(crate) fn read_identity(directory: &dyn Directory) -> Result<Identity, OpenError> {
-    let file = directory.path(identity::NAME);
-    let Some(bytes) = read_file(directory, identity::NAME, IDENTITY_BYTES_MAX)? else {
-        let reason = "the file is too long";
-        return Err(OpenError::IdentityDamaged { file, reason });
-    };
-    Identity::decode(&bytes).map_err(|error| OpenError::undecodable(&file, error))
+pub(crate) fn read_identity(directory: &dyn Directory) -> Result<Identity, StoreError> {
+    let identity = Identity::load(directory, identity::NAME)?;
+    identity.ok_or_else(|| StoreError::Missing(directory.path(identity::NAME)))
 }
 
 /// Creates the identity file. It is written before the first segment, so a WAL without an identity
@@ -158,10 +138,13 @@ pub(crate) fn read_identity(directory: &dyn Directory) -> Result<Identity, OpenE
 pub(crate) fn create_identity(
     directory: &dyn Directory,
     options: &Options,
-) -> Result<Identity, OpenError> {
+) -> Result<Identity, StoreError> {
     if !directory.list(segment::DIRECTORY)?.is_empty() {
-        let file = directory.path(identity::NAME);
-        return Err(OpenError::IdentityMissing { file });
+        return Err(StoreError::Refused(format!(
+            "{} is missing, but the directory contains a write-ahead log; restore the file, or \
+             choose an empty directory",
+            directory.path(identity::NAME).display()
+        )));
     }
     let identity = Identity {
         cluster: options.cluster,
@@ -171,13 +154,13 @@ pub(crate) fn create_identity(
         generation: Generation(0),
         durability: options.durability,
     };
-    directory.replace(identity::NAME, &identity.encode())?;
+    directory.replace(identity::NAME, &identity.to_bytes())?;
     Ok(identity)
 }
 
 /// Removes the temporary segments and checkpoint files left by a crash. Returns the number of
 /// complete segments.
-pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, OpenError> {
+pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, StoreError> {
     let mut names = paths_in(directory, segment::DIRECTORY)?;
     names.extend(paths_in(directory, file_format::DIRECTORY)?);
     for name in names.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
@@ -187,15 +170,15 @@ pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, Open
 }
 
 /// Creates the first WAL segment.
-pub(crate) fn create_log(disk: &mut impl Disk, first: NewSegment) -> Result<(), OpenError> {
+pub(crate) fn create_log(disk: &mut impl Disk, first: NewSegment) -> Result<(), StoreError> {
     let (name, bytes, directory) = (first.name.clone(), first.bytes, disk.directory());
     let created = disk.create(first).map(drop);
-    created.map_err(|source| match source.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => OpenError::NoSpace {
-            directory: directory.path(""),
-            bytes,
-            source,
+    created.map_err(
+        |source| match directory.file_error("create", &name, source).into() {
+            StoreError::NoSpace(file) => {
+                StoreError::NoSpace(format!("the {bytes} bytes of {file}"))
+            }
+            error => error,
         },
-        _ => directory.file_error("create", &name, source).into(),
-    })
+    )
 }

@@ -13,25 +13,37 @@ use std::time::Duration;
 
 use crate::error::FileError;
 
-/// Reads, replaces and removes the files of one store. Usable from any thread, concurrently with
-/// other disk operations.
-pub trait Directory: Send + Sync {
+/// Random access to immutable files, by name.
+pub trait ReadFiles: Send + Sync {
     /// Returns the path of `name` for use in messages. An empty name refers to the directory
     /// itself.
     fn path(&self, name: &str) -> PathBuf;
 
-    /// Returns the entry names of `directory` in any order, or an empty list if it does not exist.
-    fn list(&self, directory: &str) -> Result<Vec<String>, FileError>;
-
     /// Length of a file in bytes.
     fn length(&self, name: &str) -> Result<u64, FileError>;
+
+    /// Fills `buffer` with the bytes at `offset` of a file.
+    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError>;
+
+    /// Builds the error for a failed `operation` on the file `name`.
+    fn file_error(&self, operation: &'static str, name: &str, source: io::Error) -> FileError {
+        FileError {
+            operation,
+            path: self.path(name),
+            source: Arc::new(source),
+        }
+    }
+}
+
+/// Reads, writes and removes the files of one store. Usable from any thread, concurrently with
+/// other disk operations.
+pub trait Directory: ReadFiles {
+    /// Returns the entry names of `directory` in any order, or an empty list if it does not exist.
+    fn list(&self, directory: &str) -> Result<Vec<String>, FileError>;
 
     /// Replaces the contents of `buffer` with the file's bytes. The range `skip` is filled with
     /// zeros instead of being read, and trailing zeros may be omitted.
     fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError>;
-
-    /// Fills `buffer` with the bytes at `offset` of an immutable file.
-    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError>;
 
     /// Atomically creates or replaces a small file. A crash leaves either the old or the new
     /// contents.
@@ -46,14 +58,11 @@ pub trait Directory: Send + Sync {
     /// Returns the time since the Unix epoch. Used for display only.
     fn now(&self) -> Duration;
 
-    /// Builds the error for a failed `operation` on the file `name`.
-    fn file_error(&self, operation: &'static str, name: &str, source: io::Error) -> FileError {
-        FileError {
-            operation,
-            path: self.path(name),
-            source: Arc::new(source),
-        }
-    }
+    /// Creates the file access for one writer of large files.
+    fn files(self: Arc<Self>) -> io::Result<Box<dyn Files + Send>>;
+
+    /// Returns the free disk space in bytes, if known.
+    fn free_bytes(&self) -> Option<u64>;
 }
 
 /// One process's handle to the storage of a store.
@@ -65,7 +74,10 @@ pub trait Disk {
     fn directory(&self) -> Arc<dyn Directory>;
 
     /// Creates the directory if necessary and locks it until the disk is dropped.
-    fn lock(&mut self) -> Result<(), LockError>;
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::ResourceBusy`] if it is already locked. The message is the lock's holder.
+    fn lock(&mut self) -> io::Result<()>;
 
     /// Opens an existing segment of length `bytes` for appending at `offset`, and ensures that all
     /// of its blocks are allocated. `cold` means that no process has written the segment since
@@ -74,9 +86,6 @@ pub trait Disk {
 
     /// Rewrites a range of a segment from the page cache and waits until it is durable.
     fn rewrite(&mut self, part: &UnsyncedRange) -> io::Result<()>;
-
-    /// Returns the free disk space in bytes, if known.
-    fn free_bytes(&self) -> Option<u64>;
 
     /// Creates a segment and waits until it is ready.
     fn create(&mut self, segment: NewSegment) -> io::Result<Self::File>;
@@ -174,21 +183,6 @@ pub struct NewSegment {
     /// Whether to write zeros to every block up front, so that later syncs need no metadata
     /// updates.
     pub zero_fill: bool,
-}
-
-/// Failure to lock a data directory.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum LockError {
-    /// Another process holds the lock.
-    #[error("already locked")]
-    Held {
-        /// Process id recorded in the lock file.
-        pid: Option<u32>,
-    },
-    /// An I/O error prevented the lock attempt.
-    #[error(transparent)]
-    Io(#[from] io::Error),
 }
 
 /// Duplicates an I/O result, preserving the error's kind and message.

@@ -1,30 +1,26 @@
-//! The identity file `cluster`, which records the store's cluster and the term, boot id and
-//! durability mode of its last leader. The file is always replaced atomically.
+//! The small files that identify a data directory. Each is replaced atomically.
 //!
-//! ```text
-//!  0          8         12        16           32       40     48        64           68     69
-//! +----------+---------+---------+------------+--------+------+---------+------------+------+------+
-//! | PLURIXID | version | crc32   | cluster id | heap   | term | boot id | generation | mode | zero |
-//! | u8 × 8   | u32     | u32     | u8 × 16    | bytes  | u64  | u8 × 16 | u32        | u8   | × 27 |
-//! +----------+---------+---------+------------+--------+------+---------+------------+------+------+
-//! ```
+//! The identity file records the store's cluster and the term, boot id and durability mode of its
+//! last leader. A replicated page server also has a file with its Raft hard state.
 
+use plurix_wire::server_membership::HardState;
 use plurix_wire::wal_record::Stamp;
-use plurix_wire::{ClusterId, Durability, Generation, Term};
+use plurix_wire::{ClusterId, CommitNumber, Durability, Generation, Term};
+use serde::{Deserialize, Serialize};
 
-use crate::fields::{Field, ids, layout};
-use crate::preamble::{self, DecodeError};
+use crate::preamble::Metadata;
 
-/// Format version of the identity file and the WAL. Checkpoint files and manifests are versioned
+/// Format version of these files and of the WAL. Checkpoint files and manifests are versioned
 /// separately.
-pub const FORMAT_VERSION: u32 = 4;
+pub const FORMAT_VERSION: u32 = 5;
 
+/// Name of the identity file.
 pub(crate) const NAME: &str = "cluster";
-const MAGIC: &[u8; 8] = b"PLURIXID";
-const BYTES: usize = 96;
+/// Name of the hard state file.
+pub const HARD_STATE_FILE: &str = "hard-state";
 
 /// Identifies one boot of the kernel. The page cache does not survive a change of boot id.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BootId(pub [u8; 16]);
 
 impl BootId {
@@ -33,7 +29,7 @@ impl BootId {
 }
 
 /// Contents of the identity file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     /// The cluster that the store belongs to.
     pub(crate) cluster: ClusterId,
@@ -55,98 +51,55 @@ impl Identity {
     pub(crate) fn had_leader(&self) -> bool {
         self.term != Term(0) && self.boot != BootId::NONE
     }
+}
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        preamble::encode(MAGIC, FORMAT_VERSION, self, BYTES)
-    }
+impl Metadata for Identity {
+    const MAGIC: &str = "PLURIXID";
+    const VERSION: u32 = FORMAT_VERSION;
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let bad_magic = "expected magic bytes PLURIXID";
-        let identity: Self = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
-        if bytes.len() != BYTES {
-            return Err(preamble::WRONG_LENGTH);
-        }
-        let stamp = Stamp::new(identity.generation, identity.term, Default::default());
-        let identity = stamp.has_successor().then_some(identity);
-        identity.ok_or(preamble::OUT_OF_RANGE)
+    fn is_valid(&self) -> bool {
+        Stamp::new(self.generation, self.term, CommitNumber(0)).has_successor()
     }
 }
 
-ids!(BootId);
-layout!(Identity {
-    cluster,
-    heap_bytes,
-    term,
-    boot,
-    generation,
-    durability
-});
-
-impl Field for Durability {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.push(match self {
-            Self::Memory => 0,
-            Self::Durable => 1,
-        });
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        match u8::take(input)? {
-            0 => Some(Self::Memory),
-            1 => Some(Self::Durable),
-            _ => None,
-        }
-    }
+impl Metadata for HardState {
+    const MAGIC: &str = "PLURIXHS";
+    const VERSION: u32 = FORMAT_VERSION;
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::preamble::testing;
+    use plurix_wire::ServerId;
 
-    fn sample() -> Identity {
-        Identity {
-            cluster: ClusterId([7; 16]),
-            heap_bytes: 1 << 40,
-            term: Term(3),
-            boot: BootId([9; 16]),
-            generation: Generation(2),
-            durability: Durability::Durable,
-        }
-    }
+    use super::*;
+    use crate::preamble::testing::{assert_protected, is_damaged};
+
+    const SAMPLE: Identity = Identity {
+        cluster: ClusterId([7; 16]),
+        heap_bytes: 1 << 40,
+        term: Term(3),
+        boot: BootId([9; 16]),
+        generation: Generation(2),
+        durability: Durability::Durable,
+    };
 
     #[test]
-    fn round_trips_and_detects_bit_flips_newer_versions_and_truncation() {
-        let bytes = sample().encode();
-        testing::assert_decodes(&bytes, sample(), Identity::decode);
-        testing::assert_detects_truncation(&bytes, Identity::decode);
+    fn files_round_trip_and_detect_damage() {
+        assert_protected(SAMPLE);
+        assert_protected(HardState {
+            voted_for: Some(ServerId(0)),
+            truncate_to: Some(0),
+            ..HardState::default()
+        });
     }
 
     #[test]
     fn rejects_term_or_generation_without_successor() {
-        let mut invalid = [sample(); 2];
+        let mut invalid = [SAMPLE; 2];
         invalid[0].term = Term(u64::from(u32::MAX));
         invalid[1].generation = Generation(u32::MAX);
         for identity in invalid {
-            testing::assert_damaged(Identity::decode(&identity.encode()));
+            assert!(is_damaged::<Identity>(&identity.to_bytes()));
         }
-    }
-
-    #[test]
-    fn older_version_is_rejected() {
-        let older = FORMAT_VERSION - 1;
-        let bytes = preamble::encode(MAGIC, older, &sample(), BYTES);
-        let decoded = Identity::decode(&bytes);
-        assert_eq!(decoded, Err(DecodeError::UnsupportedVersion(older)));
-    }
-
-    #[test]
-    fn newer_version_may_be_longer() {
-        let mut bytes = sample().encode();
-        bytes[8] = 9;
-        bytes.extend_from_slice(&[1; 40]);
-        preamble::write_checksum(&mut bytes);
-        let decoded = Identity::decode(&bytes);
-        assert_eq!(decoded, Err(DecodeError::UnsupportedVersion(9)));
     }
 }

@@ -26,8 +26,6 @@ mod checkpoint_file;
 mod directory;
 mod disk;
 mod error;
-mod fields;
-mod hard_state;
 mod identity;
 mod inspect;
 mod manifest;
@@ -48,24 +46,18 @@ mod wal;
 pub use checkpoint::{CheckpointRequest, CollectedPage, RecoveryBase, Skipped, StoredPages};
 pub use checkpoint_file::CHECKPOINT_FILE_VERSION;
 pub use directory::{LEASE_PREFIX, LOCK_FILE, TIMELINE_FILE, VERSION_FILE, is_launcher_file};
-pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
-pub use error::{
-    AppendError, CheckpointError, CheckpointFileError, FileError, ImportError, InspectError,
-    NoSuchCheckpoint, OpenError, ReplayError, RestoreError, UnreadablePage, UnsupportedVersion,
-};
-pub use hard_state::NAME as HARD_STATE_FILE;
-pub use identity::{BootId, FORMAT_VERSION};
-pub use inspect::{CheckpointFileInfo, FileState, FileVerification, Inspector, Progress};
-pub use manifest::{Checkpoint, Origin};
+pub use disk::{Directory, Disk, Files, Job, NewSegment, ReadFiles, SegmentFile, UnsyncedRange};
+pub use error::{AppendError, FileError, StoreError, UnreadablePage};
+pub use identity::{BootId, FORMAT_VERSION, HARD_STATE_FILE};
+pub use inspect::{FileState, FileVerification, Inspector, Progress};
+pub use manifest::{Checkpoint, CheckpointFileInfo, Origin};
 pub use options::Options;
 pub use real::{
-    MappedSegment, RealDisk, RealShardDisk, StoreOnlyDirectory, boot_id, install_snapshot,
-    mark_recovering, prepare_incoming_dir, remove_heap,
+    MappedSegment, RealDisk, StoreOnlyDirectory, boot_id, install_snapshot, mark_recovering,
+    prepare_incoming_dir, remove_heap, shard_directory,
 };
 pub use replay::{Recovered, TornTail};
-pub use shards::{SHARDS_DIRECTORY, ShardDisk, ShardError, ShardStore, ShardWriter};
+pub use shards::{SHARDS_DIRECTORY, ShardStore, ShardWriter};
 pub use store::{CheckpointEstimate, DiskPressure, Store};
-pub use transfer::{
-    CheckpointDescriptor, CheckpointFileRef, FileRange, Imported, ShardSource, import_files,
-};
+pub use transfer::{CheckpointDescriptor, Part, ShardFile, ShardSource};
 pub use wal::LogSpace;

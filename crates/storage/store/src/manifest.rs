@@ -9,24 +9,19 @@ use plurix_wire::message::CheckpointStatus;
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::wal_record::{ALIGN, Stamp};
 use plurix_wire::{CheckpointId, CheckpointStrategy, ClusterId};
+use serde::{Deserialize, Serialize};
 
 use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 use crate::disk::Directory;
-use crate::error::{FileError, NoSuchCheckpoint};
-use crate::fields::{Field, layout, zeros};
-use crate::preamble::{self, DecodeError, INVALID_CONTENTS};
+use crate::error::{FileError, StoreError};
+use crate::preamble::Metadata;
 use crate::segment;
 
 /// Names of the two manifest files.
 pub(crate) const NAMES: [&str; 2] = ["manifest.0", "manifest.1"];
-/// Upper bound on the size of a valid manifest.
-pub(crate) const BYTES_MAX: u64 = 64 << 20;
-
-const MAGIC: &[u8; 8] = b"PLURIXMF";
-const HEADER_BYTES: usize = 64;
 
 /// How a checkpoint was created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// Taken by this page server with the given strategy.
     Taken(CheckpointStrategy),
@@ -36,21 +31,7 @@ pub enum Origin {
     Imported,
 }
 
-impl Default for Origin {
-    fn default() -> Self {
-        Self::Taken(CheckpointStrategy::default())
-    }
-}
-
 impl Origin {
-    const ALL: [Self; 5] = [
-        Self::Taken(CheckpointStrategy::Blocking),
-        Self::Taken(CheckpointStrategy::NonBlocking),
-        Self::Taken(CheckpointStrategy::Log),
-        Self::Restored,
-        Self::Imported,
-    ];
-
     /// Returns the name shown to users.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -68,20 +49,8 @@ impl Origin {
     }
 }
 
-/// Encoded as the first index in `Origin::ALL`.
-impl Field for Origin {
-    fn put(&self, out: &mut Vec<u8>) {
-        let index = Self::ALL.iter().position(|origin| origin == self);
-        out.push(index.expect("ALL lists every origin") as u8);
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        Self::ALL.get(usize::from(u8::take(input)?)).copied()
-    }
-}
-
 /// A position between two WAL records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub(crate) struct LogPosition {
     /// Segment index, or zero if no WAL continues from this position.
     pub(crate) segment: u64,
@@ -90,12 +59,6 @@ pub(crate) struct LogPosition {
     /// Offset of the previous record, or zero if this segment has none.
     pub(crate) last_offset: u64,
 }
-
-layout!(LogPosition {
-    segment,
-    offset,
-    last_offset
-});
 
 impl LogPosition {
     /// Returns the position before the first record of `segment`.
@@ -124,7 +87,7 @@ impl LogPosition {
 }
 
 /// A durable snapshot of the heap as of one commit.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// Id of the checkpoint and of the checkpoint file written for it.
     pub id: CheckpointId,
@@ -176,70 +139,66 @@ impl Checkpoint {
 }
 
 /// Manifest entry for a checkpoint file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileRecord {
-    pub(crate) id: CheckpointId,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CheckpointFileInfo {
+    /// Id of the file and of the checkpoint that it was written for.
+    pub id: CheckpointId,
+    /// Checksum of the footer, which distinguishes files with the same id from other stores.
+    #[serde(with = "postcard::fixint::le")]
+    pub checksum: u32,
     /// Length of the file in bytes.
-    pub(crate) bytes: u64,
+    #[serde(with = "postcard::fixint::le")]
+    pub bytes: u64,
     /// Number of pages in the file.
-    pub(crate) entries: u64,
-    pub(crate) footer_crc: u32,
+    pub pages: u64,
     /// Set if corruption was detected in the file. Checkpoints that depend on it must not be used.
-    pub(crate) damaged: bool,
+    pub is_marked_damaged: bool,
 }
-
-layout!(FileRecord { id, footer_crc, bytes, entries, damaged [7] });
-
-/// Fixed-size header that precedes the file and checkpoint lists.
-struct Header {
-    cluster: ClusterId,
-    sequence: u64,
-    newest_id: CheckpointId,
-    /// Number of checkpoints in the manifest.
-    checkpoints: u32,
-    files: u32,
-}
-
-layout!(Header { cluster, sequence, newest_id [4], checkpoints, files });
 
 /// Contents of a manifest file.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) cluster: ClusterId,
     /// Incremented each time a manifest is written.
+    #[serde(with = "postcard::fixint::le")]
     pub(crate) sequence: u64,
     /// Highest checkpoint id assigned so far.
     pub(crate) newest_id: CheckpointId,
     /// Sorted by id.
     pub(crate) checkpoints: Vec<Checkpoint>,
     /// The files that the checkpoints use, sorted by id.
-    pub(crate) files: Vec<FileRecord>,
+    pub(crate) files: Vec<CheckpointFileInfo>,
 }
 
 impl Manifest {
-    pub(crate) fn file(&self, id: CheckpointId) -> Option<&FileRecord> {
+    pub(crate) fn file(&self, id: CheckpointId) -> Option<&CheckpointFileInfo> {
         let index = self.files.binary_search_by_key(&id, |file| file.id);
         index.ok().map(|index| &self.files[index])
     }
 
     /// Returns the records of the files that make up `checkpoint`, oldest first.
-    pub(crate) fn files_of(&self, checkpoint: &Checkpoint) -> impl Iterator<Item = &FileRecord> {
+    pub(crate) fn files_of(
+        &self,
+        checkpoint: &Checkpoint,
+    ) -> impl Iterator<Item = &CheckpointFileInfo> {
         checkpoint.files.iter().filter_map(|id| self.file(*id))
     }
 
     /// Returns checkpoint `id`, or the latest checkpoint if `id` is `None`.
-    pub(crate) fn checkpoint(
-        &self,
-        id: Option<CheckpointId>,
-    ) -> Result<&Checkpoint, NoSuchCheckpoint> {
-        let newest = self.checkpoints.last().ok_or(NoSuchCheckpoint::None)?;
+    pub(crate) fn checkpoint(&self, id: Option<CheckpointId>) -> Result<&Checkpoint, StoreError> {
+        let none = "there is no checkpoint yet; run 'plurix cluster checkpoint now' to take one";
+        let newest = self.checkpoints.last();
+        let newest = newest.ok_or_else(|| StoreError::NotFound(none.into()))?;
         let Some(id) = id else {
             return Ok(newest);
         };
         let found = self.checkpoints.iter().find(|known| known.id == id);
-        found.ok_or_else(|| NoSuchCheckpoint::Unknown {
-            id,
-            known: self.checkpoints.iter().map(|known| known.id).collect(),
+        found.ok_or_else(|| {
+            let known = Vec::from_iter(self.checkpoints.iter().map(|it| it.id.0.to_string()));
+            let (id, known) = (id.0, known.join(", "));
+            StoreError::NotFound(format!(
+                "there is no checkpoint {id}; available checkpoints: {known}"
+            ))
         })
     }
 
@@ -276,7 +235,7 @@ impl Manifest {
     pub(crate) fn write(&mut self, directory: &dyn Directory) -> Result<(), FileError> {
         self.sequence += 1;
         let name = NAMES[(self.sequence % 2) as usize];
-        directory.replace(name, &self.encode())
+        directory.replace(name, &self.to_bytes())
     }
 
     /// Writes both manifest files, so that recovery cannot fall back to the previous state if one
@@ -285,43 +244,15 @@ impl Manifest {
         self.write(directory)?;
         self.write(directory)
     }
+}
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let header = Header {
-            cluster: self.cluster,
-            sequence: self.sequence,
-            newest_id: self.newest_id,
-            checkpoints: self.checkpoints.len() as u32,
-            files: self.files.len() as u32,
-        };
-        let mut out = preamble::encode(MAGIC, CHECKPOINT_FILE_VERSION, &header, HEADER_BYTES);
-        self.files.iter().for_each(|file| file.put(&mut out));
-        let checkpoints = self.checkpoints.iter();
-        checkpoints.for_each(|checkpoint| checkpoint.put(&mut out));
-        preamble::write_checksum(&mut out);
-        out
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let bad_magic = "expected magic bytes PLURIXMF";
-        let header: Header = preamble::decode(bytes, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
-        let mut input = bytes.get(HEADER_BYTES..).ok_or(INVALID_CONTENTS)?;
-        let manifest = Self {
-            cluster: header.cluster,
-            sequence: header.sequence,
-            newest_id: header.newest_id,
-            files: take_list(&mut input, header.files).ok_or(INVALID_CONTENTS)?,
-            checkpoints: take_list(&mut input, header.checkpoints).ok_or(INVALID_CONTENTS)?,
-        };
-        match input.is_empty() && manifest.is_consistent() {
-            true => Ok(manifest),
-            false => Err(INVALID_CONTENTS),
-        }
-    }
+impl Metadata for Manifest {
+    const MAGIC: &str = "PLURIXMF";
+    const VERSION: u32 = CHECKPOINT_FILE_VERSION;
 
     /// Returns whether the ids ascend and can be incremented, and every checkpoint refers to listed
     /// files and to a valid WAL position.
-    fn is_consistent(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let files_ascend = self.files.is_sorted_by(|a, b| a.id < b.id)
             && self.files.first().is_none_or(|file| file.id.0 > 0);
         let has_successor = self.sequence < u64::MAX && self.newest_id.0 < u32::MAX;
@@ -338,68 +269,20 @@ impl Manifest {
     }
 }
 
-/// Decodes `count` consecutive values.
-fn take_list<T: Field>(input: &mut &[u8], count: u32) -> Option<Vec<T>> {
-    (0..count).map(|_| T::take(input)).collect()
-}
-
-impl Field for Checkpoint {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.id.put(out);
-        self.stamp.generation.put(out);
-        self.stamp.term.put(out);
-        self.stamp.number.put(out);
-        self.position.put(out);
-        let counts = [self.pages, self.changed, self.compacted, self.bytes];
-        let times = [self.taken_at_ms, self.duration_us];
-        times.iter().chain(&counts).for_each(|it| it.put(out));
-        self.origin.put(out);
-        [self.snooped_percent.map_or(0, |percent| percent + 1), 0, 0].put(out);
-        (self.files.len() as u32).put(out);
-        self.files.iter().for_each(|file| file.put(out));
-    }
-
-    /// The struct fields are initialized in on-disk order.
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        Some(Self {
-            id: Field::take(input)?,
-            stamp: Stamp {
-                generation: Field::take(input)?,
-                term: Field::take(input)?,
-                number: Field::take(input)?,
-            },
-            position: Field::take(input)?,
-            taken_at_ms: Field::take(input)?,
-            duration_us: Field::take(input)?,
-            pages: Field::take(input)?,
-            changed: Field::take(input)?,
-            compacted: Field::take(input)?,
-            bytes: Field::take(input)?,
-            origin: Field::take(input)?,
-            snooped_percent: u8::take(input)?.checked_sub(1),
-            files: {
-                zeros::<2>(input)?;
-                let count = Field::take(input)?;
-                take_list(input, count)?
-            },
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use plurix_wire::{CommitNumber, Generation, Term};
 
     use super::*;
-    use crate::preamble::testing;
+    use crate::preamble::testing::{assert_protected, is_damaged};
 
     fn sample() -> Manifest {
-        let file = |id| FileRecord {
+        let file = |id| CheckpointFileInfo {
             id: CheckpointId(id),
             bytes: 4096 * u64::from(id),
-            entries: 5,
-            footer_crc: 9,
-            damaged: id == 2,
+            pages: 5,
+            checksum: 9,
+            is_marked_damaged: id == 2,
         };
         let checkpoint = |id, origin| Checkpoint {
             id: CheckpointId(id),
@@ -433,11 +316,8 @@ mod tests {
 
     #[test]
     fn round_trips_and_detects_bit_flips_newer_versions_and_truncation() {
-        let empty = Manifest::default();
-        assert_eq!(Manifest::decode(&empty.encode()), Ok(empty));
-        let bytes = sample().encode();
-        testing::assert_decodes(&bytes, sample(), Manifest::decode);
-        testing::assert_detects_truncation(&bytes, Manifest::decode);
+        assert_protected(Manifest::default());
+        assert_protected(sample());
     }
 
     #[test]
@@ -461,7 +341,7 @@ mod tests {
             };
         }
         for manifest in invalid {
-            testing::assert_damaged(Manifest::decode(&manifest.encode()));
+            assert!(is_damaged::<Manifest>(&manifest.to_bytes()));
         }
     }
 }

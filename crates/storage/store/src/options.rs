@@ -4,7 +4,7 @@ use plurix_wire::message::COMMIT_BYTES_MAX;
 use plurix_wire::wal_record::RECORD_BYTES_MAX;
 use plurix_wire::{ClusterId, Compression, Durability};
 
-use crate::error::OpenError;
+use crate::error::StoreError;
 use crate::identity::BootId;
 use crate::segment::SEGMENT_BYTES_MAX;
 use crate::wal::{self, SegmentConfig};
@@ -77,18 +77,16 @@ impl Options {
         self.commit_bytes_max + (RECORD_BYTES_MAX - COMMIT_BYTES_MAX) as u64
     }
 
-    pub(crate) fn check(&self) -> Result<(), OpenError> {
+    pub(crate) fn check(&self) -> Result<(), StoreError> {
         let segment_bytes = self.segment_bytes;
         let min = wal::segment_bytes_min(self.record_bytes_max());
         let max = SEGMENT_BYTES_MAX;
         if segment_bytes.is_multiple_of(4096) && (min..=max).contains(&segment_bytes) {
             return Ok(());
         }
-        Err(OpenError::InvalidSegmentSize {
-            segment_bytes,
-            min,
-            max,
-        })
+        Err(StoreError::Refused(format!(
+            "invalid segment_bytes {segment_bytes}: expected a multiple of 4096 in {min}..={max}"
+        )))
     }
 
     pub(crate) fn segment_config(&self, cluster: ClusterId) -> SegmentConfig {

@@ -1,12 +1,12 @@
-//! The common preamble of the identity file, manifests, checkpoint file headers and footers, and
-//! checkpoint descriptors.
+//! The encoding of all metadata: the identity file, the hard state, manifests, descriptors, and the
+//! headers and footers of larger files.
 //!
 //! ```text
 //!  0          8         12      16
-//! +----------+---------+-------+-----
-//! | magic    | version | crc32 | …
-//! | u8 × 8   | u32     | u32   |
-//! +----------+---------+-------+-----
+//! +----------+---------+-------+-------------------+----------------------+
+//! | magic    | version | crc32 | body, in postcard | zero padding, if any |
+//! | u8 × 8   | u32     | u32   |                   |                      |
+//! +----------+---------+-------+-------------------+----------------------+
 //! ```
 //!
 //! In every format version the checksum covers the whole structure except the checksum field, so a
@@ -14,86 +14,91 @@
 
 use std::path::Path;
 
-use crate::error::UnsupportedVersion;
-use crate::fields::{Field, array};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::directory::contains;
+use crate::disk::Directory;
+use crate::error::StoreError;
 
 /// Byte offset of the checksum.
-const CRC_OFFSET: usize = 12;
+pub(crate) const CRC_OFFSET: usize = 12;
 const BYTES: usize = 16;
-/// Error for contents that have a correct checksum but are invalid.
-pub(crate) const INVALID_CONTENTS: DecodeError = DecodeError::Damaged("invalid contents");
+/// Upper bound on the size of a file that consists of metadata.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Error for a fixed-size file of another length.
-pub(crate) const WRONG_LENGTH: DecodeError =
-    DecodeError::Damaged("unexpected length for this format version");
-/// Error for a term or generation that cannot be incremented.
-pub(crate) const OUT_OF_RANGE: DecodeError =
-    DecodeError::Damaged("the term or generation is out of range");
+/// A structure that is stored after a preamble.
+pub(crate) trait Metadata: Serialize + DeserializeOwned {
+    const MAGIC: &str;
+    /// The only format version that this build reads and writes.
+    const VERSION: u32;
+    /// Length to which the encoding is padded, if it is part of a larger file.
+    const PADDED_BYTES: usize = 0;
 
-/// Failure to decode a structure that starts with a preamble.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum DecodeError {
-    Damaged(&'static str),
-    UnsupportedVersion(u32),
-}
+    /// Returns whether a decoded value is plausible. A correct checksum does not guarantee that.
+    fn is_valid(&self) -> bool {
+        true
+    }
 
-impl DecodeError {
-    /// Converts this error for `file`, of whose format this build reads only version `supported`.
-    /// `damaged` builds the error for corrupt contents from a description of the corruption.
-    pub(crate) fn in_file<E: From<UnsupportedVersion>>(
-        self,
-        file: &Path,
-        supported: u32,
-        damaged: impl FnOnce(&'static str) -> E,
-    ) -> E {
-        match self {
-            Self::Damaged(reason) => damaged(reason),
-            Self::UnsupportedVersion(found) => E::from(UnsupportedVersion {
+    fn to_bytes(&self) -> Vec<u8> {
+        let preamble = [
+            Self::MAGIC.as_bytes(),
+            &Self::VERSION.to_le_bytes(),
+            &[0; 4],
+        ]
+        .concat();
+        let mut bytes = postcard::to_extend(self, preamble).expect("metadata can be serialized");
+        bytes.resize(bytes.len().max(Self::PADDED_BYTES), 0);
+        write_checksum(&mut bytes);
+        bytes
+    }
+
+    /// Decodes and validates `bytes`. An error states that they are at `offset` of `file`.
+    fn from_bytes(bytes: &[u8], file: &Path, offset: u64) -> Result<Self, StoreError> {
+        let damaged = |reason: &str| StoreError::damaged(file, offset, reason);
+        if bytes.len() < BYTES || !bytes.starts_with(Self::MAGIC.as_bytes()) {
+            return Err(damaged(&format!("expected magic bytes {}", Self::MAGIC)));
+        }
+        if u32_at(bytes, CRC_OFFSET) != checksum(bytes) {
+            return Err(damaged("checksum mismatch"));
+        }
+        let found = u32_at(bytes, 8);
+        if found != Self::VERSION {
+            return Err(StoreError::UnsupportedVersion {
                 file: file.to_owned(),
                 found,
-                supported,
-            }),
+                supported: Self::VERSION,
+            });
         }
+        let value = postcard::from_bytes(&bytes[BYTES..]).ok();
+        value
+            .filter(Self::is_valid)
+            .ok_or_else(|| damaged("invalid contents"))
+    }
+
+    /// Reads the file `name`. Returns `None` if it does not exist.
+    fn load(directory: &dyn Directory, name: &str) -> Result<Option<Self>, StoreError> {
+        if !contains(directory, name)? {
+            return Ok(None);
+        }
+        let (file, length) = (directory.path(name), directory.length(name)?);
+        if length > FILE_BYTES_MAX {
+            return Err(StoreError::damaged(
+                file,
+                FILE_BYTES_MAX,
+                "the file is too long",
+            ));
+        }
+        let mut bytes = Vec::new();
+        directory.read(name, 0..0, &mut bytes)?;
+        bytes.resize(length as usize, 0);
+        Self::from_bytes(&bytes, &file, 0).map(Some)
     }
 }
 
-/// Encodes a preamble followed by `body`, zero-padded to a total length of `bytes`.
-pub(crate) fn encode(magic: &[u8; 8], version: u32, body: &impl Field, bytes: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(bytes);
-    magic.put(&mut out);
-    version.put(&mut out);
-    out.resize(BYTES, 0);
-    body.put(&mut out);
-    out.resize(bytes, 0);
-    write_checksum(&mut out);
-    out
-}
-
-/// Computes and stores the checksum of an otherwise complete structure.
-pub(crate) fn write_checksum(bytes: &mut [u8]) {
+fn write_checksum(bytes: &mut [u8]) {
     let crc = checksum(bytes);
     bytes[CRC_OFFSET..BYTES].copy_from_slice(&crc.to_le_bytes());
-}
-
-/// Validates the preamble and decodes the body that follows it. Accepts only version `supported`.
-/// `bad_magic` is the error text for a wrong magic.
-pub(crate) fn decode<T: Field>(
-    bytes: &[u8],
-    magic: &[u8; 8],
-    supported: u32,
-    bad_magic: &'static str,
-) -> Result<T, DecodeError> {
-    if bytes.len() < BYTES || &bytes[..8] != magic {
-        return Err(DecodeError::Damaged(bad_magic));
-    }
-    if array(bytes, CRC_OFFSET) != checksum(bytes).to_le_bytes() {
-        return Err(DecodeError::Damaged("checksum mismatch"));
-    }
-    match u32::from_le_bytes(array(bytes, 8)) {
-        0 => Err(DecodeError::Damaged("invalid format version 0")),
-        version if version != supported => Err(DecodeError::UnsupportedVersion(version)),
-        _ => T::take(&mut &bytes[BYTES..]).ok_or(INVALID_CONTENTS),
-    }
 }
 
 fn checksum(bytes: &[u8]) -> u32 {
@@ -107,48 +112,51 @@ pub(crate) fn crc32_of(parts: &[&[u8]]) -> u32 {
     hasher.finalize()
 }
 
-/// Assertions shared by the tests of all structures that have a preamble.
+/// Returns the little-endian integer at `offset`. Panics if it is out of bounds.
+#[inline]
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(*bytes[offset..].first_chunk().expect("four bytes follow"))
+}
+
+/// Like [`u32_at`], for eight bytes.
+#[inline]
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(*bytes[offset..].first_chunk().expect("eight bytes follow"))
+}
+
+/// Assertions shared by the tests of all metadata.
 #[cfg(test)]
 pub(crate) mod testing {
     use std::fmt::Debug;
 
-    use super::{DecodeError, write_checksum};
+    use super::*;
 
-    /// Asserts that `decoded` is an error that reports corruption.
-    #[track_caller]
-    pub(crate) fn assert_damaged<T: Debug>(decoded: Result<T, DecodeError>) {
-        let is_damaged = matches!(decoded, Err(DecodeError::Damaged(_)));
-        assert!(is_damaged, "{decoded:?}");
+    /// Returns whether `bytes` are reported as a corrupt `T`.
+    pub(crate) fn is_damaged<T: Metadata>(bytes: &[u8]) -> bool {
+        let decoded = T::from_bytes(bytes, Path::new("file"), 0);
+        matches!(decoded, Err(StoreError::Damaged { .. }))
     }
 
-    /// Asserts that `decode` turns `bytes` into `value`, reports every single-bit flip as
-    /// corruption, and recognizes a newer version.
-    pub(crate) fn assert_decodes<T: Debug + PartialEq>(
-        bytes: &[u8],
-        value: T,
-        decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
-    ) {
-        assert_eq!(decode(bytes), Ok(value));
+    /// Asserts that `value` round-trips, that every bit flip and every truncation is reported as
+    /// corruption, and that other versions are recognized even if they are longer.
+    pub(crate) fn assert_protected<T: Metadata + Debug + PartialEq>(value: T) {
+        let bytes = value.to_bytes();
+        let decode = |bytes: &[u8]| T::from_bytes(bytes, Path::new("file"), 0);
+        assert_eq!(decode(&bytes).unwrap(), value);
         for bit in 0..bytes.len() * 8 {
-            let mut flipped = bytes.to_vec();
+            let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            let decoded = decode(&flipped);
-            assert!(matches!(decoded, Err(DecodeError::Damaged(_))), "bit {bit}");
+            assert!(is_damaged::<T>(&flipped), "bit {bit}");
+            assert!(is_damaged::<T>(&bytes[..bit / 8]), "length {}", bit / 8);
         }
-        let mut newer = bytes.to_vec();
-        newer[8] = 9;
-        write_checksum(&mut newer);
-        assert_eq!(decode(&newer), Err(DecodeError::UnsupportedVersion(9)));
-    }
-
-    /// Asserts that `decode` reports every proper prefix of `bytes` as corruption.
-    pub(crate) fn assert_detects_truncation<T: Debug>(
-        bytes: &[u8],
-        decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
-    ) {
-        for length in 0..bytes.len() {
-            let decoded = decode(&bytes[..length]);
-            assert!(matches!(decoded, Err(DecodeError::Damaged(_))), "{length}");
+        for version in [T::VERSION - 1, T::VERSION + 1] {
+            let mut other = [&bytes[..], &[1; 40]].concat();
+            other[8] = version as u8;
+            write_checksum(&mut other);
+            match decode(&other) {
+                Err(StoreError::UnsupportedVersion { found, .. }) => assert_eq!(found, version),
+                decoded => panic!("{decoded:?}"),
+            }
         }
     }
 }

@@ -11,7 +11,7 @@
 //! or was never completed. A power failure may lose any word that was not synced.
 
 use crate::disk::{Disk, SegmentFile};
-use crate::error::ReplayError;
+use crate::error::StoreError;
 use crate::replay::{LogReader, Stop, TornTail};
 use crate::segment::{self, SEAL_OFFSET, Seal};
 use crate::wal::LogEnd;
@@ -22,7 +22,7 @@ pub(crate) fn classify_tail(
     reader: &mut LogReader<'_>,
     stop: Stop,
     nothing_lost: bool,
-) -> Result<Option<TornTail>, ReplayError> {
+) -> Result<Option<TornTail>, StoreError> {
     let damage = match stop {
         Stop::Limit => return Ok(None),
         Stop::Damaged(damage) if nothing_lost => return Err(reader.error(damage)),
@@ -64,7 +64,7 @@ pub(crate) fn truncate<D: Disk>(
     newest: u64,
     same_boot: bool,
     hit_limit: bool,
-) -> Result<D::File, ReplayError> {
+) -> Result<D::File, StoreError> {
     let (directory, name) = (disk.directory(), segment::name(end.index));
     let failed = |operation, error| directory.file_error(operation, &name, error);
     let sealed = segment::seal(segment, end.index) != Seal::Open;

@@ -10,10 +10,9 @@ use plurix_wire::{ClusterId, CommitNumber, Generation, Term};
 
 use crate::checkpoint::RecoveryBase;
 use crate::disk::Directory;
-use crate::error::{ApplyError, ReplayError};
-use crate::fields::array;
-use crate::identity::FORMAT_VERSION;
+use crate::error::StoreError;
 use crate::manifest::LogPosition;
+use crate::preamble::{Metadata as _, u32_at, u64_at};
 use crate::record_order;
 use crate::segment::{
     self, SEAL_OFFSET, SEGMENT_BYTES_MAX, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, Seal,
@@ -119,9 +118,9 @@ impl<'a> LogReader<'a> {
         cluster: ClusterId,
         base: &RecoveryBase,
         max_records: Option<u64>,
-    ) -> Result<Self, ReplayError> {
-        if let Some(error) = &base.unsupported_version {
-            return Err(error.clone().into());
+    ) -> Result<Self, StoreError> {
+        if let Some(error) = &base.error {
+            return Err(error.clone());
         }
         let begin = base.position().unwrap_or(LogPosition::segment_start(1));
         let last = base.stamp();
@@ -130,15 +129,12 @@ impl<'a> LogReader<'a> {
         let is_unreachable = base.checkpoint.is_none()
             && !base.skipped.is_empty()
             && indices.first() != Some(&begin.segment);
-        if is_unreachable || base.rollback_target_unusable {
-            let reasons: Vec<_> = base.skipped.iter().map(|it| &*it.reason).collect();
-            let reason = reasons.join("; ");
-            return Err(match base.rollback_target_unusable {
-                true => ReplayError::RollbackTargetUnusable { reason },
-                false => ReplayError::NoCheckpoint { reason },
-            });
+        if is_unreachable {
+            let reasons = base.skip_reasons();
+            let message = format!("no checkpoint can be used: {reasons}; nothing was loaded");
+            return Err(StoreError::Unrecoverable(message));
         }
-        let missing = |index| missing(directory, index, last.number);
+        let missing = |index| missing(directory, index);
         for (expected, &found) in (begin.segment..).zip(&indices) {
             if expected != found {
                 return Err(missing(expected));
@@ -177,10 +173,10 @@ impl<'a> LogReader<'a> {
     }
 
     /// Calls `apply` for each valid record until the WAL ends.
-    pub(crate) fn run<E: Into<ApplyError>>(
+    pub(crate) fn run<E: fmt::Display>(
         &mut self,
         apply: &mut impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Stop, ReplayError> {
+    ) -> Result<Stop, StoreError> {
         for index in self.first..=self.newest {
             let is_first = index == self.first;
             // Skip the records that the checkpoint already covers.
@@ -229,16 +225,15 @@ impl<'a> LogReader<'a> {
                 Seal::End(end) => self.frontier.on_segment_end((index, end)),
             }
         }
-        let last_commit = self.end.last.number;
-        Err(missing(self.directory, self.newest + 1, last_commit))
+        Err(missing(self.directory, self.newest + 1))
     }
 
     /// Applies the records of the loaded segment. Returns a description of the invalid data at
     /// `self.end.offset`, or `None` if no completed record is there.
-    fn replay_segment<E: Into<ApplyError>>(
+    fn replay_segment<E: fmt::Display>(
         &mut self,
         apply: &mut impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Option<String>, ReplayError> {
+    ) -> Result<Option<String>, StoreError> {
         loop {
             if self.max_records == Some(self.records) {
                 return Ok(None);
@@ -263,13 +258,12 @@ impl<'a> LogReader<'a> {
                 return Ok(Some(rule.into()));
             }
             if let Body::RetainedCommit { .. } = record.body {
-                let last_commit = self.end.last.number;
-                return Err(ReplayError::RetainedCommit { last_commit });
+                return Err(StoreError::RetainedCommit(self.end.last.number));
             }
-            apply(&record).map_err(|source| ReplayError::Apply {
-                file: self.directory.path(&segment::name(self.end.index)),
-                offset: self.end.offset,
-                source: source.into(),
+            apply(&record).map_err(|error| {
+                let file = self.directory.path(&segment::name(self.end.index));
+                let record = format!("the record in {} at byte {offset}", file.display());
+                StoreError::Apply(format!("{record} cannot be applied: {error}"))
             })?;
             let (position, previous) = ((self.end.index, self.end.offset), self.end.last.number);
             self.frontier.on_record(position, previous, synced);
@@ -284,7 +278,7 @@ impl<'a> LogReader<'a> {
 
     /// Checks that the WAL contains the last record covered by the checkpoint. A WAL that is too
     /// short or unrelated must not be mistaken for one that ends at the checkpoint.
-    fn check_checkpoint_record(&mut self) -> Result<(), ReplayError> {
+    fn check_checkpoint_record(&mut self) -> Result<(), StoreError> {
         let offset = self.end.last_offset as usize;
         let reason = match self.decode(offset) {
             Ok(Decoded::Record { record, next, .. }) => {
@@ -319,7 +313,7 @@ impl<'a> LogReader<'a> {
     /// Scans for valid records after the position where reading stopped. Returns the latest commit
     /// that any of them reports as synced, or `None` if there is no such record and no later
     /// segment was started. Leaves the segment in which reading stopped in the buffer.
-    pub(crate) fn scan_past_end(&mut self) -> Result<Option<CommitNumber>, ReplayError> {
+    pub(crate) fn scan_past_end(&mut self) -> Result<Option<CommitNumber>, StoreError> {
         let mut newest = None;
         // The last segment is usually still loaded. Save it to avoid reading it again.
         let last = (self.loaded_index == self.end.index).then(|| self.take_buffer());
@@ -368,7 +362,7 @@ impl<'a> LogReader<'a> {
     /// contain a full header there.
     fn may_be_record(&self, offset: usize) -> bool {
         let header = &self.buffer[offset..offset + HEADER_BYTES];
-        let field = |offset: usize| u64::from_le_bytes(array(header, offset));
+        let field = |offset: usize| u64_at(header, offset);
         let (term, number, synced) = (field(16), field(24), field(32));
         field(0) != 0
             && header[9..12] == [0; 3]
@@ -393,16 +387,16 @@ impl<'a> LogReader<'a> {
 
     /// Loads segment `index` into the buffer if necessary, and validates its header.
     /// The bytes between the header and offset `from` are not read, and remain zero.
-    fn load(&mut self, index: u64, from: u64) -> Result<(), ReplayError> {
+    fn load(&mut self, index: u64, from: u64) -> Result<(), StoreError> {
         if self.loaded_index == index {
             return Ok(());
         }
         let name = segment::name(index);
         let found = self.directory.length(&name)?;
-        let wrong_length = |expected| ReplayError::Length {
-            file: self.directory.path(&name),
-            expected,
-            found,
+        let file = self.directory.path(&name);
+        let wrong_length = |expected: u64| {
+            let reason = format!("the file has {found} bytes instead of {expected}");
+            StoreError::damaged(&file, found.min(expected), reason)
         };
         if found > SEGMENT_BYTES_MAX {
             return Err(wrong_length(SEGMENT_BYTES_MAX));
@@ -419,29 +413,19 @@ impl<'a> LogReader<'a> {
         if found < header {
             return Err(wrong_length(header));
         }
-        let expected = self.check_header(index)?;
-        if found != expected {
-            return Err(wrong_length(expected));
+        let header = StaticHeader::from_bytes(&self.buffer[..START_MARKER_OFFSET], &file, 0)?;
+        if (header.index, header.cluster) != (index, self.cluster) {
+            let reason = format!(
+                "it is segment {} of cluster {}",
+                header.index, header.cluster
+            );
+            return Err(StoreError::damaged(file, 0, reason));
+        }
+        if found != header.bytes {
+            return Err(wrong_length(header.bytes));
         }
         (self.loaded_index, self.loaded_bytes) = (index, found);
         Ok(())
-    }
-
-    /// Validates the header of the loaded segment. Returns the file length that the header records.
-    fn check_header(&self, index: u64) -> Result<u64, ReplayError> {
-        let file = self.directory.path(&segment::name(index));
-        let damaged = |reason| self.error(Damage::new(index, 0, reason));
-        let header = StaticHeader::decode(&self.buffer);
-        let header = header.map_err(|error| error.in_file(&file, FORMAT_VERSION, damaged))?;
-        let (found, expected) = (header.cluster, self.cluster);
-        let reason = if found != expected {
-            format!("it belongs to cluster {found}, not {expected}")
-        } else if header.index != index {
-            format!("its header has index {}", header.index)
-        } else {
-            return Ok(header.bytes);
-        };
-        Err(ReplayError::Foreign { file, reason })
     }
 
     /// Describes invalid data that directly follows the last valid record.
@@ -449,27 +433,22 @@ impl<'a> LogReader<'a> {
         Damage::new(self.end.index, self.end.offset as usize, reason)
     }
 
-    pub(crate) fn error(&self, damage: Damage) -> ReplayError {
-        ReplayError::Damaged {
-            file: self.directory.path(&segment::name(damage.index)),
-            offset: damage.offset,
-            last_commit: self.end.last.number,
-            reason: damage.reason,
-        }
+    pub(crate) fn error(&self, damage: Damage) -> StoreError {
+        let file = self.directory.path(&segment::name(damage.index));
+        let (reason, last) = (damage.reason, self.end.last.number);
+        let reason = format!("{reason}, after commit {last}; nothing was loaded");
+        StoreError::damaged(file, damage.offset, reason)
     }
 }
 
-fn missing(directory: &dyn Directory, index: u64, last_commit: CommitNumber) -> ReplayError {
-    ReplayError::Missing {
-        file: directory.path(&segment::name(index)),
-        last_commit,
-    }
+fn missing(directory: &dyn Directory, index: u64) -> StoreError {
+    StoreError::Missing(directory.path(&segment::name(index)))
 }
 
 /// Returns whether the padding between the record at `offset` and the `next` record is zero. No
 /// checksum covers the padding.
 fn padding_is_zero(segment: &[u8], offset: usize, next: usize) -> bool {
-    let length = u32::from_le_bytes(array(segment, offset)) as usize;
+    let length = u32_at(segment, offset) as usize;
     let padding = segment.get(offset + length..next);
     padding.is_some_and(|padding| padding.iter().all(|&byte| byte == 0))
 }

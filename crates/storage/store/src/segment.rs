@@ -1,17 +1,12 @@
 //! The header of a WAL segment: a static part, a start marker and a seal.
 //!
 //! ```text
-//!   0          8         12      16      24      32           48
-//! +----------+---------+-------+-------+-------+------------+------------------+
-//! | PLURIXLG | version | crc32 | index | bytes | cluster id | zero             |  written when the
-//! | u8 × 8   | u32     | u32   | u64   | u64   | u8 × 16    | u8 × 16          |  file is created
-//! +----------+---------+-------+-------+-------+------------+------------------+
-//!  64         68        72           76     80      88       96       104     120
-//! +----------+---------+------------+------+-------+--------+--------+-------+-----------------+
-//! | 56: u32  | crc32   | generation | zero | term  | number | synced | zero  | seal: end, crc  |
-//! |          |         | u32        | u32  | u64   | u64    | u64    | × 16  | u32, u32        |
-//! +----------+---------+------------+------+-------+--------+--------+-------+-----------------+
-//! 128: records
+//!  0               64       68      72                 120        124     128
+//! +---------------+--------+-------+------------------+----------+-------+---------
+//! | static header | 56     | crc32 | stamp, postcard  | end      | crc32 | records
+//! |               | u32    | u32   | and zero padding | u32      | u32   |
+//! +---------------+--------+-------+------------------+----------+-------+---------
+//!                 |<-------- start marker ----------->|<----- seal ----->|
 //! ```
 //!
 //! The **start marker** (64..120) repeats the stamp of the last record in the previous segment. Its
@@ -20,14 +15,14 @@
 //! is started. The next segment's file is already durable at that point, so a sealed segment
 //! without a successor means that a file was lost.
 
+use plurix_wire::ClusterId;
 use plurix_wire::wal_record::Stamp;
-use plurix_wire::{ClusterId, CommitNumber};
+use serde::{Deserialize, Serialize};
 
 use crate::disk::Directory;
 use crate::error::FileError;
-use crate::fields::{Field, array, layout};
 use crate::identity::FORMAT_VERSION;
-use crate::preamble::{self, DecodeError, crc32_of};
+use crate::preamble::{Metadata, crc32_of, u32_at};
 
 pub(crate) const DIRECTORY: &str = "log";
 /// Size of the header, and thus the offset of the first record.
@@ -37,8 +32,6 @@ pub(crate) const SEAL_OFFSET: usize = 120;
 /// Maximum segment size. Offsets must fit into the seal's 32 bits.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-const MAGIC: &[u8; 8] = b"PLURIXLG";
-const STATIC_HEADER_BYTES: usize = 64;
 const START_MARKER_BYTES: usize = SEAL_OFFSET - START_MARKER_OFFSET;
 
 /// Returns the file name of segment `index`.
@@ -62,33 +55,17 @@ fn index_of(entry: &str) -> Option<u64> {
 }
 
 /// The part of the segment header that is written at creation and never changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StaticHeader {
     pub(crate) index: u64,
     pub(crate) bytes: u64,
     pub(crate) cluster: ClusterId,
 }
 
-layout!(StaticHeader {
-    index,
-    bytes,
-    cluster
-});
-
-impl StaticHeader {
-    /// Encodes the full header of a spare segment.
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = preamble::encode(MAGIC, FORMAT_VERSION, self, STATIC_HEADER_BYTES);
-        out.resize(SEGMENT_HEADER_BYTES, 0);
-        out
-    }
-
-    /// Decodes the static header. `segment` must contain the full header.
-    pub(crate) fn decode(segment: &[u8]) -> Result<Self, DecodeError> {
-        let header = &segment[..STATIC_HEADER_BYTES];
-        let bad_magic = "expected magic bytes PLURIXLG";
-        preamble::decode(header, MAGIC, FORMAT_VERSION, bad_magic)
-    }
+impl Metadata for StaticHeader {
+    const MAGIC: &str = "PLURIXLG";
+    const VERSION: u32 = FORMAT_VERSION;
+    const PADDED_BYTES: usize = START_MARKER_OFFSET;
 }
 
 /// Decoded start marker of a segment.
@@ -102,12 +79,9 @@ pub(crate) enum StartMarker {
 }
 
 /// Encodes the start marker of segment `index`, which follows the record stamped `last`.
-pub(crate) fn encode_start_marker(index: u64, last: Stamp, synced: CommitNumber) -> Vec<u8> {
-    let mut out = Vec::with_capacity(START_MARKER_BYTES);
-    (START_MARKER_BYTES as u32).put(&mut out);
-    [0_u8; 4].put(&mut out);
-    last.put(&mut out);
-    synced.put(&mut out);
+pub(crate) fn encode_start_marker(index: u64, last: Stamp) -> Vec<u8> {
+    let first_word = (START_MARKER_BYTES as u64).to_le_bytes().to_vec();
+    let mut out = postcard::to_extend(&last, first_word).expect("a stamp can be serialized");
     out.resize(START_MARKER_BYTES, 0);
     let crc = start_marker_checksum(index, &out);
     out[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -120,10 +94,10 @@ pub(crate) fn start_marker(segment: &[u8], index: u64) -> StartMarker {
     if bytes[..8] == [0; 8] {
         return StartMarker::Spare;
     }
-    if array(bytes, 4) != start_marker_checksum(index, bytes).to_le_bytes() {
+    if u32_at(bytes, 4) != start_marker_checksum(index, bytes) {
         return StartMarker::Damaged;
     }
-    Stamp::take(&mut &bytes[8..]).map_or(StartMarker::Damaged, StartMarker::After)
+    postcard::from_bytes(&bytes[8..]).map_or(StartMarker::Damaged, StartMarker::After)
 }
 
 /// Decoded seal of a segment.
@@ -143,8 +117,8 @@ pub(crate) fn encode_seal(index: u64, end: u64) -> u64 {
 
 /// Decodes the seal of segment `index`. `segment` must contain the full header.
 pub(crate) fn seal(segment: &[u8], index: u64) -> Seal {
-    let end = u32::from_le_bytes(array(segment, SEAL_OFFSET));
-    let crc = u32::from_le_bytes(array(segment, SEAL_OFFSET + 4));
+    let end = u32_at(segment, SEAL_OFFSET);
+    let crc = u32_at(segment, SEAL_OFFSET + 4);
     match (end, crc) {
         (0, 0) => Seal::Open,
         _ if crc == seal_checksum(index, end) => Seal::End(u64::from(end)),
@@ -162,49 +136,35 @@ fn seal_checksum(index: u64, end: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use plurix_wire::{Generation, Term};
+    use plurix_wire::{CommitNumber, Generation, Term};
 
     use super::*;
+    use crate::preamble::testing::assert_protected;
 
-    const HEADER: StaticHeader = StaticHeader {
-        index: 3,
-        bytes: 1 << 20,
-        cluster: ClusterId([5; 16]),
-    };
-
-    fn started_header() -> (Stamp, Vec<u8>) {
+    #[test]
+    fn header_round_trips_and_detects_every_bit_flip() {
+        assert_protected(StaticHeader {
+            index: 3,
+            bytes: 1 << 20,
+            cluster: ClusterId([5; 16]),
+        });
+        let decode = |header: &[u8]| (start_marker(header, 3), seal(header, 3));
+        let mut header = [0; SEGMENT_HEADER_BYTES];
+        assert_eq!(decode(&header), (StartMarker::Spare, Seal::Open));
         let stamp = Stamp::new(Generation(1), Term(2), CommitNumber(77));
-        let mut header = HEADER.encode();
-        let marker = encode_start_marker(3, stamp, CommitNumber(70));
-        header[START_MARKER_OFFSET..SEAL_OFFSET].copy_from_slice(&marker);
+        header[START_MARKER_OFFSET..SEAL_OFFSET].copy_from_slice(&encode_start_marker(3, stamp));
         header[SEAL_OFFSET..].copy_from_slice(&encode_seal(3, 4096).to_le_bytes());
-        (stamp, header)
-    }
-
-    #[test]
-    fn round_trips() {
-        let (stamp, header) = started_header();
-        assert_eq!(StaticHeader::decode(&header), Ok(HEADER));
-        assert_eq!(start_marker(&header, 3), StartMarker::After(stamp));
-        assert_eq!(seal(&header, 3), Seal::End(4096));
-        assert_eq!(start_marker(&HEADER.encode(), 3), StartMarker::Spare);
-        assert_eq!(seal(&HEADER.encode(), 3), Seal::Open);
-    }
-
-    #[test]
-    fn detects_every_bit_flip() {
-        let (_, header) = started_header();
-        for bit in 0..header.len() * 8 {
-            let mut flipped = header.clone();
+        assert_eq!(
+            decode(&header),
+            (StartMarker::After(stamp), Seal::End(4096))
+        );
+        for bit in START_MARKER_OFFSET * 8..header.len() * 8 {
+            let mut flipped = header;
             flipped[bit / 8] ^= 1 << (bit % 8);
-            let detected = match bit / 8 {
-                offset if offset < START_MARKER_OFFSET => {
-                    matches!(StaticHeader::decode(&flipped), Err(DecodeError::Damaged(_)))
-                }
-                offset if offset < SEAL_OFFSET => start_marker(&flipped, 3) == StartMarker::Damaged,
-                _ => seal(&flipped, 3) == Seal::Damaged,
-            };
-            assert!(detected, "bit {bit}");
+            match bit / 8 {
+                ..SEAL_OFFSET => assert_eq!(decode(&flipped).0, StartMarker::Damaged, "bit {bit}"),
+                _ => assert_eq!(decode(&flipped).1, Seal::Damaged, "bit {bit}"),
+            }
         }
     }
 

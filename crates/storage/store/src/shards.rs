@@ -11,8 +11,6 @@
 //!    corrupt until it is replaced or deleted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::{self, ErrorKind};
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -22,19 +20,16 @@ use plurix_wire::message::shards::{ShardId, ShardRef, StoreReport};
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{Compression, PAGE_BYTES, PageBytes, PageNumber};
 
-use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
-use crate::checkpoint_file::format::{BLOCK_BYTES, Codec, Entry};
+use crate::checkpoint_file::format::{Codec, Entry, Header};
 use crate::checkpoint_file::reader::{CheckpointFile, read_pages};
 use crate::checkpoint_file::writer::{CheckpointFileWriter, retain_latest};
 use crate::directory::TEMP_SUFFIX;
-use crate::disk::{Directory, Files};
-use crate::error::{CheckpointFileError, FileError};
-use crate::preamble;
+use crate::disk::{Directory, Files, ReadFiles};
+use crate::error::StoreError;
 
 /// Subdirectory of the data directory that holds the shard files.
 pub const SHARDS_DIRECTORY: &str = "shards";
 
-const MAGIC: &[u8; 8] = b"PLURIXSH";
 const SUFFIX: &str = ".shard";
 /// Number of pages written between two checks of the free disk space.
 const SPACE_CHECK_PAGES: u64 = 256;
@@ -45,51 +40,8 @@ const IDLE_FILES_MAX: usize = 4;
 /// Maximum number of warnings that wait for [`ShardStore::take_warning`].
 const WARNINGS_MAX: usize = 16;
 
-/// The storage of a [`ShardStore`]. Unlike a [`Disk`](crate::Disk), it supports concurrent writers.
-pub trait ShardDisk: Send + Sync {
-    /// Returns a shared handle to the data directory.
-    fn directory(&self) -> Arc<dyn Directory>;
-
-    /// Creates the file access for one writer.
-    fn files(&self) -> io::Result<Box<dyn Files + Send>>;
-
-    /// Returns the free disk space in bytes, if known.
-    fn free_bytes(&self) -> Option<u64>;
-}
-
-/// Failure to read or write a shard.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ShardError {
-    /// The disk is full, apart from the space that is reserved for the WAL.
-    #[error("not enough space for a checkpoint shard in {}; free some disk space", .0.display())]
-    NoSpace(PathBuf),
-    /// The store has no intact copy of the shard.
-    #[error("this page server has no intact copy of shard {0}")]
-    NotStored(ShardId),
-    /// A read names pages that are not in the shard, or too many pages.
-    #[error("cannot read {1} from shard {0}: the range is too long or not in the shard")]
-    InvalidRange(ShardId, PageRange),
-    /// An upload has missing pages, or a copy has the wrong checksum.
-    #[error("the pages received for shard {0} differ from those that were announced")]
-    Mismatch(ShardId),
-    /// A shard file is corrupt, or a file system operation failed.
-    #[error(transparent)]
-    File(#[from] CheckpointFileError),
-}
-
-impl From<FileError> for ShardError {
-    fn from(error: FileError) -> Self {
-        match error.source.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Self::NoSpace(error.path),
-            _ => Self::File(error.into()),
-        }
-    }
-}
-
 /// The shard files in one data directory. All methods may be called concurrently.
 pub struct ShardStore {
-    disk: Box<dyn ShardDisk>,
     directory: Arc<dyn Directory>,
     compression: Compression,
     reserved_bytes: u64,
@@ -127,16 +79,15 @@ impl State {
 }
 
 impl ShardStore {
-    /// Opens the shards on `disk`, whose directory the caller must have locked, and removes
+    /// Opens the shards in `directory`, which the caller must have locked, and removes
     /// unfinished files. Writes fail rather than leave less than `reserved_bytes` of free space.
     pub fn open(
-        disk: impl ShardDisk + 'static,
+        directory: Arc<dyn Directory>,
         compression: Compression,
         reserved_bytes: u64,
-    ) -> Result<Self, FileError> {
+    ) -> Result<Self, StoreError> {
         let store = Self {
-            directory: disk.directory(),
-            disk: Box::new(disk),
+            directory,
             compression,
             reserved_bytes,
             state: Mutex::default(),
@@ -163,7 +114,7 @@ impl ShardStore {
         // Take the ids before listing the files, because a writer may add a shard in between.
         let before: Vec<ShardId> = self.state().intact.keys().copied().collect();
         let listed = self.directory.list(SHARDS_DIRECTORY);
-        let free_bytes = self.disk.free_bytes();
+        let free_bytes = self.directory.free_bytes();
         let mut state = self.state();
         if let Ok(entries) = listed {
             let present: BTreeSet<_> = entries.iter().filter_map(|it| id_of(it)).collect();
@@ -200,16 +151,14 @@ impl ShardStore {
     }
 
     /// Starts to write shard `id`. Dropping the writer removes the unfinished file.
-    pub fn create(self: &Arc<Self>, id: ShardId) -> Result<ShardWriter, ShardError> {
+    pub fn create(self: &Arc<Self>, id: ShardId) -> Result<ShardWriter, StoreError> {
         let name = file_name(id);
         let create = || {
             let idle = self.state().idle_files.pop();
-            let files = idle.map_or_else(|| self.disk.files(), Ok);
+            let files = idle.map_or_else(|| Arc::clone(&self.directory).files(), Ok);
             let mut files = files.map_err(|it| self.directory.file_error("write", &name, it))?;
-            let header = preamble::encode(MAGIC, CHECKPOINT_FILE_VERSION, &0_u8, BLOCK_BYTES);
-            let (ids, codec) = (Default::default(), self.compression);
-            let file =
-                CheckpointFileWriter::create_with_header(&mut *files, &name, &header, ids, codec);
+            let header = Header::default();
+            let file = CheckpointFileWriter::create(&mut *files, &name, header, self.compression);
             let file = file.inspect_err(|_| files.abort())?;
             Ok(ShardWriter {
                 store: Arc::clone(self),
@@ -224,14 +173,20 @@ impl ShardStore {
     }
 
     /// Reads up to [`SERVED_PAGES_MAX`] pages, all of which must be in the shard.
-    pub fn read(&self, shard: ShardRef, range: PageRange) -> Result<Pages, ShardError> {
+    pub fn read(&self, shard: ShardRef, range: PageRange) -> Result<Pages, StoreError> {
         let index = self.index(shard)?;
         let first = index.partition_point(|entry| entry.page < range.first);
         let entries = index[first..].get(..range.count as usize);
         let last = entries.and_then(<[Entry]>::last);
         let is_complete = last.is_some_and(|last| u64::from(last.page.0) + 1 == range.end());
         let entries = entries.filter(|_| is_complete && range.count <= SERVED_PAGES_MAX);
-        let entries = entries.ok_or(ShardError::InvalidRange(shard.id, range))?;
+        let entries = entries.ok_or_else(|| {
+            let reason = "the range is too long or not in the shard";
+            StoreError::Refused(format!(
+                "cannot read {range} from shard {}: {reason}",
+                shard.id
+            ))
+        })?;
         let read = || read_pages(&*self.directory, file_name(shard.id), entries);
         let bytes = match entries.iter().all(|it| it.blob.codec == Codec::Zero) {
             true => Bytes::new(),
@@ -241,7 +196,7 @@ impl ShardStore {
     }
 
     /// Returns the pages of a shard as ascending disjoint ranges.
-    pub fn ranges(&self, shard: ShardRef) -> Result<Vec<PageRange>, ShardError> {
+    pub fn ranges(&self, shard: ShardRef) -> Result<Vec<PageRange>, StoreError> {
         let index = self.index(shard)?;
         Ok(PageRange::coalesce(index.iter().map(|entry| entry.page)))
     }
@@ -252,7 +207,7 @@ impl ShardStore {
         &self,
         shard: ShardRef,
         proceed: &mut dyn FnMut() -> bool,
-    ) -> Result<(), ShardError> {
+    ) -> Result<(), StoreError> {
         let mut is_stopped = false;
         let verified = open_file(&*self.directory, shard.id).and_then(|(file, _)| {
             file.verify_tail()?;
@@ -312,15 +267,18 @@ impl ShardStore {
         state.intact.insert(shard.id, stored);
     }
 
-    fn index(&self, shard: ShardRef) -> Result<Arc<Vec<Entry>>, ShardError> {
+    fn index(&self, shard: ShardRef) -> Result<Arc<Vec<Entry>>, StoreError> {
         let access = |loaded: Option<Arc<Vec<Entry>>>| {
             let mut state = self.state();
             let stored = state.intact.get_mut(&shard.id);
             let stored = stored.filter(|stored| stored.checksum == shard.checksum);
-            let stored = stored.ok_or(ShardError::NotStored(shard.id))?;
+            let stored = stored.ok_or_else(|| {
+                let id = shard.id;
+                StoreError::NotFound(format!("this page server has no intact copy of shard {id}"))
+            })?;
             stored.is_used = true;
             stored.index = stored.index.take().or(loaded);
-            Ok::<_, ShardError>(stored.index.clone())
+            Ok::<_, StoreError>(stored.index.clone())
         };
         if let Some(index) = access(None)? {
             return Ok(index);
@@ -332,25 +290,19 @@ impl ShardStore {
     }
 
     /// Marks shard `id` as corrupt if `read` failed for a reason that a retry cannot fix.
-    fn check<T>(&self, id: ShardId, read: Result<T, CheckpointFileError>) -> Result<T, ShardError> {
-        if let Err(error) = &read {
-            let is_permanent = match error {
-                CheckpointFileError::Io(error) => {
-                    error.source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
-                }
-                _ => true,
-            };
+    fn check<T>(&self, id: ShardId, read: Result<T, StoreError>) -> Result<T, StoreError> {
+        read.inspect_err(|error| {
+            let is_permanent = error.is_damage() || !matches!(error, StoreError::Io(_));
             if is_permanent && self.state().intact.remove(&id).is_some() {
                 self.mark_corrupt(id, error);
             }
-        }
-        Ok(read?)
+        })
     }
 
-    fn mark_corrupt(&self, id: ShardId, error: &CheckpointFileError) {
+    fn mark_corrupt(&self, id: ShardId, error: &StoreError) {
         let reason = match error {
-            CheckpointFileError::Damaged { reason, .. } => reason.clone(),
-            CheckpointFileError::Missing { .. } => "the file is missing".to_owned(),
+            StoreError::Damaged { reason, .. } => reason.clone(),
+            StoreError::Missing(_) => "the file is missing".to_owned(),
             other => other.to_string(),
         };
         let path = self.directory.path(&file_name(id));
@@ -363,10 +315,10 @@ impl ShardStore {
         ));
     }
 
-    fn on_write_failure(&self, error: &ShardError, free_bytes_max: u64) {
+    fn on_write_failure(&self, error: &StoreError, free_bytes_max: u64) {
         let mut state = self.state();
         state.insufficient_bytes =
-            matches!(error, ShardError::NoSpace(_)).then_some(free_bytes_max);
+            matches!(error, StoreError::NoSpace(_)).then_some(free_bytes_max);
         if !std::mem::replace(&mut state.is_failing, true) {
             state.warn(format!(
                 "a team checkpoint was not stored: {error}; the computation continues, and the \
@@ -392,7 +344,7 @@ pub struct ShardWriter {
 impl ShardWriter {
     /// Appends a page, which is zero if `bytes` is `None`. Pages may arrive in any order. A page
     /// that is written again replaces its earlier version, whose space remains in use.
-    pub fn write(&mut self, page: PageNumber, bytes: Option<&PageBytes>) -> Result<(), ShardError> {
+    pub fn write(&mut self, page: PageNumber, bytes: Option<&PageBytes>) -> Result<(), StoreError> {
         let written = self.try_write(page, bytes.unwrap_or(&[0; PAGE_BYTES]));
         written.inspect_err(|error| self.store.on_write_failure(error, self.free_bytes_max))
     }
@@ -402,26 +354,30 @@ impl ShardWriter {
     pub fn finish(
         mut self,
         is_expected: impl FnOnce(u64, u64) -> bool,
-    ) -> Result<ShardRef, ShardError> {
+    ) -> Result<ShardRef, StoreError> {
         self.file.drop_superseded();
         retain_latest(&mut self.pages, |(page, _)| *page);
         let terms = self.pages.iter().map(|it| page_checksum(it.0, it.1));
         let checksum = terms.fold(0, u64::wrapping_add);
         if !is_expected(self.pages.len() as u64, checksum) {
-            return Err(ShardError::Mismatch(self.id));
+            return Err(StoreError::Refused(format!(
+                "the pages received for shard {} differ from those that were announced",
+                self.id
+            )));
         }
         let finished = self.try_finish(checksum);
         finished.inspect_err(|error| self.store.on_write_failure(error, self.free_bytes_max))
     }
 
-    fn try_write(&mut self, page: PageNumber, bytes: &PageBytes) -> Result<(), ShardError> {
+    fn try_write(&mut self, page: PageNumber, bytes: &PageBytes) -> Result<(), StoreError> {
         if (self.pages.len() as u64).is_multiple_of(SPACE_CHECK_PAGES)
-            && let Some(free) = self.store.disk.free_bytes()
+            && let Some(free) = self.store.directory.free_bytes()
         {
             self.free_bytes_max = self.free_bytes_max.max(free);
             if free < self.store.reserved_bytes {
                 let path = self.store.directory.path(SHARDS_DIRECTORY);
-                return Err(ShardError::NoSpace(path));
+                let shard = format!("a checkpoint shard in {}", path.display());
+                return Err(StoreError::NoSpace(shard));
             }
         }
         let files = self.files.as_deref_mut();
@@ -435,7 +391,7 @@ impl ShardWriter {
         Ok(())
     }
 
-    fn try_finish(&mut self, checksum: u64) -> Result<ShardRef, ShardError> {
+    fn try_finish(&mut self, checksum: u64) -> Result<ShardRef, StoreError> {
         let (id, store) = (self.id, &self.store);
         let files = self.files.as_deref_mut();
         let files = files.expect("the writer is not dropped");
@@ -479,12 +435,10 @@ fn page_checksum(page: PageNumber, crc: u32) -> u64 {
 
 /// Opens the file of shard `id` in `directory`, and returns it with the shard's checksum.
 pub(crate) fn open_file(
-    directory: &dyn Directory,
+    directory: &dyn ReadFiles,
     id: ShardId,
-) -> Result<(CheckpointFile<'_>, u64), CheckpointFileError> {
-    let bad_magic = "expected magic bytes PLURIXSH";
-    let header = |it: &[u8]| preamble::decode::<u8>(it, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic);
-    let (file, _) = CheckpointFile::open_with_header(directory, &file_name(id), header)?;
+) -> Result<(CheckpointFile<'_>, u64), StoreError> {
+    let file = CheckpointFile::open_named(directory, file_name(id), Header::default())?;
     match file.state()?.split_first_chunk() {
         Some((checksum, name)) if name == id.to_string().as_bytes() => {
             Ok((file, u64::from_le_bytes(*checksum)))

@@ -25,6 +25,7 @@ use plurix_wire::{ClusterId, CommitNumber, Durability};
 use crate::disk::{Disk, NewSegment, SegmentFile, UnsyncedRange};
 use crate::error::{AppendError, FileError};
 use crate::manifest::LogPosition;
+use crate::preamble::Metadata as _;
 use crate::record_order;
 use crate::segment::{self, SEAL_OFFSET, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET};
 
@@ -66,7 +67,7 @@ impl SegmentConfig {
         NewSegment {
             name: segment::name(index),
             bytes,
-            header: header.encode(),
+            header: header.to_bytes(),
             zero_fill: self.durability == Durability::Durable,
         }
     }
@@ -74,8 +75,8 @@ impl SegmentConfig {
     /// Describes segment 1, with the start marker of an empty log.
     pub(crate) fn first_segment(&self) -> NewSegment {
         let mut new = self.segment(1);
-        let marker = segment::encode_start_marker(1, Stamp::default(), CommitNumber(0));
-        new.header[START_MARKER_OFFSET..SEAL_OFFSET].copy_from_slice(&marker);
+        let marker = segment::encode_start_marker(1, Stamp::default());
+        new.header.extend(marker);
         new
     }
 
@@ -222,7 +223,7 @@ impl<D: Disk> Wal<D> {
         let index = self.end.index;
         let seal = segment::encode_seal(index, self.end.offset);
         self.file.publish(SEAL_OFFSET as u64, seal);
-        let marker = segment::encode_start_marker(index + 1, self.end.last, self.end.synced);
+        let marker = segment::encode_start_marker(index + 1, self.end.last);
         write_first_word_last(&mut next, START_MARKER_OFFSET as u64, &marker);
         disk.retire(mem::replace(&mut self.file, next));
         self.end.index = index + 1;

@@ -2,7 +2,7 @@
 //! byte, despite process crashes, power failures and corrupt files.
 
 use plurix_store::simulated::{Granularity, Machine};
-use plurix_store::{CheckpointError, Origin, RealDisk};
+use plurix_store::{Origin, RealDisk, StoreError};
 use plurix_wire::Durability::{self, Durable, Memory};
 use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
 use plurix_wire::{CheckpointStrategy, CommitNumber, Compression};
@@ -178,13 +178,13 @@ fn disk_error_fails_only_the_running_checkpoint() {
             1 => {
                 machine.set_free_bytes(Some(5000 + 1000 * round));
                 let failed = leader.checkpoint(CheckpointStrategy::NonBlocking);
-                assert_matches!(failed, Err(CheckpointError::NoSpace { .. }));
+                assert_matches!(failed, Err(StoreError::NoSpace(_)));
                 machine.set_free_bytes(None);
             }
             _ => {
                 machine.fail_writes(true);
                 let failed = leader.checkpoint(CheckpointStrategy::NonBlocking);
-                assert!(matches!(failed, Err(CheckpointError::Io(_))), "{failed:?}");
+                assert!(matches!(failed, Err(StoreError::Io(_))), "{failed:?}");
                 machine.fail_writes(false);
             }
         }

@@ -2,15 +2,17 @@
 //! reported with its location, or truncated if it affects only unsynced records. It is never loaded
 //! and never causes a panic.
 
+use std::path::{Path, PathBuf};
+
 use plurix_store::simulated::{Granularity, Machine};
-use plurix_store::{FORMAT_VERSION, OpenError, ReplayError, Store};
+use plurix_store::{FORMAT_VERSION, Recovered, Store, StoreError};
 use plurix_wire::Durability::{Durable, Memory};
 use plurix_wire::wal_record::Record;
 use proptest::prelude::*;
 
 use crate::common::{
-    Error, FIRST_SEGMENT, OpenStore, assert_matches, clone_machine, fill, leader_store,
-    left_record, mix, options, replay, try_open_leader,
+    FIRST_SEGMENT, assert_fails, assert_matches, clone_machine, fill, leader_store, left_record,
+    mix, options, replay, try_open_leader,
 };
 
 const SECOND: &str = "log/0000000000000002.log";
@@ -33,32 +35,36 @@ fn small_log(durable: bool) -> (Machine, Vec<Record>) {
     (machine, records)
 }
 
-fn read(machine: &Machine, boot: u8) -> Result<(plurix_store::Recovered, Vec<Record>), Error> {
-    let mut store =
-        Store::create_or_open(machine.disk(), options(Memory, boot)).map_err(Error::Open)?;
-    replay(&mut store).map_err(Error::Replay)
+fn read(machine: &Machine, boot: u8) -> Result<(Recovered, Vec<Record>), StoreError> {
+    replay(&mut Store::create_or_open(
+        machine.disk(),
+        options(Memory, boot),
+    )?)
 }
 
-/// Replays the store on `machine`, and returns the resulting error.
-#[track_caller]
-fn replay_error(machine: &Machine, boot: u8) -> ReplayError {
-    match read(machine, boot) {
-        Err(Error::Replay(error)) => error,
-        other => panic!("{other:?}"),
+/// Flips `bit` of `file` in a copy of `machine`, and replays the copy. Returns `None` if that
+/// fails, after asserting that the error names the file and an offset at or before the bit.
+fn read_flipped(
+    machine: &Machine,
+    file: &str,
+    bit: u64,
+    boot: u8,
+) -> Option<(Machine, Recovered, Vec<Record>)> {
+    let machine = clone_machine(machine);
+    machine.flip_bit(file, bit);
+    match read(&machine, boot) {
+        Ok((recovered, records)) => Some((machine, recovered, records)),
+        Err(StoreError::Damaged {
+            file: named,
+            offset,
+            ..
+        }) if named == path(file) && offset <= bit / 8 => None,
+        Err(error) => panic!("{file} bit {bit}: {error:?}"),
     }
 }
 
-/// Asserts that `error` names `file` and, for a segment, an offset at or before `bit`.
-fn assert_locates_damage(error: &Error, file: &str, bit: u64) {
-    let path = std::path::Path::new("simulated:").join(file);
-    let is_located = match error {
-        Error::Replay(ReplayError::Damaged { file, offset, .. }) => {
-            *file == path && *offset <= bit / 8
-        }
-        Error::Open(OpenError::IdentityDamaged { file, .. }) => *file == path,
-        _ => false,
-    };
-    assert!(is_located, "{file} bit {bit}: {error:?}");
+fn path(file: &str) -> PathBuf {
+    Path::new("simulated:").join(file)
 }
 
 /// Replaces the contents of `file` with the result of `change`.
@@ -80,17 +86,12 @@ const NEWER: u32 = FORMAT_VERSION + 1;
 
 #[test]
 fn same_boot_bit_flip_is_reported_with_location() {
-    let (machine, records) = small_log(false);
+    let (machine, _) = small_log(false);
     for file in ["cluster", FIRST_SEGMENT, SECOND] {
-        let used = used_bytes(&machine, file);
-        for bit in 0..used * 8 {
-            let machine = clone_machine(&machine);
-            machine.flip_bit(file, bit);
-            match read(&machine, 1) {
-                Err(error) => assert_locates_damage(&error, file, bit),
-                // Even the unused bytes of the segment header must be checked.
-                Ok((_, read)) => panic!("{file} bit {bit} was not detected: {}", read == records),
-            }
+        // Even the unused bytes of the segment header must be checked.
+        for bit in 0..used_bytes(&machine, file) * 8 {
+            let loaded = read_flipped(&machine, file, bit, 1);
+            assert!(loaded.is_none(), "{file} bit {bit} was not detected");
         }
     }
 }
@@ -102,17 +103,12 @@ fn bit_flip_after_reboot_is_reported_or_truncates_unsynced_tail() {
     let mut truncated = 0;
     for file in [FIRST_SEGMENT, SECOND] {
         for bit in (0..used_bytes(&machine, file) * 8).step_by(3) {
-            let machine = clone_machine(&machine);
-            machine.flip_bit(file, bit);
-            match read(&machine, 2) {
-                Err(error) => assert_locates_damage(&error, file, bit),
-                Ok((recovered, read)) => {
-                    let torn = recovered.torn.expect("the bit flip is detected");
-                    assert_eq!(torn.file, std::path::Path::new("simulated:").join(file));
-                    assert!(read.len() >= durable, "{file} bit {bit}: {}", read.len());
-                    assert_eq!(read, records[..read.len()]);
-                    truncated += 1;
-                }
+            if let Some((_, recovered, read)) = read_flipped(&machine, file, bit, 2) {
+                let torn = recovered.torn.expect("the bit flip is detected");
+                assert_eq!(torn.file, path(file));
+                assert!(read.len() >= durable, "{file} bit {bit}: {}", read.len());
+                assert_eq!(read, records[..read.len()]);
+                truncated += 1;
             }
         }
     }
@@ -124,17 +120,10 @@ fn bit_flip_past_end_of_log_is_harmless_or_reported() {
     let (machine, records) = small_log(false);
     let end = used_bytes(&machine, SECOND).next_multiple_of(8) * 8;
     for bit in end..end + 1024 {
-        let machine = clone_machine(&machine);
-        machine.flip_bit(SECOND, bit);
-        match read(&machine, 1) {
-            Err(error) => assert_locates_damage(&error, SECOND, bit),
-            Ok((_, read)) => assert_eq!(read, records),
-        }
-        // Recovery clears the flipped bit, so new records can be appended over it.
-        if let Ok(OpenStore { mut store, .. }) = try_open_leader(machine.disk(), options(Memory, 1))
-        {
-            let more = fill(&mut store, 2, 5);
-            drop(store);
+        if let Some((machine, _, found)) = read_flipped(&machine, SECOND, bit, 1) {
+            assert_eq!(found, records);
+            // Recovery clears the flipped bit, so new records can be appended over it.
+            let more = fill(&mut leader_store(&machine, Memory, 1), 2, 5);
             let (_, read) = read(&machine, 1).expect("the flipped bit was cleared");
             assert_eq!(read[records.len() + 1..], more);
         }
@@ -153,12 +142,11 @@ fn bit_flip_in_preallocated_segment_is_harmless_or_reported() {
     let (_, records) = read(&clone_machine(&machine), 1).expect("the log is undamaged");
     for boot in [1, 2] {
         for bit in 0..256 * 8 {
-            let machine = clone_machine(&machine);
-            machine.flip_bit(SECOND, bit);
-            match read(&machine, boot) {
-                Err(error) => assert_locates_damage(&error, SECOND, bit),
-                Ok((_, read)) => assert_eq!(read, records),
-            }
+            let loaded = read_flipped(&machine, SECOND, bit, boot);
+            assert!(
+                loaded.is_none_or(|(_, _, read)| read == records),
+                "bit {bit}"
+            );
         }
     }
 }
@@ -168,8 +156,8 @@ fn lost_synced_block_is_reported_on_every_boot() {
     let (machine, _) = small_log(true);
     modify(&machine, FIRST_SEGMENT, |bytes| bytes[4096..].fill(0));
     for boot in [1, 2] {
-        let error = replay_error(&clone_machine(&machine), boot);
-        assert_matches!(error, ReplayError::Damaged { .. });
+        let result = read(&clone_machine(&machine), boot);
+        assert_matches!(result, Err(StoreError::Damaged { .. }));
     }
 }
 
@@ -178,7 +166,7 @@ fn started_segment_after_unsealed_segment_is_reported() {
     let (machine, _) = small_log(false);
     modify(&machine, FIRST_SEGMENT, |bytes| bytes[120..128].fill(0));
     modify(&machine, SECOND, |bytes| bytes[128..].fill(0));
-    assert_matches!(replay_error(&machine, 1), ReplayError::Damaged { .. });
+    assert_matches!(read(&machine, 1), Err(StoreError::Damaged { .. }));
 }
 
 #[test]
@@ -190,13 +178,7 @@ fn every_truncation_is_reported() {
             for length in (0..intact.len()).step_by(if file == "cluster" { 1 } else { 61 }) {
                 let machine = clone_machine(&machine);
                 machine.put(file, intact[..length].to_vec());
-                let error = read(&machine, boot).unwrap_err();
-                let reported = matches!(
-                    error,
-                    Error::Replay(ReplayError::Length { .. })
-                        | Error::Open(OpenError::IdentityDamaged { .. })
-                );
-                assert!(reported, "{file} of {length} bytes: {error:?}");
+                assert_matches!(read(&machine, boot), Err(StoreError::Damaged { .. }));
             }
         }
     }
@@ -210,19 +192,15 @@ fn missing_file_is_reported() {
         for file in [FIRST_SEGMENT, SECOND] {
             let machine = clone_machine(&machine);
             machine.remove(file);
-            let ReplayError::Missing { file: named, .. } = replay_error(&machine, boot) else {
-                panic!("the absence of {file} was not detected");
-            };
-            assert_eq!(named, std::path::Path::new("simulated:").join(file));
+            assert_fails(read(&machine, boot), &format!("{file} is missing"));
         }
     }
     let no_segments = clone_machine(&machine);
     no_segments.remove(FIRST_SEGMENT);
     no_segments.remove(SECOND);
-    assert_matches!(replay_error(&no_segments, 1), ReplayError::Missing { .. });
+    assert_matches!(read(&no_segments, 1), Err(StoreError::Missing(_)));
     machine.remove("cluster");
-    let error = read(&machine, 1).err();
-    assert_matches!(error, Some(Error::Open(OpenError::IdentityMissing { .. })));
+    assert_fails(read(&machine, 1), "cluster is missing");
 }
 
 #[test]
@@ -231,7 +209,7 @@ fn misplaced_segment_is_reported() {
     let second = machine.bytes(SECOND).unwrap();
     let duplicated = clone_machine(&machine);
     duplicated.put(FIRST_SEGMENT, second.clone());
-    assert_matches!(replay_error(&duplicated, 1), ReplayError::Foreign { .. });
+    assert_fails(read(&duplicated, 1), "it is segment 2 of cluster 01");
 
     let foreign = Machine::new();
     let mut other = options(Memory, 1);
@@ -240,26 +218,26 @@ fn misplaced_segment_is_reported() {
     foreign.put(SECOND, second);
     // Segment 1 is not marked as full, so replay ends there. The scan for records past the end of
     // the WAL must still detect the other cluster's segment.
-    assert_matches!(replay_error(&foreign, 1), ReplayError::Foreign { .. });
+    assert_fails(read(&foreign, 1), "it is segment 2 of cluster 01");
 }
 
 #[test]
 fn newer_version_is_distinguished_from_damage() {
     let (machine, _) = small_log(true);
-    for (file, header_bytes) in [(SECOND, 64), ("cluster", 96)] {
+    for (file, header_bytes) in [(SECOND, 64), ("cluster", usize::MAX)] {
         let machine = clone_machine(&machine);
         modify(&machine, file, |bytes| {
             bytes[8] = NEWER as u8;
-            let crc = crc32fast::hash(&[&bytes[..12], &bytes[16..header_bytes]].concat());
+            let crc = crc32fast::hash(
+                &[&bytes[..12], &bytes[16..header_bytes.min(bytes.len())]].concat(),
+            );
             bytes[12..16].copy_from_slice(&crc.to_le_bytes());
         });
-        match read(&machine, 1) {
-            Err(
-                Error::Replay(ReplayError::UnsupportedVersion(newer))
-                | Error::Open(OpenError::UnsupportedVersion(newer)),
-            ) => assert_eq!(newer.found, NEWER),
-            other => panic!("{file}: {other:?}"),
-        }
+        let result = read(&machine, 1);
+        assert_matches!(
+            result,
+            Err(StoreError::UnsupportedVersion { found: NEWER, .. })
+        );
     }
 }
 

@@ -2,19 +2,13 @@
 use std::time::Duration;
 
 use plurix_store::simulated::Machine;
-use plurix_store::{AppendError, LogSpace, OpenError, Options, ReplayError};
+use plurix_store::{AppendError, LogSpace, Options};
 use plurix_wire::Durability::{Durable, Memory};
 
 use crate::common::{
-    self, assert_matches, commit, fill, leader_store, left_record, open_leader, open_store,
-    options, replay, try_open_leader,
+    self, assert_fails, assert_matches, commit, fill, leader_store, left_record, open_leader,
+    open_store, options, replay, try_open_leader,
 };
-
-/// Returns the error from opening the store on `machine`, which must fail.
-fn open_error(machine: &Machine, options: Options) -> OpenError {
-    let opened = plurix_store::Store::create_or_open(machine.disk(), options);
-    opened.err().expect("opening fails")
-}
 
 #[test]
 fn full_disk_accepts_only_control_records_until_space_is_freed() {
@@ -108,8 +102,8 @@ fn slow_segment_creation_does_not_block() {
 fn open_fails_without_space_for_first_segment() {
     let machine = Machine::new();
     machine.set_free_bytes(Some(4000));
-    let error = open_error(&machine, options(Memory, 1));
-    assert_matches!(error, OpenError::NoSpace { .. });
+    let opened = try_open_leader(machine.disk(), options(Memory, 1));
+    assert_fails(opened, "not enough space for the 8192 bytes");
     machine.set_free_bytes(None);
     assert_eq!(open_leader(&machine, Memory, 1).records, []);
 }
@@ -118,8 +112,8 @@ fn open_fails_without_space_for_first_segment() {
 fn second_open_fails_while_locked() {
     let machine = Machine::new();
     let first = open_leader(&machine, Memory, 1);
-    let second = open_error(&machine, options(Memory, 1));
-    assert_matches!(second, OpenError::Locked { pid: Some(0), .. });
+    let opened = try_open_leader(machine.disk(), options(Memory, 1));
+    assert_fails(opened, "in use by process 0");
     drop(first);
     open_leader(&machine, Memory, 1);
 }
@@ -128,8 +122,8 @@ fn second_open_fails_while_locked() {
 fn unrelated_directory_is_not_modified() {
     let machine = Machine::new();
     machine.put("holiday.jpg", vec![1]);
-    let error = open_error(&machine, options(Memory, 1));
-    assert_matches!(error, OpenError::Foreign { .. });
+    let opened = try_open_leader(machine.disk(), options(Memory, 1));
+    assert_fails(opened, "which Plurix has not written");
     assert_eq!(machine.names(), ["holiday.jpg"]);
 }
 
@@ -140,8 +134,8 @@ fn heap_size_and_cluster_id_are_fixed_at_creation() {
     machine.kill();
     let mut other = options(Memory, 1);
     other.heap_bytes *= 2;
-    let error = open_error(&machine, other.clone());
-    assert_matches!(error, OpenError::HeapSizeMismatch { .. });
+    let opened = try_open_leader(machine.disk(), other.clone());
+    assert_fails(opened, "set the heap size to 1048576");
     other.heap_bytes /= 2;
     other.cluster = plurix_wire::ClusterId([9; 16]);
     let reopened = try_open_leader(machine.disk(), other).unwrap();
@@ -156,8 +150,8 @@ fn segments_must_hold_the_largest_commit() {
             commit_bytes_max: 4096,
             ..options(Memory, 1)
         };
-        let error = open_error(&Machine::new(), options);
-        assert_matches!(error, OpenError::InvalidSegmentSize { .. });
+        let opened = try_open_leader(Machine::new().disk(), options);
+        assert_fails(opened, "invalid segment_bytes");
     }
 }
 
@@ -166,8 +160,8 @@ fn apply_error_reports_record_offset() {
     let machine = Machine::new();
     drop(open_leader(&machine, Memory, 1));
     let mut store = open_store(&machine, Memory, 1);
-    let error = store.replay(|_| Err("page beyond the heap")).err();
-    assert_matches!(error, Some(ReplayError::Apply { offset: 128, .. }));
+    let replayed = store.replay(|_| Err("page beyond the heap"));
+    assert_fails(replayed, "at byte 128 cannot be applied: page beyond");
 }
 
 #[test]

@@ -61,39 +61,12 @@ fn describe<D: Disk>(restored: &Restored<D>) -> String {
     text
 }
 
-/// Packs files into a compressed sequence of length-prefixed names and contents.
-fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {
-    let mut packed = Vec::new();
-    let fields = files.iter().map(|(name, bytes)| [name.as_bytes(), bytes]);
-    for field in fields.flatten() {
-        packed.extend_from_slice(&(field.len() as u32).to_le_bytes());
-        packed.extend_from_slice(field);
-    }
-    zstd::encode_all(&packed[..], 19).expect("compressing in memory cannot fail")
-}
-
-fn unpack(packed: &[u8]) -> Vec<(String, Vec<u8>)> {
-    let packed = zstd::decode_all(packed).unwrap();
-    let mut rest = &packed[..];
-    let mut next_field = || {
-        let (length, tail) = rest.split_first_chunk::<4>()?;
-        let (field, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
-        rest = tail;
-        Some(field.to_vec())
-    };
-    let mut files = Vec::new();
-    while let Some(name) = next_field() {
-        let name = String::from_utf8(name).expect("file names are UTF-8");
-        files.push((name, next_field().expect("contents follow each name")));
-    }
-    files
-}
-
 /// Unpacks the fixture into a temporary directory.
 fn copy() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let packed = fs::read(fixture("zst")).unwrap();
-    for (name, bytes) in unpack(&packed) {
+    let packed = zstd::decode_all(&packed[..]).unwrap();
+    for (name, bytes) in postcard::from_bytes::<Vec<(String, Vec<u8>)>>(&packed).unwrap() {
         let path = directory.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
@@ -182,6 +155,7 @@ fn not_a_test_write_the_fixture() {
     let newest = restored.store.checkpoints().last().unwrap();
     assert!(newest.files.len() > 20, "{newest:?}");
     assert!(newest.compacted > 0, "{newest:?}");
-    fs::write(fixture("zst"), pack(&files)).unwrap();
+    let packed = postcard::to_allocvec(&files).unwrap();
+    fs::write(fixture("zst"), zstd::encode_all(&packed[..], 19).unwrap()).unwrap();
     fs::write(fixture("txt"), describe(&restored)).unwrap();
 }

@@ -4,14 +4,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use plurix_store::{LogSpace, OpenError, Options, RealDisk, ReplayError, Store};
+use plurix_store::{LogSpace, Options, RealDisk, Store};
 use plurix_wire::Durability::{Durable, Memory};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use tempfile::tempdir;
 
 use crate::common::{
-    self, Error, OpenStore, assert_matches, commit, fill, options, replay, try_open_leader,
+    self, Error, OpenStore, assert_fails, assert_matches, commit, fill, options, replay,
+    try_open_leader,
 };
 
 /// Opens the store at `path` as leader, in memory mode.
@@ -105,12 +106,8 @@ fn second_open_reports_pid_of_lock_holder() {
     let directory = tempdir().unwrap();
     let path = directory.path().join("s");
     let first = open(&path).unwrap();
-    match open(&path).err() {
-        Some(Error::Open(OpenError::Locked { directory, pid })) => {
-            assert_eq!((directory, pid), (path.clone(), Some(std::process::id())));
-        }
-        other => panic!("{other:?}"),
-    }
+    let (shown, pid) = (path.display(), std::process::id());
+    assert_fails(open(&path), &format!("{shown} is in use by process {pid};"));
     drop(first);
     open(&path).expect("dropping the store releases the lock");
 }
@@ -162,8 +159,7 @@ fn open_rejects_regular_file() {
     let path = directory.path().join("file");
     std::fs::write(&path, "text").unwrap();
     for path in [path.clone(), path.join("below")] {
-        let error = open(&path).err();
-        assert_matches!(error, Some(Error::Open(OpenError::NotADirectory { .. })));
+        assert_fails(open(&path), "is not a directory");
     }
 }
 
@@ -188,8 +184,7 @@ fn truncated_segment_is_reported_and_not_mapped() {
     let file = path.join("log/0000000000000001.log");
     let file = std::fs::OpenOptions::new().write(true).open(file).unwrap();
     file.set_len(4096).unwrap();
-    let error = open(&path).err();
-    assert_matches!(error, Some(Error::Replay(ReplayError::Length { .. })));
+    assert_fails(open(&path), "4096 bytes instead of 8192");
 }
 
 /// A small tmpfs that is unmounted when dropped.
@@ -245,8 +240,7 @@ fn open_fails_without_space_for_first_segment() {
     let Some(tmpfs) = Tmpfs::new(8 << 10) else {
         return plurix_skip::skip("root", "cannot mount a tmpfs");
     };
-    let error = open(tmpfs.0.path()).err();
-    assert_matches!(error, Some(Error::Open(OpenError::NoSpace { .. })));
+    assert_fails(open(tmpfs.0.path()), "not enough space");
 }
 
 #[test]

@@ -2,13 +2,13 @@
 //! reappears without another rollback.
 
 use plurix_store::simulated::{Granularity, Machine};
-use plurix_store::{Checkpoint, Origin, RealDisk, ReplayError, RestoreError, Store};
+use plurix_store::{Checkpoint, Origin, RealDisk, Store, StoreError};
 use plurix_wire::CheckpointStrategy::NonBlocking;
 use plurix_wire::Durability::{self, Durable, Memory};
 use plurix_wire::{CheckpointId, CommitNumber, Generation};
 
 use crate::common::test_leader::{Heap, TestLeader, reopen, restore};
-use crate::common::{Error, assert_matches, clone_machine, mix, open_store, options};
+use crate::common::{assert_fails, clone_machine, mix, open_store, options};
 
 /// Builds a store with four checkpoints and a few later commits. Returns the machine, each
 /// checkpoint with its heap, and the final heap.
@@ -23,7 +23,7 @@ fn machine(durability: Durability) -> (Machine, Vec<(Checkpoint, Heap)>, Heap) {
 }
 
 /// Rolls the store on `machine` back to checkpoint `to`, and then kills the process.
-fn roll_back(machine: &Machine, mode: Durability, to: u32) -> Result<Checkpoint, RestoreError> {
+fn roll_back(machine: &Machine, mode: Durability, to: u32) -> Result<Checkpoint, StoreError> {
     let result = open_store(machine, mode, 1).roll_back(Some(CheckpointId(to)));
     machine.kill();
     result
@@ -162,11 +162,8 @@ fn damage_never_revives_abandoned_history() {
         for boot in [1, 2] {
             let machine = clone_machine(&original);
             machine.remove(file);
-            let result = reopen(&machine, Memory, boot).map(drop);
-            let Err(Error::Replay(ReplayError::RollbackTargetUnusable { reason })) = result else {
-                panic!("the absence of {file} was not detected");
-            };
-            assert!(reason.contains(file), "{reason}");
+            let reason = format!("rolled back to cannot be used: simulated:/{file} is missing");
+            assert_fails(reopen(&machine, Memory, boot), &reason);
         }
     }
     // Corrupting either manifest must not undo the rollback, because both record it.
@@ -205,20 +202,19 @@ fn can_roll_back_again_after_target_is_damaged() {
 fn failed_rollback_changes_nothing() {
     let (machine, _, newest) = machine(Memory);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
-    let unknown = roll_back(&machine, Memory, 9).unwrap_err();
-    assert!(unknown.to_string().contains("1, 2, 3, 4"), "{unknown}");
-    let damaged = roll_back(&machine, Memory, 2).unwrap_err();
-    assert_matches!(damaged, RestoreError::Unusable { .. });
+    assert_fails(roll_back(&machine, Memory, 9), "1, 2, 3, 4");
+    assert_fails(
+        roll_back(&machine, Memory, 2),
+        "checkpoint 2 cannot be used",
+    );
     machine.set_free_bytes(Some(6000));
-    let full = roll_back(&machine, Memory, 1).unwrap_err();
-    assert!(full.to_string().contains("free some disk space"), "{full}");
+    assert_fails(roll_back(&machine, Memory, 1), "free some disk space");
     machine.set_free_bytes(None);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
     let restored = reopen(&machine, Memory, 1).unwrap();
     assert!(restored.heap == newest);
-    let empty = Machine::new();
-    let none = open_store(&empty, Memory, 1).roll_back(None).unwrap_err();
-    assert!(matches!(none, RestoreError::NotFound(_)), "{none}");
+    let mut empty = open_store(&Machine::new(), Memory, 1);
+    assert_fails(empty.roll_back(None), "no checkpoint yet");
 }
 
 #[test]

@@ -1,41 +1,22 @@
 //! Tests of the shard files that hold the pages of team checkpoints.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::{fs, io};
 
-use plurix_store::{
-    Directory, Files, RealShardDisk, SHARDS_DIRECTORY, ShardDisk, ShardError, ShardStore,
-};
+use plurix_store::simulated::Machine;
+use plurix_store::{SHARDS_DIRECTORY, ShardStore, StoreError, shard_directory};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::shards::{ShardId, ShardRef};
 use plurix_wire::{Compression, PAGE_BYTES, PageBytes, PageNumber, Rank, TeamId};
 use tempfile::tempdir;
 
-use crate::common::assert_matches;
+use crate::common::{assert_fails, assert_matches};
 
 const RESERVED_BYTES: u64 = 1 << 20;
 
-/// A real directory whose free space the test sets.
-struct LimitedDisk(RealShardDisk, Arc<AtomicU64>);
-
-impl ShardDisk for LimitedDisk {
-    fn directory(&self) -> Arc<dyn Directory> {
-        self.0.directory()
-    }
-
-    fn files(&self) -> io::Result<Box<dyn Files + Send>> {
-        self.0.files()
-    }
-
-    fn free_bytes(&self) -> Option<u64> {
-        Some(self.1.load(Ordering::Relaxed))
-    }
-}
-
 fn open(path: &Path, compression: Compression) -> Arc<ShardStore> {
-    Arc::new(ShardStore::open(RealShardDisk::new(path), compression, 0).unwrap())
+    Arc::new(ShardStore::open(shard_directory(path, false), compression, 0).unwrap())
 }
 
 fn id(ordinal: u32) -> ShardId {
@@ -64,7 +45,7 @@ fn write(
     store: &Arc<ShardStore>,
     ordinal: u32,
     pages: impl IntoIterator<Item = u32>,
-) -> Result<ShardRef, ShardError> {
+) -> Result<ShardRef, StoreError> {
     let mut writer = store.create(id(ordinal))?;
     for page in pages {
         writer.write(PageNumber(page), Some(&contents(page)))?;
@@ -73,7 +54,7 @@ fn write(
 }
 
 /// Reads `range`, and asserts that any pages that are returned have the right contents.
-fn read(store: &ShardStore, shard: ShardRef, range: PageRange) -> Result<(), ShardError> {
+fn read(store: &ShardStore, shard: ShardRef, range: PageRange) -> Result<(), StoreError> {
     let pages = store.read(shard, range)?;
     assert_eq!(pages.range, range);
     for (page, bytes) in pages.iter() {
@@ -110,13 +91,11 @@ fn checksum_and_pages_do_not_depend_on_order_or_compression() {
             read(&store, shard, valid).unwrap();
         }
         for invalid in [range(39, 2), range(49, 1), range(59, 2), range(0, 0)] {
-            let result = read(&store, shard, invalid);
-            assert_matches!(result, Err(ShardError::InvalidRange(..)));
+            assert_fails(read(&store, shard, invalid), "not in the shard");
         }
         let other = write(&store, 2, (0..40).chain(51..61)).unwrap();
         let other = ShardRef { id: id(1), ..other };
-        let result = read(&store, other, ranges[0]);
-        assert_matches!(result, Err(ShardError::NotStored(_)));
+        assert_fails(read(&store, other, ranges[0]), "no intact copy");
         shards.push(shard);
     }
     assert!(shards.iter().all(|shard| *shard == shards[0]));
@@ -142,7 +121,7 @@ fn invalid_unfinished_and_deleted_shards_leave_no_files() {
     let dir = tempdir().unwrap();
     let store = open(dir.path(), Compression::None);
     let incomplete = store.create(id(2)).unwrap().finish(|pages, _| pages == 1);
-    assert_matches!(incomplete, Err(ShardError::Mismatch(_)));
+    assert_fails(incomplete, "differ from those that were announced");
     drop(store.create(id(3)).unwrap());
     write(&store, 4, 0..3).unwrap();
     store.forget(id(4));
@@ -218,23 +197,23 @@ fn removed_or_renamed_file_is_not_reported_as_intact() {
 
 #[test]
 fn upload_fails_rather_than_use_the_reserved_space() {
-    let dir = tempdir().unwrap();
-    let free = Arc::new(AtomicU64::new(RESERVED_BYTES));
-    let disk = LimitedDisk(RealShardDisk::new(dir.path()), Arc::clone(&free));
+    let machine = Machine::new();
+    let disk = machine.shard_disk();
     let store = Arc::new(ShardStore::open(disk, Compression::None, RESERVED_BYTES).unwrap());
     let previous = write(&store, 1, 0..3).unwrap();
     for ordinal in [2, 3] {
         let pages = (0..1000).inspect(|page| {
             let bytes = RESERVED_BYTES - u64::from(*page > 10);
-            free.store(bytes, Ordering::Relaxed);
+            machine.set_free_bytes(Some(bytes));
         });
-        assert_matches!(write(&store, ordinal, pages), Err(ShardError::NoSpace(_)));
+        assert_matches!(write(&store, ordinal, pages), Err(StoreError::NoSpace(_)));
     }
     assert_eq!(std::iter::from_fn(|| store.take_warning()).count(), 1);
-    assert_eq!(files(dir.path()).len(), 1);
+    assert_eq!(machine.names().len(), 1);
+    machine.set_free_bytes(Some(RESERVED_BYTES - 1));
     read(&store, previous, range(0, 3)).unwrap();
     assert!(store.report().is_unwritable);
-    free.store(8 * RESERVED_BYTES, Ordering::Relaxed);
+    machine.set_free_bytes(Some(8 * RESERVED_BYTES));
     assert!(!store.report().is_unwritable);
     write(&store, 4, 0..3).unwrap();
 }
@@ -245,7 +224,7 @@ fn store_with_a_write_error_is_unwritable_until_a_write_succeeds() {
     let store = open(dir.path(), Compression::None);
     let obstacle = dir.path().join(SHARDS_DIRECTORY);
     fs::write(&obstacle, "not a directory").unwrap();
-    assert_matches!(write(&store, 1, 0..3), Err(ShardError::File(_)));
+    assert_matches!(write(&store, 1, 0..3), Err(StoreError::Io(_)));
     assert!(store.report().is_unwritable);
     fs::remove_file(&obstacle).unwrap();
     write(&store, 2, 0..3).unwrap();

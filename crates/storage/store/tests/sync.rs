@@ -5,7 +5,7 @@ use plurix_store::simulated::Machine;
 use plurix_wire::Durability::{Durable, Memory};
 
 use crate::common::{
-    Error, assert_matches, commit, fill, leader_store, lose_unsynced, open_leader, options,
+    assert_fails, assert_matches, commit, fill, leader_store, lose_unsynced, open_leader, options,
     try_open_leader,
 };
 
@@ -139,6 +139,6 @@ fn killed_process_gets_errors() {
     machine.kill();
     assert_matches!(store.sync(), Err(AppendError::Failed(_)));
     machine.kill_after(0);
-    let error = try_open_leader(machine.disk(), options(Durable, 1)).err();
-    assert!(matches!(error, Some(Error::Open(_))));
+    let opened = try_open_leader(machine.disk(), options(Durable, 1));
+    assert_fails(opened, "cannot lock");
 }

@@ -7,8 +7,8 @@ use std::{fs, io};
 use plurix_store::FileState::{Damaged, Intact, Removed};
 use plurix_store::simulated::Machine;
 use plurix_store::{
-    Checkpoint, CheckpointDescriptor, Disk, FileRange, FileState, ImportError, Imported,
-    InspectError, Inspector, Origin, RealDisk, ShardSource, import_files,
+    Checkpoint, CheckpointDescriptor, Disk, FileState, Inspector, Origin, Part, RealDisk,
+    ShardFile, ShardSource, StoreError,
 };
 use plurix_wire::Durability::Memory;
 use plurix_wire::message::shards::ShardRef;
@@ -16,7 +16,7 @@ use plurix_wire::{CheckpointId, ClusterId, Generation};
 use tempfile::{TempDir, tempdir};
 
 use crate::common::test_leader::{Heap, Restored, TestLeader, reopen, restore};
-use crate::common::{assert_matches, mix, open_store, options};
+use crate::common::{assert_fails, assert_matches, mix, open_store, options};
 
 /// Becomes leader of the restored store and takes `checkpoints` checkpoints.
 fn take_checkpoints<D: Disk>(restored: Restored<D>, checkpoints: usize) -> Vec<(Checkpoint, Heap)> {
@@ -44,23 +44,23 @@ fn import(
     id: u32,
     copy: &TempDir,
     mut write: impl FnMut(&Path, Vec<u8>) -> io::Result<()>,
-) -> Result<Imported, ImportError> {
-    let read = |id: CheckpointId| source.bytes(&format!("images/{:010}.image", id.0));
-    import_files(
-        &describe(source, id),
-        &mut RealDisk::new(copy.path()),
-        20 << 20,
-        false,
-        &mut |file, to| write(to, read(file.id).unwrap()),
-        &mut |_, _| unreachable!("the heap has no shards"),
-        &mut |_, _| {},
-    )
+) -> Result<(), StoreError> {
+    let fetch = |part, to: &Path| match part {
+        Part::File(file) => write(
+            to,
+            source
+                .bytes(&format!("images/{:010}.image", file.id.0))
+                .unwrap(),
+        ),
+        Part::Shard(_) => unreachable!("the heap has no shards"),
+    };
+    describe(source, id).import(copy.path(), 20 << 20, false, fetch, &mut |_, _| {})
 }
 
-fn imported(source: &Machine, id: u32) -> (TempDir, Imported) {
+fn imported(source: &Machine, id: u32) -> TempDir {
     let copy = tempdir().unwrap();
-    let result = import(source, id, &copy, |to, bytes| fs::write(to, bytes));
-    (copy, result.unwrap())
+    import(source, id, &copy, |to, bytes| fs::write(to, bytes)).unwrap();
+    copy
 }
 
 fn open(copy: &TempDir, boot: u8) -> Restored<RealDisk> {
@@ -80,13 +80,13 @@ fn assert_empty(copy: &TempDir) {
 #[test]
 fn import_reproduces_checkpoint_heap() {
     let (original, taken) = machine(3);
-    let (copy, result) = imported(&original, 2);
+    let copy = imported(&original, 2);
     let (second, heap) = &taken[1];
-    assert_eq!(result.source_id, second.id);
-    assert_eq!(result.checkpoint.stamp, second.stamp);
-    assert_eq!(result.checkpoint.origin, Origin::Imported);
-    assert_eq!(result.cluster, ClusterId([1; 16]));
     let restored = open(&copy, 1);
+    let found = &restored.store.checkpoints()[0];
+    assert_eq!((found.id, found.stamp), (second.id, second.stamp));
+    assert_eq!(found.origin, Origin::Imported);
+    assert_eq!(restored.store.cluster(), ClusterId([1; 16]));
     assert!(restored.heap == *heap);
     assert_eq!((restored.last, restored.records), (second.stamp, 0));
     assert_eq!(restored.generation, Some(Generation(1)));
@@ -103,7 +103,7 @@ fn import_skips_generations_used_by_source() {
     store.roll_back(Some(CheckpointId(1))).unwrap();
     drop(store);
     original.kill();
-    let (copy, _) = imported(&original, 2);
+    let copy = imported(&original, 2);
     let restored = open(&copy, 1);
     // The rollback reserved generation 1 in the source store, so the imported store must skip it.
     assert_eq!(restored.generation, Some(Generation(2)));
@@ -112,7 +112,7 @@ fn import_skips_generations_used_by_source() {
 #[test]
 fn imported_store_has_no_lost_commits_before_first_term() {
     let (original, _) = machine(1);
-    let (copy, _) = imported(&original, 1);
+    let copy = imported(&original, 1);
     let on_boot = |boot| open(&copy, boot);
     for boot in [1, 2] {
         let restored = on_boot(boot);
@@ -144,8 +144,7 @@ fn verification_detects_corruption_anywhere_in_a_file() {
     let descriptor = describe(&original, 1);
     let file = descriptor.files().next().unwrap();
     let is_intact = |bytes: &[u8]| {
-        let verified =
-            descriptor.verify_file(&file, scratch.path(), &mut |_, to| fs::write(to, bytes));
+        let verified = descriptor.verify_file(&file, scratch.path(), |to| fs::write(to, bytes));
         verified.unwrap().is_ok()
     };
     let intact = original.bytes("images/0000000001.image").unwrap();
@@ -187,18 +186,17 @@ fn failed_import_leaves_no_files() {
         fs::write(to, &bytes[..5000])?;
         Err(io::ErrorKind::StorageFull.into())
     });
-    let full = full.unwrap_err();
-    assert!(full.to_string().contains("free some disk space"), "{full}");
+    assert_fails(full, "free some disk space");
     assert_empty(&copy);
     let corrupt = import(&original, 2, &copy, |to, mut bytes| {
         bytes[5000] ^= 1;
         fs::write(to, bytes)
     });
-    assert_matches!(corrupt, Err(ImportError::File(_)));
+    assert_matches!(corrupt, Err(StoreError::Damaged { .. }));
     assert_empty(&copy);
-    let (occupied, _) = imported(&original, 1);
+    let occupied = imported(&original, 1);
     let rejected = import(&original, 2, &occupied, |_, _| Ok(()));
-    assert_matches!(rejected, Err(ImportError::NotEmpty { .. }));
+    assert_fails(rejected, "already contains");
 }
 
 struct NoShards;
@@ -208,11 +206,11 @@ impl ShardSource for NoShards {
         Ok(Vec::new())
     }
 
-    fn pin(&mut self, _: &[ShardRef]) -> Result<(), InspectError> {
+    fn pin(&mut self, _: &[ShardRef]) -> Result<(), StoreError> {
         Ok(())
     }
 
-    fn open(&mut self, _: ShardRef) -> Result<FileRange, InspectError> {
+    fn open(&mut self, _: ShardRef) -> Result<ShardFile, StoreError> {
         unreachable!("the heap has no shards")
     }
 }
@@ -241,5 +239,5 @@ fn verify_distinguishes_damaged_from_removed_files() {
     assert!(states().iter().any(|state| matches!(state, Removed)));
     assert!(!states().iter().any(|state| matches!(state, Damaged(_))));
     let mut shards = all.iter().map(|it| inspector.shards(it.id, &NoShards));
-    assert!(shards.any(|it| matches!(it, Err(InspectError::Removed { .. }))));
+    assert!(shards.any(|it| matches!(it, Err(StoreError::Removed(_)))));
 }

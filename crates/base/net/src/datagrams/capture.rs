@@ -32,12 +32,13 @@ pub struct PacketCapture {
 }
 
 impl PacketCapture {
-    /// Starts capturing on `interface`, or on all interfaces if it is `None`.
+    /// Starts capturing on `interface`, or on all interfaces if it is `None`. A call of
+    /// [`receive`](Self::receive) blocks for at most `timeout`.
     ///
     /// # Errors
     /// [`io::ErrorKind::PermissionDenied`] without `CAP_NET_RAW`, and [`io::ErrorKind::NotFound`]
     /// if the interface does not exist.
-    pub fn open(interface: Option<&str>) -> io::Result<Self> {
+    pub fn open(interface: Option<&str>, timeout: Duration) -> io::Result<Self> {
         let protocol = Protocol::from(i32::from(IPV4.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol))?;
         let all = interfaces()?.into_iter();
@@ -50,16 +51,12 @@ impl PacketCapture {
             enable_promiscuous_mode(&socket, index)?;
         }
         enlarge_receive_buffer(&socket)?;
+        socket.set_read_timeout(Some(timeout))?;
         Ok(Self {
             socket,
             packet: vec![0; MAX_PACKET_BYTES],
             fragments: Reassembler::default(),
         })
-    }
-
-    /// Sets the maximum time for which [`receive`](Self::receive) blocks.
-    pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.socket.set_read_timeout(Some(timeout))
     }
 
     /// Reads one packet. Returns `None` if it does not complete a page datagram.

@@ -69,11 +69,21 @@ const SECRET: &str = "a secret of good length";
 const WRONG_SECRET: &str = "a different secret that is wrong";
 
 #[test]
-fn equal_secrets_or_none_are_accepted() {
-    for secret in [None, Some(SECRET)] {
-        let (client, server, _) = handshake(secret, secret, Some(CLUSTER));
-        assert_eq!(client.unwrap().cluster, CLUSTER);
-        assert_eq!(server, Progress::Accepted);
+fn both_sides_must_have_the_same_secret_or_none() {
+    for (server_secret, client_secret, expected) in [
+        (None, None, Progress::Accepted),
+        (Some(SECRET), Some(SECRET), Progress::Accepted),
+        (Some(SECRET), None, Progress::Rejected(Rejection::BadSecret)),
+        // The client gives up before it sends a proof to a server that lacks the secret.
+        (None, Some(SECRET), Progress::Waiting),
+        (Some(WRONG_SECRET), Some(SECRET), Progress::Waiting),
+    ] {
+        let (client, server, _) = handshake(server_secret, client_secret, Some(CLUSTER));
+        assert_eq!(server, expected);
+        match expected {
+            Progress::Accepted => assert_eq!(client.unwrap().cluster, CLUSTER),
+            _ => assert_eq!(rejection(&client), Rejection::BadSecret),
+        }
     }
 }
 
@@ -89,22 +99,6 @@ fn local_connection_switches_to_shared_memory() {
     let receive = |connection: &mut Connection| connection.next::<TestMessage<String>>().unwrap();
     assert_eq!(receive(&mut server), Some(TestMessage("there".to_owned())));
     assert_eq!(receive(&mut client), Some(TestMessage("back".to_owned())));
-}
-
-#[test]
-fn a_client_without_the_secret_is_rejected() {
-    let (client, server, _) = handshake(Some(SECRET), None, None);
-    assert_eq!(rejection(&client), Rejection::BadSecret);
-    assert_eq!(server, Progress::Rejected(Rejection::BadSecret));
-}
-
-#[test]
-fn client_rejects_server_without_the_secret() {
-    for server_secret in [None, Some(WRONG_SECRET)] {
-        let (client, server, _) = handshake(server_secret, Some(SECRET), None);
-        assert_eq!(rejection(&client), Rejection::BadSecret);
-        assert_eq!(server, Progress::Waiting);
-    }
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! The cluster's certificate authority (CA), which issues machine certificates.
 
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,7 +12,7 @@ use rcgen::{
 };
 
 use super::{
-    CA_CERT_FILE, CA_KEY_FILE, Certificate, KeysError, MACHINE_CERT_FILE, MACHINE_KEY_FILE,
+    CA_CERT_FILE, CA_KEY_FILE, Certificate, CredentialsError, MACHINE_CERT_FILE, MACHINE_KEY_FILE,
     SECONDS_PER_DAY, SECRET_FILE, files, unix_now,
 };
 
@@ -47,14 +50,13 @@ impl Authority {
     /// # Errors
     /// If the files cannot be generated or written. No file has then been replaced, unless the disk
     /// failed.
-    pub fn init(dir: &Path, days: u32, replace: bool) -> Result<Self, KeysError> {
+    pub fn init(dir: &Path, days: u32, replace: bool) -> Result<Self, CredentialsError> {
         let key = KeyPair::generate()?;
         let name = format!("plurix authority {}", random_hex::<4>()?);
         let mut params = certificate_params(&name, days, u64::MAX)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pem = params.self_signed(&key)?.pem();
-        files::create_dir(dir)?;
         let secret = random_hex::<32>()? + "\n";
         let key = key.serialize_pem();
         let contents = [
@@ -62,26 +64,25 @@ impl Authority {
             (CA_CERT_FILE, pem.as_bytes()),
             (SECRET_FILE, secret.as_bytes()),
         ];
-        files::write_all(dir, &contents, replace)?;
+        write_all(dir, &contents, replace)?;
         Self::open(dir)
     }
 
     /// Loads the CA from `dir`.
-    pub fn open(dir: &Path) -> Result<Self, KeysError> {
+    pub fn open(dir: &Path) -> Result<Self, CredentialsError> {
         let (path, key) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
         let pem = files::read(&path)?;
         let certificate = Certificate::from_file(&path)?;
-        files::check_permissions(&key)?;
-        let text = String::from_utf8(files::read(&key)?);
-        let text = text.map_err(|error| KeysError::malformed(&key, error))?;
-        let pair = KeyPair::from_pem(&text).map_err(|error| KeysError::malformed(&key, error))?;
-        if !certificate.is_authority() {
+        let text = String::from_utf8(files::read_private(&key)?);
+        let text = text.map_err(|error| CredentialsError::malformed(&key, error))?;
+        let pair =
+            KeyPair::from_pem(&text).map_err(|error| CredentialsError::malformed(&key, error))?;
+        if !certificate.is_authority {
             let reason = "the certificate is not a CA certificate";
-            return Err(KeysError::malformed(&path, reason));
+            return Err(CredentialsError::malformed(&path, reason));
         }
-        if certificate.not_after() <= unix_now() {
-            let days = (unix_now() - certificate.not_after()) / SECONDS_PER_DAY;
-            return Err(KeysError::Expired { path, days });
+        if certificate.not_after <= unix_now() {
+            return Err(CredentialsError::expired(&path, certificate.not_after));
         }
         Ok(Self {
             dir: dir.to_owned(),
@@ -108,10 +109,10 @@ impl Authority {
         machine: &Machine,
         dir: &Path,
         replace: bool,
-    ) -> Result<Certificate, KeysError> {
+    ) -> Result<Certificate, CredentialsError> {
         let key = KeyPair::generate()?;
         let mut params =
-            certificate_params(&machine.name, machine.days, self.certificate.not_after())?;
+            certificate_params(&machine.name, machine.days, self.certificate.not_after)?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -121,9 +122,10 @@ impl Authority {
             let hosts = machine.hosts.iter().map(|host| subject_alt_name(host));
             params.subject_alt_names = hosts.collect::<Result<_, _>>()?;
         }
-        let issuer = Issuer::new(self.issuer_params()?, &self.key);
-        let signed = params.signed_by(&key, &issuer)?;
-        files::create_dir(dir)?;
+        let mut issuer = CertificateParams::default();
+        issuer.distinguished_name = distinguished_name(&self.certificate.name);
+        issuer.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let signed = params.signed_by(&key, &Issuer::new(issuer, &self.key))?;
         let (pem, key) = (signed.pem(), key.serialize_pem());
         let secret = files::read(&self.dir.join(SECRET_FILE))?;
         let all: [(&str, &[u8]); 4] = [
@@ -132,16 +134,8 @@ impl Authority {
             (CA_CERT_FILE, &self.pem),
             (SECRET_FILE, &secret),
         ];
-        files::write_all(dir, &all, replace)?;
+        write_all(dir, &all, replace)?;
         Certificate::from_file(&dir.join(MACHINE_CERT_FILE))
-    }
-
-    /// Returns the CA's parameters that appear in the certificates that it signs.
-    fn issuer_params(&self) -> Result<CertificateParams, KeysError> {
-        let mut params = CertificateParams::new(Vec::new())?;
-        params.distinguished_name = distinguished_name(self.certificate.name());
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        Ok(params)
     }
 }
 
@@ -151,9 +145,9 @@ fn certificate_params(
     name: &str,
     days: u32,
     not_after: u64,
-) -> Result<CertificateParams, KeysError> {
+) -> Result<CertificateParams, CredentialsError> {
     if name.is_empty() || name.len() > 64 || name.chars().any(char::is_control) {
-        return Err(KeysError::InvalidName(name.to_owned()));
+        return Err(invalid_name(name));
     }
     let mut params = CertificateParams::new(Vec::new())?;
     let at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
@@ -173,8 +167,8 @@ fn distinguished_name(name: &str) -> DistinguishedName {
     subject
 }
 
-fn subject_alt_name(host: &str) -> Result<SanType, KeysError> {
-    let bad = || KeysError::InvalidName(host.to_owned());
+fn subject_alt_name(host: &str) -> Result<SanType, CredentialsError> {
+    let bad = || invalid_name(host);
     if let Ok(address) = host.parse() {
         return Ok(SanType::IpAddress(address));
     }
@@ -183,13 +177,59 @@ fn subject_alt_name(host: &str) -> Result<SanType, KeysError> {
     Ok(SanType::DnsName(name))
 }
 
-fn random<const N: usize>() -> Result<[u8; N], KeysError> {
+fn random<const N: usize>() -> Result<[u8; N], CredentialsError> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| KeysError::GenerationFailed(error.to_string()))?;
+    getrandom::fill(&mut bytes).map_err(generation_failed)?;
     Ok(bytes)
 }
 
-fn random_hex<const N: usize>() -> Result<String, KeysError> {
+fn random_hex<const N: usize>() -> Result<String, CredentialsError> {
     let bytes = random::<N>()?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// Writes `files` to `dir`, which is private to its owner if it is new. Unless `replace` is set,
+/// writes nothing if any of them exists with different contents.
+fn write_all(dir: &Path, files: &[(&str, &[u8])], replace: bool) -> Result<(), CredentialsError> {
+    let is_unchanged = |path: &Path, bytes: &[u8]| fs::read(path).is_ok_and(|found| found == bytes);
+    let paths = files.iter().map(|(name, bytes)| (dir.join(name), *bytes));
+    let new = Vec::from_iter(paths.filter(|(path, bytes)| !is_unchanged(path, bytes)));
+    if let Some((path, _)) = new.iter().find(|(path, _)| path.symlink_metadata().is_ok())
+        && !replace
+    {
+        let problem = "already exists; choose another directory, or overwrite it with --force";
+        return Err(CredentialsError::in_file(path, problem));
+    }
+    let write = || -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        for (path, bytes) in new {
+            // A temporary file has mode 0600.
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
+            file.write_all(bytes)?;
+            file.as_file().sync_all()?;
+            if replace {
+                file.persist(path)?
+            } else {
+                file.persist_noclobber(path)?
+            };
+        }
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(|error| CredentialsError(format!("cannot write to {}: {error}", dir.display())))
+}
+
+fn invalid_name(name: &str) -> CredentialsError {
+    CredentialsError(format!(
+        "invalid certificate name '{name}': expected a host name or IP address without a port"
+    ))
+}
+
+fn generation_failed(error: impl std::fmt::Display) -> CredentialsError {
+    CredentialsError(format!("cannot generate keys: {error}"))
+}
+
+impl From<rcgen::Error> for CredentialsError {
+    fn from(error: rcgen::Error) -> Self {
+        generation_failed(error)
+    }
 }

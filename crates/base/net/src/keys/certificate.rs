@@ -9,68 +9,33 @@ use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
 use x509_cert::name::Name;
 
-use super::{KeysError, files};
+use super::{CredentialsError, files};
 
 /// The descriptive fields of an X.509 certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Certificate {
-    name: String,
-    issuer: String,
-    serial: String,
-    hosts: Vec<String>,
-    not_before: u64,
-    not_after: u64,
-    is_authority: bool,
+    /// The subject's common name.
+    pub name: String,
+    /// The issuer's common name.
+    pub issuer: String,
+    /// The serial number, in hexadecimal.
+    pub serial: String,
+    /// The host names and IP addresses for which the certificate is valid (subject alternative
+    /// names).
+    pub hosts: Vec<String>,
+    /// Start of the validity period, in seconds since the Unix epoch.
+    pub not_before: u64,
+    /// End of the validity period, in seconds since the Unix epoch.
+    pub not_after: u64,
+    /// Whether this is a CA certificate.
+    pub is_authority: bool,
 }
 
 impl Certificate {
     /// Reads the first certificate of a PEM file.
-    pub fn from_file(path: &Path) -> Result<Self, KeysError> {
+    pub fn from_file(path: &Path) -> Result<Self, CredentialsError> {
         let all = files::certificates(path)?;
-        Self::from_der(&all[0]).map_err(|error| KeysError::malformed(path, error))
-    }
-
-    /// The subject's common name.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// The issuer's common name.
-    #[must_use]
-    pub fn issuer(&self) -> &str {
-        &self.issuer
-    }
-
-    /// The serial number, in hexadecimal.
-    #[must_use]
-    pub fn serial(&self) -> &str {
-        &self.serial
-    }
-
-    /// The host names and IP addresses for which the certificate is valid (subject alternative
-    /// names).
-    #[must_use]
-    pub fn hosts(&self) -> &[String] {
-        &self.hosts
-    }
-
-    /// Start of the validity period, in seconds since the Unix epoch.
-    #[must_use]
-    pub fn not_before(&self) -> u64 {
-        self.not_before
-    }
-
-    /// End of the validity period, in seconds since the Unix epoch.
-    #[must_use]
-    pub fn not_after(&self) -> u64 {
-        self.not_after
-    }
-
-    /// Whether this is a CA certificate.
-    #[must_use]
-    pub fn is_authority(&self) -> bool {
-        self.is_authority
+        Self::from_der(&all[0]).map_err(|error| CredentialsError::malformed(path, error))
     }
 
     pub(super) fn from_der(bytes: &[u8]) -> der::Result<Self> {

@@ -31,7 +31,7 @@ use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 #[cfg(feature = "authority")]
 pub use authority::{Authority, Machine};
 pub use certificate::Certificate;
-pub use error::KeysError;
+pub use error::CredentialsError;
 
 /// The CA certificate, in both the CA directory and each machine directory. The file may hold
 /// several certificates, for CA rotation.
@@ -45,6 +45,9 @@ const MACHINE_CERT_FILE: &str = "machine.pem";
 const MACHINE_KEY_FILE: &str = "machine-key.pem";
 /// The cluster's shared secret.
 pub(super) const SECRET_FILE: &str = "secret";
+
+/// The remedy for two files that do not belong together.
+const COPY_BOTH: &str = "copy both from the same directory";
 
 /// A certificate that expires within this period should be renewed.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * SECONDS_PER_DAY);
@@ -70,21 +73,21 @@ impl Keys {
     /// # Errors
     /// If a file is unreadable or malformed, or if the certificate has expired, does not match the
     /// private key, or was not issued by the CA.
-    pub fn from_dir(dir: &Path) -> Result<Self, KeysError> {
+    pub fn from_dir(dir: &Path) -> Result<Self, CredentialsError> {
         let [authority, machine, key] =
             [CA_CERT_FILE, MACHINE_CERT_FILE, MACHINE_KEY_FILE].map(|name| dir.join(name));
         let mut roots = RootCertStore::empty();
-        let bad_authority = |error: &dyn fmt::Display| KeysError::malformed(&authority, error);
+        let bad_authority =
+            |error: &dyn fmt::Display| CredentialsError::malformed(&authority, error);
         for certificate in files::certificates(&authority)? {
             roots.add(certificate).map_err(|it| bad_authority(&it))?;
         }
         let chain = files::certificates(&machine)?;
         let certificate = Certificate::from_der(&chain[0])
-            .map_err(|error| KeysError::malformed(&machine, error))?;
-        files::check_permissions(&key)?;
-        let private_key = files::read(&key)?;
+            .map_err(|error| CredentialsError::malformed(&machine, error))?;
+        let private_key = files::read_private(&key)?;
         let private_key = PrivateKeyDer::from_pem_slice(&private_key)
-            .map_err(|error| KeysError::malformed(&key, error))?;
+            .map_err(|error| CredentialsError::malformed(&key, error))?;
         let provider = Arc::new(provider());
         let trusted = Arc::new(roots.clone());
         let verifier = WebPkiClientVerifier::builder_with_provider(trusted, Arc::clone(&provider));
@@ -93,11 +96,11 @@ impl Keys {
             .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
             .map_err(|error| verification_error(&machine, &authority, &certificate, error))?;
         let mismatch = |error| match error {
-            rustls::Error::InconsistentKeys(_) => KeysError::Mismatch {
-                certificate: machine.clone(),
-                key: key.clone(),
-            },
-            error => KeysError::malformed(&key, error),
+            rustls::Error::InconsistentKeys(_) => {
+                let problem = format!("does not match {}; {COPY_BOTH}", machine.display());
+                CredentialsError::in_file(&key, problem)
+            }
+            error => CredentialsError::malformed(&key, error),
         };
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
@@ -120,17 +123,11 @@ impl Keys {
         })))
     }
 
-    /// Returns this machine's certificate.
-    #[must_use]
-    pub fn certificate(&self) -> &Certificate {
-        &self.0.certificate
-    }
-
     /// Returns the number of days until this machine's certificate expires, if that is fewer than
     /// 30.
     #[must_use]
     pub fn expires_in_days(&self) -> Option<u64> {
-        let remaining = self.0.certificate.not_after().saturating_sub(unix_now());
+        let remaining = self.0.certificate.not_after.saturating_sub(unix_now());
         (remaining < EXPIRY_WARNING_PERIOD.as_secs()).then_some(remaining / SECONDS_PER_DAY)
     }
 
@@ -145,7 +142,7 @@ impl Keys {
 
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Keys({})", self.0.certificate.name())
+        write!(f, "Keys({})", self.0.certificate.name)
     }
 }
 
@@ -160,29 +157,29 @@ fn provider() -> CryptoProvider {
     provider
 }
 
-/// Converts a failure to verify this machine's own certificate into a [`KeysError`].
+/// Converts a failure to verify this machine's own certificate into a [`CredentialsError`].
 fn verification_error(
     machine: &Path,
     authority: &Path,
     certificate: &Certificate,
     error: rustls::Error,
-) -> KeysError {
+) -> CredentialsError {
     use CertificateError as Invalid;
-    let path = machine.to_owned();
     let rustls::Error::InvalidCertificate(reason) = &error else {
-        return KeysError::malformed(machine, error);
+        return CredentialsError::malformed(machine, error);
     };
     match reason {
-        Invalid::Expired | Invalid::ExpiredContext { .. } => KeysError::Expired {
-            path,
-            days: unix_now().saturating_sub(certificate.not_after()) / SECONDS_PER_DAY,
-        },
-        Invalid::NotValidYet | Invalid::NotValidYetContext { .. } => KeysError::NotYetValid(path),
-        Invalid::UnknownIssuer | Invalid::BadSignature => KeysError::WrongIssuer {
-            certificate: path,
-            authority: authority.to_owned(),
-        },
-        _ => KeysError::malformed(machine, error),
+        Invalid::Expired | Invalid::ExpiredContext { .. } => {
+            CredentialsError::expired(machine, certificate.not_after)
+        }
+        Invalid::NotValidYet | Invalid::NotValidYetContext { .. } => {
+            CredentialsError::in_file(machine, "is not valid yet; check this machine's clock")
+        }
+        Invalid::UnknownIssuer | Invalid::BadSignature => {
+            let problem = format!("was not issued by {}; {COPY_BOTH}", authority.display());
+            CredentialsError::in_file(machine, problem)
+        }
+        _ => CredentialsError::malformed(machine, error),
     }
 }
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use plurix::checkpoints::{
-    CheckpointFileError, CheckpointFileInfo, FileRange, FileState, FileVerification, Inspector,
-    ShardReader, inspect,
+    CheckpointFileInfo, FileState, FileVerification, Inspector, ShardFile, ShardReader, StoreError,
+    inspect,
 };
 use plurix::{Checkpoint, CheckpointStatus};
 use serde::Serialize;
@@ -202,10 +202,10 @@ fn verify_shards(
         }
     }
     let results = needed.into_iter().map(|(shard, checkpoints)| {
-        let file = FileRange::open_shard(dir, shard.id);
+        let file = ShardFile::open_shard(dir, shard.id);
         let (state, reason) = match file.and_then(|file| file.verify_shard(shard)) {
             Ok(()) => ("intact", None),
-            Err(CheckpointFileError::Missing { .. }) => ("absent", None),
+            Err(StoreError::Missing(_)) => ("absent", None),
             Err(error) => ("damaged", Some(error.to_string())),
         };
         ShardResult {

@@ -5,7 +5,6 @@ mod directory;
 mod s3;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,12 +73,6 @@ impl Target {
     pub(crate) fn wrap_error(&self, source: io::Error) -> BackupError {
         let location = self.location.clone();
         BackupError::Location { location, source }
-    }
-}
-
-impl fmt::Debug for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.location.fmt(f)
     }
 }
 

@@ -25,8 +25,8 @@ use plurix_protocol::leader::{Command, Event, Leader, ReplayError, Settings};
 use plurix_protocol::replication::Replica;
 use plurix_protocol::{ConnectionId, Time};
 use plurix_store::{
-    AppendError, Checkpoint, CheckpointError, CheckpointEstimate, CheckpointRequest, Disk,
-    DiskPressure, LogSpace, Recovered, Store, StoredPages,
+    AppendError, Checkpoint, CheckpointEstimate, CheckpointRequest, Disk, DiskPressure, LogSpace,
+    Recovered, Store, StoreError, StoredPages,
 };
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::{CheckpointStatus, Status, ToLeader, ToStation};
@@ -111,7 +111,7 @@ pub enum CheckpointProgress {
     /// the driver must call `advance_checkpoint` again.
     Blocking,
     /// The checkpoint has completed or failed.
-    Finished(Result<Checkpoint, CheckpointError>),
+    Finished(Result<Checkpoint, StoreError>),
 }
 
 /// The leader state machine of a page server together with its store, without sockets, clock or

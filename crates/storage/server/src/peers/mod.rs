@@ -32,7 +32,7 @@ use rustix::fd::{AsFd, OwnedFd};
 
 use super::shards::SnoopCache;
 use super::snooper::Snooper;
-use super::{ServerError, ServerOptions, Wakers, system_error};
+use super::{STATIONS_MAX, ServerError, ServerOptions, Wakers, system_error};
 use admission::{Admission, UNAUTHENTICATED_MAX};
 use close_reason::CloseReason;
 use peer::{Peer, ReceiveFn, SendState, Stage, mark_awake, prepare_sleep};
@@ -159,7 +159,7 @@ impl Peers {
             epoll: watch().map_err(system_error("cannot set up epoll"))?,
             listeners,
             peers: FxHashMap::default(),
-            peers_max: 2 * options.stations_max as usize + UNAUTHENTICATED_MAX,
+            peers_max: 2 * STATIONS_MAX as usize + UNAUTHENTICATED_MAX,
             admission: Admission::default(),
             unauthenticated: VecDeque::new(),
             shm_peers: 0,

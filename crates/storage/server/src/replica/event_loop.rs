@@ -112,11 +112,8 @@ impl PageServer {
         };
         match message {
             ToServer::RequestSnapshot if self.core.is_leader() => {
-                let (dir, info) = (&self.options.dir, &self.startup_info);
-                let (cluster, heap_bytes) = (self.core.store().cluster(), info.heap_bytes);
                 if let Some(connection) = self.peers.remove(connection) {
-                    let transfers = &replicated.transfers;
-                    transfers.send(connection, dir, cluster, heap_bytes);
+                    replicated.transfers.send(connection, &self.options.dir);
                 }
             }
             ToServer::RequestSnapshot => {
@@ -254,25 +251,20 @@ impl PageServer {
         Ok(server)
     }
 
-    /// Shuts down this server only. The other page servers keep running.
-    pub(crate) fn leave(mut self) -> Result<(), ServerError> {
-        self.peers.close_stations();
-        drop(self.shards);
-        self.core.leave()?;
-        self.peers.shut_down();
-        Ok(())
-    }
-
-    /// Shuts down all page servers of the cluster.
-    pub(crate) fn shut_down_cluster(mut self, connection: ConnectionId) -> Result<(), ServerError> {
-        if let Some(Replicated { links, .. }) = &self.replicated {
+    /// Shuts down this server. If a `requester` has asked for it, all other page servers of the
+    /// cluster shut down too.
+    pub(crate) fn leave(mut self, requester: Option<ConnectionId>) -> Result<(), ServerError> {
+        if let (Some(_), Some(Replicated { links, .. })) = (requester, &self.replicated) {
             links.broadcast(&mut self.peers, &ToServer::ShutDown);
+            self.core.replicate(self.now())?;
+        } else {
+            self.peers.close_stations();
         }
-        let now = self.now();
-        self.core.replicate(now)?;
         drop(self.shards);
         self.core.leave()?;
-        self.peers.send(connection, &ToStation::Stopping);
+        if let Some(connection) = requester {
+            self.peers.send(connection, &ToStation::Stopping);
+        }
         self.peers.shut_down();
         Ok(())
     }

@@ -207,19 +207,17 @@ impl ReplicaLinks {
     /// Fails if another server has this server's id, or if most of `options.servers` belong to
     /// another cluster.
     pub(super) fn check_identity(&self, options: &ServerOptions) -> Result<(), ServerError> {
-        let dir = options.dir.clone();
         if let Some((address, _)) = self.duplicates.iter().find(|(_, id)| **id == self.id) {
-            return Err(ServerError::OtherMember(dir, address.clone()));
+            return Err(ServerError::other_member(&options.dir, address));
         }
         let other_cluster = |it: &Address| self.targets.get(&it.to_string())?.other_cluster;
         let mut others = options.servers.iter().filter_map(other_cluster);
-        let stored = self.cluster;
         match others.nth(options.servers.len() / 2) {
-            Some(joined) => Err(ServerError::WrongCluster {
-                dir,
-                stored,
+            Some(joined) => Err(ServerError::wrong_cluster(
+                &options.dir,
+                self.cluster,
                 joined,
-            }),
+            )),
             None => Ok(()),
         }
     }

@@ -16,9 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use plurix_net::Connection;
-use plurix_store::{
-    CheckpointDescriptor, RealDisk, import_files, install_snapshot, prepare_incoming_dir,
-};
+use plurix_store::{CheckpointDescriptor, Part, install_snapshot, prepare_incoming_dir};
 use plurix_wire::ClusterId;
 use plurix_wire::message::replication::{SnapshotChunk, ToServer};
 use tracing::warn;
@@ -48,17 +46,11 @@ impl SnapshotTransfers {
     }
 
     /// Spawns a thread that sends the latest checkpoint in `dir` over `connection`.
-    pub(super) fn send(
-        &self,
-        connection: Connection,
-        dir: &Path,
-        cluster: ClusterId,
-        heap_bytes: u64,
-    ) {
+    pub(super) fn send(&self, connection: Connection, dir: &Path) {
         let (in_flight, dir) = (Arc::clone(&self.0), dir.to_owned());
         let work = move || {
             let sent = TransferLink::run(connection, PEER_TIMEOUT, |link| {
-                send(link, &dir, cluster, heap_bytes).inspect_err(|error| {
+                send(link, &dir).inspect_err(|error| {
                     if error.kind() != io::ErrorKind::TimedOut {
                         let failed = SnapshotChunk::Failed(error.to_string());
                         let _ = link.send(&ToServer::Snapshot(failed));
@@ -77,12 +69,12 @@ impl SnapshotTransfers {
     }
 }
 
-fn send(link: &TransferLink, dir: &Path, cluster: ClusterId, heap_bytes: u64) -> io::Result<()> {
+fn send(link: &TransferLink, dir: &Path) -> io::Result<()> {
     let inspector = checkpoints::inspect(dir).map_err(io::Error::other)?;
     if inspector.checkpoints().is_empty() {
         let empty = SnapshotChunk::Empty {
-            cluster,
-            heap_bytes,
+            cluster: inspector.cluster(),
+            heap_bytes: inspector.heap_bytes(),
         };
         return link.send(&ToServer::Snapshot(empty));
     }
@@ -147,11 +139,14 @@ fn receive(link: &TransferLink, dir: &Path, segment_bytes: u64) -> io::Result<Fe
     let incoming_dir = prepare_incoming_dir(dir)?;
     let descriptor =
         CheckpointDescriptor::decode(&encoded, &incoming_dir).map_err(io::Error::other)?;
-    let mut disk = RealDisk::new(&incoming_dir);
     let mut rest = Bytes::new();
-    let mut receive_file = |file_ref: &plurix_store::CheckpointFileRef, path: &Path| {
+    let receive_file = |part, path: &Path| {
+        // A snapshot includes no shards, because the stores re-replicate them.
+        let Part::File(info) = part else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
         let mut file = plurix_sys::private::create(path)?;
-        let mut left = file_ref.bytes as usize;
+        let mut left = info.bytes as usize;
         while left > 0 {
             if rest.is_empty() {
                 rest = match link.receive()? {
@@ -167,18 +162,14 @@ fn receive(link: &TransferLink, dir: &Path, segment_bytes: u64) -> io::Result<Fe
         Ok(())
     };
     let is_replica = true;
-    let imported = import_files(
-        &descriptor,
-        &mut disk,
+    let imported = descriptor.import(
+        &incoming_dir,
         segment_bytes,
         is_replica,
-        &mut receive_file,
-        // A snapshot includes no shards, because the stores re-replicate them.
-        &mut |_, _| Err(io::ErrorKind::Unsupported.into()),
+        receive_file,
         &mut |_, _| {},
     );
     imported.map_err(io::Error::other)?;
-    drop(disk);
     let id = random_server_id().map_err(io::Error::other)?;
     install_snapshot(dir, id).map_err(io::Error::other)?;
     Ok(FetchOutcome::Installed)

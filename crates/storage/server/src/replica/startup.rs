@@ -75,7 +75,7 @@ pub(super) fn check_member(
     let recorded = members.get(id).map(|it| &it.address);
     let mut listed = options.servers.iter().map(ToString::to_string);
     match listed.find(|it| it != own_address && Some(it) == recorded) {
-        Some(member) => Err(ServerError::OtherMember(options.dir.clone(), member)),
+        Some(member) => Err(ServerError::other_member(&options.dir, &member)),
         None => Ok(()),
     }
 }
@@ -160,7 +160,7 @@ impl Bootstrap {
         damaged: ServerError,
     ) -> Result<String, ServerError> {
         let is_damage = match &damaged {
-            ServerError::Replay(error) => error.is_damage(),
+            ServerError::Store(error) => error.is_damage(),
             ServerError::Unreadable(_) => true,
             _ => false,
         };
@@ -209,7 +209,10 @@ impl Bootstrap {
         for server in self.others() {
             let result = connect(server, &options.credentials);
             if result.is_ok_and(|connected| connected.cluster != ClusterId::default()) {
-                return Err(ServerError::ConflictingHeap(server.clone()));
+                return Err(ServerError::Refused(format!(
+                    "the page server at {server} already has a heap, and the local heap is not a \
+                     replica of it; start with an empty directory to receive a snapshot"
+                )));
             }
         }
         Ok(())

@@ -5,11 +5,15 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
+use plurix_net::Connection;
 use plurix_store::{ShardStore, ShardWriter};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::SERVED_PAGES_MAX;
 use plurix_wire::message::shards::{ShardRef, StoreRequest, StoreResponse};
+
+use super::service::receive;
 
 /// Maximum number of unanswered reads.
 const WINDOW: usize = 8;
@@ -76,5 +80,23 @@ impl ShardCopy {
             stored.map_err(|error| error.to_string())?;
         }
         Ok(is_complete)
+    }
+
+    /// Completes the copy over `connection`. Fails if the source sends nothing for `timeout`, or
+    /// `is_running` returns `false`.
+    pub(super) fn run(
+        mut self,
+        connection: &mut Connection,
+        timeout: Duration,
+        is_running: &dyn Fn() -> bool,
+    ) -> Result<(), String> {
+        loop {
+            while let Some(request) = self.poll() {
+                connection.queue(&request).map_err(|it| it.to_string())?;
+            }
+            if self.handle(receive(connection, timeout, is_running, Connection::next)?)? {
+                return Ok(());
+            }
+        }
     }
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::Client;
-use plurix_net::{Address, Connection, Credentials, LeaderLocator, NetError};
+use plurix_net::{Address, Connection, Credentials, LeaderLocator};
 use plurix_protocol::leader::required_shards;
 use plurix_store::{
-    FileRange, InspectError, RealShardDisk, SHARDS_DIRECTORY, ShardSource, ShardStore,
+    SHARDS_DIRECTORY, ShardFile, ShardSource, ShardStore, StoreError, shard_directory,
 };
 use plurix_wire::message::shards::{Holder, ShardRef};
 use plurix_wire::message::{ToLeader, ToStation};
@@ -18,6 +18,7 @@ use plurix_wire::{ClusterId, Compression};
 
 use super::ShardCopy;
 use crate::ServerOptions;
+use crate::peers::Peers;
 
 /// Maximum time to connect to a page server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,13 +38,13 @@ pub struct ShardReader {
     leader: Option<Connection>,
     /// The pinned shards, with their last known holders.
     pinned: BTreeMap<ShardRef, Vec<Holder>>,
-    opened: BTreeMap<ShardRef, FileRange>,
+    opened: BTreeMap<ShardRef, ShardFile>,
 }
 
 /// Access to the shard stores of a running cluster.
 #[derive(Debug, Clone)]
 pub struct RemoteShards {
-    leader: LeaderLocator,
+    pub(super) leader: LeaderLocator,
     cluster: ClusterId,
     credentials: Credentials,
     /// Holds one fetched shard at a time. It is created, and then removed with all of its contents.
@@ -51,7 +52,7 @@ pub struct RemoteShards {
     /// Compression of the fetched shards.
     compression: Compression,
     /// Fetching fails rather than leave less than this many bytes of free disk space.
-    reserved_bytes: u64,
+    pub(super) reserved_bytes: u64,
 }
 
 impl RemoteShards {
@@ -64,6 +65,7 @@ impl RemoteShards {
         let scratch = options.dir.join(SHARDS_DIRECTORY).join("fetched");
         Self {
             compression: options.compression,
+            // Leave room for the WAL's next segments, because a full WAL would stop all commits.
             reserved_bytes: 2 * options.segment_bytes,
             leader: LeaderLocator::new(servers),
             cluster,
@@ -72,8 +74,16 @@ impl RemoteShards {
         }
     }
 
-    fn client(&self) -> Client<'_> {
-        Client::new(&self.credentials, Some(self.cluster), CONNECT_TIMEOUT)
+    /// Like [`for_server`](Self::for_server), for a server that has a heap and listens on `peers`.
+    pub(crate) fn for_peers(options: &ServerOptions, cluster: ClusterId, peers: &Peers) -> Self {
+        // Try a local socket first, because this server may not reach its own public address.
+        let local = peers.addresses().into_iter().take(1);
+        let servers = Address::Any(local.chain(options.servers.iter().cloned()).collect());
+        Self::for_server(options, cluster, &servers)
+    }
+
+    pub(super) fn client(&self, timeout: Duration) -> Client<'_> {
+        Client::new(&self.credentials, Some(self.cluster), timeout)
     }
 
     /// Sends `request` to the leader, over `connection` if that is still open.
@@ -83,33 +93,28 @@ impl RemoteShards {
         request: &ToLeader,
     ) -> Result<ToStation, Failure> {
         let exchange = |mut connection: Connection| -> Result<_, Failure> {
-            connection.send(request)?;
-            Ok((receive(&mut connection, Connection::next)?, connection))
+            let response = connection.exchange(request, Instant::now() + RESPONSE_TIMEOUT)?;
+            Ok((response.ok_or("timed out")?, connection))
         };
         let (response, used) = match connection.take().map(exchange) {
             Some(Ok(exchanged)) => exchanged,
-            _ => exchange(self.leader.connect(&self.client())?.0)?,
+            _ => exchange(self.leader.connect(&self.client(CONNECT_TIMEOUT))?.0)?,
         };
         *connection = Some(used);
         Ok(response)
     }
 
     /// Copies `shard` from `holder`, and returns the copy as a file that is already unlinked.
-    fn fetch(&self, shard: ShardRef, holder: &Holder) -> Result<FileRange, Failure> {
-        let fetch = || -> Result<FileRange, Failure> {
-            let mut connection = (self.leader).connect_to_store(&holder.address, &self.client())?;
+    fn fetch(&self, shard: ShardRef, holder: &Holder) -> Result<ShardFile, Failure> {
+        let fetch = || -> Result<ShardFile, Failure> {
+            let mut connection =
+                (self.leader).connect_to_store(&holder.address, &self.client(CONNECT_TIMEOUT))?;
             plurix_sys::private::secure_dir(&self.scratch)?;
-            let disk = RealShardDisk::new(&self.scratch);
+            let disk = shard_directory(&self.scratch, false);
             let store = ShardStore::open(disk, self.compression, self.reserved_bytes)?;
-            let mut copy = ShardCopy::start(&Arc::new(store), shard)?;
-            loop {
-                while let Some(request) = copy.poll() {
-                    connection.queue(&request)?;
-                }
-                if copy.handle(receive(&mut connection, Connection::next)?)? {
-                    return Ok(FileRange::open_shard(&self.scratch, shard.id)?);
-                }
-            }
+            let copy = ShardCopy::start(&Arc::new(store), shard)?;
+            copy.run(&mut connection, RESPONSE_TIMEOUT, &|| true)?;
+            Ok(ShardFile::open_shard(&self.scratch, shard.id)?)
         };
         let fetched = fetch();
         // Leftovers are harmless, and the next fetch removes them.
@@ -146,14 +151,13 @@ impl ShardReader {
     }
 
     /// Builds the error for a shard without a usable copy in the directory or at any holder.
-    fn unavailable(&self, shard: ShardRef, failures: &[String]) -> InspectError {
+    fn unavailable(&self, shard: ShardRef, failures: &[String]) -> StoreError {
         let others = match failures {
             [] => "no running page server holds it".to_owned(),
             _ => failures.join("; "),
         };
         let reason = format!("{} has no intact copy; {others}", self.dir.display());
-        let id = shard.id;
-        InspectError::ShardUnavailable { id, reason }
+        StoreError::ShardUnavailable(shard.id, reason)
     }
 }
 
@@ -162,7 +166,7 @@ impl ShardSource for ShardReader {
         required_shards(state).map_err(|error| error.to_string())
     }
 
-    fn pin(&mut self, shards: &[ShardRef]) -> Result<(), InspectError> {
+    fn pin(&mut self, shards: &[ShardRef]) -> Result<(), StoreError> {
         self.pinned = shards.iter().map(|it| (*it, Vec::new())).collect();
         self.opened.clear();
         if shards.is_empty() {
@@ -171,7 +175,7 @@ impl ShardSource for ShardReader {
         }
         let failures = Vec::from_iter(self.locate().err().map(|it| it.to_string()));
         for &shard in shards {
-            match FileRange::open_shard(&self.dir, shard.id) {
+            match ShardFile::open_shard(&self.dir, shard.id) {
                 Ok(file) if self.opened.len() < OPEN_FILES_MAX => {
                     self.opened.insert(shard, file);
                 }
@@ -184,9 +188,9 @@ impl ShardSource for ShardReader {
         Ok(())
     }
 
-    fn open(&mut self, shard: ShardRef) -> Result<FileRange, InspectError> {
+    fn open(&mut self, shard: ShardRef) -> Result<ShardFile, StoreError> {
         let local = self.opened.remove(&shard);
-        let local = local.or_else(|| FileRange::open_shard(&self.dir, shard.id).ok());
+        let local = local.or_else(|| ShardFile::open_shard(&self.dir, shard.id).ok());
         if let Some(file) = local.filter(|file| file.verify_shard(shard).is_ok()) {
             return Ok(file);
         }
@@ -202,22 +206,4 @@ impl ShardSource for ShardReader {
         }
         Err(self.unavailable(shard, &failures))
     }
-}
-
-/// Flushes `connection`, and waits until `decode` returns a message.
-fn receive<M>(
-    connection: &mut Connection,
-    decode: impl Fn(&mut Connection) -> Result<Option<M>, NetError>,
-) -> Result<M, Failure> {
-    let started = Instant::now();
-    while let Some(left) = RESPONSE_TIMEOUT.checked_sub(started.elapsed()) {
-        connection.flush()?;
-        if let Some(message) = decode(connection)? {
-            return Ok(message);
-        }
-        if !connection.poll_input()? {
-            connection.wait(left)?;
-        }
-    }
-    Err("timed out".into())
 }

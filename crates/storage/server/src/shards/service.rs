@@ -7,15 +7,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::Client;
-use plurix_net::{Address, Connection, Credentials, LeaderLocator, NetError, host_id};
-use plurix_store::{OpenError, RealShardDisk, ShardStore};
-use plurix_wire::ClusterId;
+use plurix_net::{Address, Connection, NetError, host_id};
+use plurix_store::{ShardStore, shard_directory};
 use plurix_wire::message::shards::{CopyOrder, ShardId, StoreAddress, StoreOrders, StoreReport};
 use plurix_wire::message::{ToLeader, ToStation};
 use rustix::net::{Shutdown, shutdown};
 use tracing::{debug, info, warn};
 
-use super::{Session, ShardCopy, SnoopCache};
+use super::{RemoteShards, Session, ShardCopy, SnoopCache};
 use crate::{ServerError, ServerOptions, lock, spawn, system_error};
 
 /// Number of reports per failure timeout.
@@ -47,9 +46,7 @@ struct Shared {
     store: Arc<ShardStore>,
     snooped: Arc<Mutex<SnoopCache>>,
     address: StoreAddress,
-    leader: LeaderLocator,
-    cluster: ClusterId,
-    credentials: Credentials,
+    remote: RemoteShards,
     work: Mutex<Work>,
     changed: Condvar,
 }
@@ -66,28 +63,24 @@ struct Work {
 
 impl ShardService {
     /// Opens the shards in `options.dir`, which the caller must have locked, and starts to report
-    /// to the leader among `servers`. Other processes reach this store at `address`.
+    /// to the leader. Other processes reach this store at `address`.
     pub(crate) fn start(
         options: &ServerOptions,
-        cluster: ClusterId,
-        (address, servers): (StoreAddress, &Address),
+        remote: &RemoteShards,
+        address: StoreAddress,
         snooped: Arc<Mutex<SnoopCache>>,
     ) -> Result<Self, ServerError> {
-        // Leave room for the WAL's next segments, because a full WAL would stop all commits.
-        let reserved_bytes = 2 * options.segment_bytes;
-        let disk = RealShardDisk::new(&options.dir).temporary(options.is_temporary);
-        let store = ShardStore::open(disk, options.compression, reserved_bytes);
+        let directory = shard_directory(&options.dir, options.is_temporary);
+        let store = ShardStore::open(directory, options.compression, remote.reserved_bytes)?;
         // The workers of a job may have another working directory than this process.
         let parsed = address.parse::<Address>();
         let address = parsed.map_or(address, |it| it.absolute().to_string());
         let mut service = Self {
             shared: Arc::new(Shared {
-                store: Arc::new(store.map_err(OpenError::from)?),
+                store: Arc::new(store),
                 snooped,
                 address,
-                leader: LeaderLocator::new(servers),
-                cluster,
-                credentials: options.credentials.clone(),
+                remote: remote.clone(),
                 work: Mutex::new(Work {
                     timeout: options.failure_timeout,
                     ..Work::default()
@@ -97,7 +90,7 @@ impl ShardService {
             threads: Vec::new(),
             sessions: Vec::new(),
         };
-        let failed = |error| system_error("cannot start a thread")(error);
+        let failed = &system_error("cannot start a thread");
         // The reporter is not joined, because it may be connecting to a host that does not answer.
         // It changes no files.
         let reporter = service.spawn("plurix-report", Shared::report);
@@ -203,7 +196,7 @@ impl Shared {
             let is_running = match &mut connection {
                 Some(connection) => {
                     let _ = connection.wait(pause.max(PAUSE_MIN));
-                    self.sleep(Duration::ZERO)
+                    self.is_running()
                 }
                 None => self.sleep(pause.max(PAUSE_MIN)),
             };
@@ -218,7 +211,7 @@ impl Shared {
         let connection = match connection {
             Some(connection) => connection,
             None => {
-                let connected = self.leader.connect(&self.client(timeout));
+                let connected = self.remote.leader.connect(&self.client(timeout));
                 connection.insert(connected.map_err(|error| error.to_string())?.0)
             }
         };
@@ -228,7 +221,7 @@ impl Shared {
             ..self.store.report()
         }));
         connection.send(&report).map_err(|it| it.to_string())?;
-        match self.receive(connection, timeout, Connection::next)? {
+        match receive(connection, timeout, &|| self.is_running(), Connection::next)? {
             ToStation::StoreOrders(orders) => Ok(orders),
             other => Err(format!("unexpected response {other:?}")),
         }
@@ -292,20 +285,17 @@ impl Shared {
         let timeout = lock(&self.work).timeout;
         let mut connection = match links.remove(source) {
             Some(connection) => connection,
-            None => (self.leader.connect_to_store(source, &self.client(timeout)))
-                .map_err(|error| error.to_string())?,
+            None => (self
+                .remote
+                .leader
+                .connect_to_store(source, &self.client(timeout)))
+            .map_err(|error| error.to_string())?,
         };
-        let mut copy = ShardCopy::start(&self.store, order.shard)?;
-        loop {
-            while let Some(request) = copy.poll() {
-                connection.queue(&request).map_err(|it| it.to_string())?;
-            }
-            let timeout = timeout.saturating_mul(COPY_TIMEOUTS);
-            if copy.handle(self.receive(&mut connection, timeout, Connection::next)?)? {
-                links.insert(source.clone(), connection);
-                return Ok(());
-            }
-        }
+        let copy = ShardCopy::start(&self.store, order.shard)?;
+        let timeout = timeout.saturating_mul(COPY_TIMEOUTS);
+        copy.run(&mut connection, timeout, &|| self.is_running())?;
+        links.insert(source.clone(), connection);
+        Ok(())
     }
 
     /// Verifies long-lived shards in the background, so that corruption is repaired while another
@@ -332,35 +322,13 @@ impl Shared {
 
     fn client(&self, timeout: Duration) -> Client<'_> {
         Client {
-            credentials: &self.credentials,
-            cluster: Some(self.cluster),
             shm_transport: true,
-            timeout,
+            ..self.remote.client(timeout)
         }
     }
 
-    /// Flushes `connection`, and waits for at most `timeout` until `decode` returns a message.
-    fn receive<M>(
-        &self,
-        connection: &mut Connection,
-        timeout: Duration,
-        decode: impl Fn(&mut Connection) -> Result<Option<M>, NetError>,
-    ) -> Result<M, String> {
-        let started = Instant::now();
-        while started.elapsed() < timeout && self.sleep(Duration::ZERO) {
-            let mut step = || {
-                connection.flush()?;
-                if !connection.has_frame() && !connection.poll_input()? {
-                    connection.wait(POLL_INTERVAL.min(timeout))?;
-                    connection.poll_input()?;
-                }
-                decode(connection)
-            };
-            if let Some(message) = step().map_err(|error| error.to_string())? {
-                return Ok(message);
-            }
-        }
-        Err("timed out".to_owned())
+    fn is_running(&self) -> bool {
+        !lock(&self.work).is_stopped
     }
 
     /// Waits until `take` returns a value. Returns `None` if the service is stopped.
@@ -381,4 +349,29 @@ impl Shared {
         let woken = (self.changed).wait_timeout_while(lock(&self.work), duration, is_running);
         is_running(&mut woken.unwrap_or_else(PoisonError::into_inner).0)
     }
+}
+
+/// Flushes `connection`, and waits until `decode` returns a message. Gives up after `timeout`, or
+/// when `is_running` returns `false`.
+pub(super) fn receive<M>(
+    connection: &mut Connection,
+    timeout: Duration,
+    is_running: &dyn Fn() -> bool,
+    decode: impl Fn(&mut Connection) -> Result<Option<M>, NetError>,
+) -> Result<M, String> {
+    let started = Instant::now();
+    while started.elapsed() < timeout && is_running() {
+        let mut step = || {
+            connection.flush()?;
+            if !connection.has_frame() && !connection.poll_input()? {
+                connection.wait(POLL_INTERVAL.min(timeout))?;
+                connection.poll_input()?;
+            }
+            decode(connection)
+        };
+        if let Some(message) = step().map_err(|error| error.to_string())? {
+            return Ok(message);
+        }
+    }
+    Err("timed out".to_owned())
 }

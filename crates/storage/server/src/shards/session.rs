@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use plurix_store::{ShardError, ShardStore, ShardWriter};
+use plurix_store::{ShardStore, ShardWriter, StoreError};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::shards::{PageDigests, StoreRequest, StoreResponse};
 
@@ -33,7 +33,7 @@ impl Session {
 
     /// Executes `request`, and returns its response if it has one. Blocks on the disk.
     pub fn handle(&mut self, request: StoreRequest) -> Option<StoreResponse> {
-        let describe = |error: ShardError| error.to_string();
+        let describe = |error: StoreError| error.to_string();
         let result = match request {
             StoreRequest::Begin(id) => {
                 self.upload = None;
@@ -76,7 +76,7 @@ impl Session {
     /// Runs `write` on the upload, and ends the upload if that fails.
     fn write<T>(
         &mut self,
-        write: impl FnOnce(&mut ShardWriter) -> Result<T, ShardError>,
+        write: impl FnOnce(&mut ShardWriter) -> Result<T, StoreError>,
     ) -> Result<T, String> {
         let upload = self.upload.as_mut().ok_or(NO_UPLOAD)?;
         let written = write(upload.as_mut().map_err(|error| error.clone())?);

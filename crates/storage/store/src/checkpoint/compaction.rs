@@ -20,8 +20,8 @@ use crate::checkpoint_file::locations::{LiveData, Locations};
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::Files;
-use crate::error::CheckpointError;
-use crate::manifest::{FileRecord, Manifest};
+use crate::error::StoreError;
+use crate::manifest::{CheckpointFileInfo, Manifest};
 
 /// Number of files in a chain of incremental checkpoints at which the smallest ones are merged.
 const FILES_MAX: usize = 32;
@@ -39,7 +39,7 @@ pub(super) fn compact(
     writer: &mut CheckpointFileWriter,
     manifest: &Manifest,
     locations: &RwLock<Locations>,
-) -> Result<u64, CheckpointError> {
+) -> Result<u64, StoreError> {
     let directory = &*files.directory();
     let Some(newest) = manifest.checkpoints.last() else {
         return Ok(0);
@@ -69,15 +69,15 @@ pub(super) fn compact(
 }
 
 /// Returns the index in `chain` of the next file to compact, if compaction is due.
-fn pick_victim(chain: &[(&FileRecord, LiveData)]) -> Option<usize> {
-    let total_pages: u64 = chain.iter().map(|(file, _)| file.entries).sum();
+fn pick_victim(chain: &[(&CheckpointFileInfo, LiveData)]) -> Option<usize> {
+    let total_pages: u64 = chain.iter().map(|(file, _)| file.pages).sum();
     let live_pages: u64 = chain.iter().map(|(_, live)| live.pages).sum();
     let indices = 0..chain.len();
     if total_pages > 2 * live_pages + SLACK_PAGES {
         // Pick the lowest fraction of live pages. Cross-multiply to avoid division.
         return indices.min_by(|&a, &b| {
             let ((a, live_a), (b, live_b)) = (chain[a], chain[b]);
-            (live_a.pages * b.entries).cmp(&(live_b.pages * a.entries))
+            (live_a.pages * b.pages).cmp(&(live_b.pages * a.pages))
         });
     }
     let mut files = chain.iter();
@@ -94,12 +94,12 @@ fn live_entries(
     file: &CheckpointFile<'_>,
     locations: &RwLock<Locations>,
     changed: &[PageNumber],
-) -> Result<Vec<Entry>, CheckpointError> {
+) -> Result<Vec<Entry>, StoreError> {
     let mut entries = file.entries()?;
     let locations = read_lock(locations);
     entries.retain(|entry| {
         let served_by = locations.get(entry.page).map(|(id, _)| id);
-        served_by == Some(file.footer.id) && changed.binary_search(&entry.page).is_err()
+        served_by == Some(file.footer.header.id) && changed.binary_search(&entry.page).is_err()
     });
     Ok(entries)
 }
@@ -110,13 +110,13 @@ mod tests {
 
     use super::*;
 
-    fn record(id: u32, entries: u64) -> FileRecord {
-        FileRecord {
+    fn record(id: u32, pages: u64) -> CheckpointFileInfo {
+        CheckpointFileInfo {
             id: CheckpointId(id),
             bytes: 0,
-            entries,
-            footer_crc: 0,
-            damaged: false,
+            pages,
+            checksum: 0,
+            is_marked_damaged: false,
         }
     }
 

@@ -18,9 +18,9 @@ use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::reader::read_page;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::{Directory, Files};
-use crate::error::CheckpointError;
-use crate::fields::array;
+use crate::error::StoreError;
 use crate::manifest::LogPosition;
+use crate::preamble::u32_at;
 use crate::segment::{self, SEGMENT_HEADER_BYTES};
 
 /// Number of WAL bytes per read.
@@ -38,7 +38,7 @@ pub(super) fn write_changed_pages(
     from: LogPosition,
     to: LogPosition,
     locations: &RwLock<Locations>,
-) -> Result<u64, CheckpointError> {
+) -> Result<u64, StoreError> {
     let directory = files.directory();
     let mut pages = PageBuilder {
         directory: &*directory,
@@ -91,7 +91,7 @@ impl PageBuilder<'_> {
         index: u64,
         begin: u64,
         end: Option<u64>,
-    ) -> Result<(), CheckpointError> {
+    ) -> Result<(), StoreError> {
         let name = segment::name(index);
         let stop = end.unwrap_or(self.directory.length(&name)?);
         let (mut from, mut read_bytes) = (begin, CHUNK_BYTES);
@@ -101,10 +101,8 @@ impl PageBuilder<'_> {
             self.directory.read_at(&name, from, &mut buffer)?;
             let chunk = Bytes::from(std::mem::take(&mut buffer));
             let is_last = from + chunk.len() as u64 >= stop;
-            let damaged = |offset: usize, reason: &str| CheckpointError::DamagedLog {
-                file: self.directory.path(&name),
-                offset: from + offset as u64,
-                reason: reason.to_owned(),
+            let damaged = |offset: usize, reason: &str| {
+                StoreError::damaged(self.directory.path(&name), from + offset as u64, reason)
             };
             let mut offset = 0;
             let is_long = chunk.len() as u64 > CHUNK_BYTES;
@@ -136,7 +134,7 @@ impl PageBuilder<'_> {
     }
 
     /// Applies a record. Returns `false` if data that the record refers to is not in the WAL.
-    fn apply_record(&mut self, body: &Body) -> Result<bool, CheckpointError> {
+    fn apply_record(&mut self, body: &Body) -> Result<bool, StoreError> {
         match body {
             Body::Commit { writes, .. } => self.apply_writes(writes)?,
             // In invalidate mode, the data of a commit stays on the station and is not in the WAL.
@@ -161,7 +159,7 @@ impl PageBuilder<'_> {
         Ok(true)
     }
 
-    fn apply_writes(&mut self, writes: &WriteSet) -> Result<(), CheckpointError> {
+    fn apply_writes(&mut self, writes: &WriteSet) -> Result<(), StoreError> {
         for section in writes.sections() {
             let page = section.page();
             let changed = self.changed.entry(page).or_default();
@@ -183,7 +181,7 @@ impl PageBuilder<'_> {
         &self,
         page: PageNumber,
         changed: &ChangedPage,
-    ) -> Result<Arc<PageBytes>, CheckpointError> {
+    ) -> Result<Arc<PageBytes>, StoreError> {
         let mut bytes = match &changed.bytes {
             Some(bytes) => Arc::clone(bytes),
             None => self.load(page)?,
@@ -194,7 +192,7 @@ impl PageBuilder<'_> {
         Ok(bytes)
     }
 
-    fn load(&self, page: PageNumber) -> Result<Arc<PageBytes>, CheckpointError> {
+    fn load(&self, page: PageNumber) -> Result<Arc<PageBytes>, StoreError> {
         let location = super::read_lock(self.locations).get(page);
         match location {
             Some((file_id, entry)) => Ok(read_page(self.directory, file_id, &entry)?),
@@ -206,7 +204,7 @@ impl PageBuilder<'_> {
 /// Returns whether `chunk` contains the entire record at `offset`.
 fn contains_record(chunk: &[u8], offset: usize) -> bool {
     offset + wal_record::ALIGN <= chunk.len() && {
-        let length = u32::from_le_bytes(array(chunk, offset)) as usize;
+        let length = u32_at(chunk, offset) as usize;
         offset + length <= chunk.len()
     }
 }

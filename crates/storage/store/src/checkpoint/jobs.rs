@@ -14,7 +14,7 @@ use crate::checkpoint_file::format as file_format;
 use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::writer::{CheckpointFileWriter, WrittenFile};
 use crate::disk::{Disk, Files, Job};
-use crate::error::CheckpointError;
+use crate::error::StoreError;
 use crate::manifest::{Checkpoint, LogPosition, Manifest, Origin};
 use crate::segment;
 
@@ -30,7 +30,8 @@ pub(super) fn create(
     compression: Compression,
 ) -> Job {
     guarded_job(progress, move |files, progress| {
-        let writer = CheckpointFileWriter::create(files, id, cluster, compression)?;
+        let (name, header) = (file_format::name(id), file_format::Header { id, cluster });
+        let writer = CheckpointFileWriter::create(files, &name, header, compression)?;
         *progress.writer.lock().expect("no job panicked") = Some(writer);
         Ok(())
     })
@@ -129,7 +130,7 @@ pub(super) fn publish(
 /// failure.
 fn guarded_job(
     progress: &Arc<JobState>,
-    work: impl FnOnce(&mut dyn Files, &JobState) -> Result<(), CheckpointError> + Send + 'static,
+    work: impl FnOnce(&mut dyn Files, &JobState) -> Result<(), StoreError> + Send + 'static,
 ) -> Job {
     let progress = Arc::clone(progress);
     Box::new(move |files| {
@@ -147,8 +148,8 @@ fn guarded_job(
 /// Runs `work` as a background job and waits for it. Removes the unfinished file on failure.
 pub(crate) fn run<T: Send + 'static>(
     disk: &mut impl Disk,
-    work: impl FnOnce(&mut dyn Files) -> Result<T, CheckpointError> + Send + 'static,
-) -> Result<T, CheckpointError> {
+    work: impl FnOnce(&mut dyn Files) -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
     let (sender, receiver) = channel();
     disk.start_job(Box::new(move |files| {
         let done = work(files);

@@ -18,10 +18,10 @@ mod from_wal;
 mod jobs;
 mod restore;
 mod rollback;
-mod shrink;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use plurix_wire::wal_record::Stamp;
@@ -33,7 +33,7 @@ use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::reader;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::{Directory, Disk};
-use crate::error::{CheckpointError, FileError, UnreadablePage};
+use crate::error::{FileError, StoreError, UnreadablePage};
 use crate::manifest::{Checkpoint, LogPosition, Manifest};
 use crate::options::Options;
 use jobs::CompletedFile;
@@ -82,6 +82,7 @@ struct ActiveCheckpoint {
     state: Vec<u8>,
     sent: u64,
     progress: Arc<JobState>,
+    outcomes: Receiver<Result<StageResult, StoreError>>,
     stage: Stage,
 }
 
@@ -110,9 +111,7 @@ struct CheckpointSpec {
     started_at: Duration,
 }
 
-/// State shared between the background jobs and the polling thread. Polling is frequent, so it
-/// checks an atomic flag and takes the lock only when an outcome is available.
-#[derive(Default)]
+/// State shared between the background jobs and the polling thread.
 struct JobState {
     /// Locked only by background jobs, for the duration of a write.
     writer: Mutex<Option<CheckpointFileWriter>>,
@@ -120,9 +119,7 @@ struct JobState {
     pages: AtomicU64,
     /// Set when a job fails, so that the remaining jobs do nothing.
     has_failed: AtomicBool,
-    /// Set while `outcome` holds a value.
-    has_outcome: AtomicBool,
-    outcome: Mutex<Option<Result<StageResult, CheckpointError>>>,
+    outcomes: Sender<Result<StageResult, StoreError>>,
 }
 
 /// Result of a background stage that the next stage depends on.
@@ -132,22 +129,9 @@ enum StageResult {
 }
 
 impl JobState {
-    fn set_outcome(&self, outcome: Result<StageResult, CheckpointError>) {
-        *self.outcome() = Some(outcome);
-        self.has_outcome.store(true, Ordering::Release);
-    }
-
-    /// Takes the outcome of the last completed stage, if there is one.
-    fn take_outcome(&self) -> Option<Result<StageResult, CheckpointError>> {
-        if !self.has_outcome.load(Ordering::Acquire) {
-            return None;
-        }
-        self.has_outcome.store(false, Ordering::Relaxed);
-        self.outcome().take()
-    }
-
-    fn outcome(&self) -> MutexGuard<'_, Option<Result<StageResult, CheckpointError>>> {
-        self.outcome.lock().expect("the lock is not poisoned")
+    fn set_outcome(&self, outcome: Result<StageResult, StoreError>) {
+        // The receiver is disconnected if the store is being dropped.
+        let _ = self.outcomes.send(outcome);
     }
 }
 
@@ -156,12 +140,6 @@ impl JobState {
 pub struct StoredPages {
     directory: Arc<dyn Directory>,
     locations: Arc<RwLock<Locations>>,
-}
-
-impl std::fmt::Debug for StoredPages {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StoredPages").finish_non_exhaustive()
-    }
 }
 
 impl StoredPages {
@@ -232,7 +210,13 @@ impl Checkpoints {
             position,
             started_at: disk.directory().now(),
         };
-        let progress = Arc::<JobState>::default();
+        let (sender, outcomes) = channel();
+        let progress = Arc::new(JobState {
+            writer: Mutex::default(),
+            pages: AtomicU64::new(0),
+            has_failed: AtomicBool::new(false),
+            outcomes: sender,
+        });
         let cluster = self.manifest.cluster;
         disk.start_job(jobs::create(&progress, spec.id, cluster, self.compression));
         self.running = Some(ActiveCheckpoint {
@@ -240,6 +224,7 @@ impl Checkpoints {
             state: request.state,
             sent: 0,
             progress,
+            outcomes,
             stage: Stage::Collecting,
         });
         spec.id
@@ -251,7 +236,7 @@ impl Checkpoints {
             return 0;
         };
         let is_collecting = matches!(running.stage, Stage::Collecting);
-        if !is_collecting || running.progress.has_outcome.load(Ordering::Acquire) {
+        if !is_collecting || running.progress.has_failed.load(Ordering::Relaxed) {
             return 0;
         }
         let appended = running.progress.pages.load(Ordering::Relaxed);
@@ -283,10 +268,10 @@ impl Checkpoints {
         &mut self,
         disk: &mut impl Disk,
         is_synced: impl Fn(LogPosition) -> bool,
-    ) -> Option<Result<Checkpoint, CheckpointError>> {
+    ) -> Option<Result<Checkpoint, StoreError>> {
         disk.poll_jobs();
         let running = self.running.as_mut()?;
-        match running.progress.take_outcome() {
+        match running.outcomes.try_recv().ok() {
             None => {}
             Some(Ok(StageResult::FileWritten(file))) => running.stage = Stage::AwaitingLog(file),
             Some(Ok(StageResult::Published(manifest))) => {
@@ -323,7 +308,7 @@ impl Checkpoints {
         let mut manifest = self.manifest.clone();
         let mut files = manifest.files.iter_mut();
         if let Some(record) = files.find(|record| record.id == file_id) {
-            record.damaged = true;
+            record.is_marked_damaged = true;
         }
         manifest.write(&*disk.directory())?;
         self.manifest = manifest;

@@ -6,15 +6,14 @@ use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId};
 
 use super::Checkpoints;
-use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::disk::{Directory, Disk, SegmentFile as _};
-use crate::error::{CheckpointFileError, OpenError, ReplayError, UnsupportedVersion};
+use crate::error::StoreError;
 use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
-use crate::preamble::DecodeError;
+use crate::preamble::Metadata as _;
 use crate::segment::{self, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, StartMarker};
-use crate::{directory, wal};
+use crate::wal;
 
 /// The state on top of which the WAL is replayed.
 #[derive(Debug, Clone, Default)]
@@ -25,12 +24,8 @@ pub struct RecoveryBase {
     pub state: Vec<u8>,
     /// Newer checkpoints and manifests that were skipped because they are unusable.
     pub skipped: Vec<Skipped>,
-    /// Set if the checkpoint created by a rollback or import is unusable. Recovery cannot fall back
-    /// to an older checkpoint, because the WAL starts at this one.
-    pub(crate) rollback_target_unusable: bool,
-    /// Set if another version of Plurix wrote a checkpoint file. Replay then fails, because
-    /// skipping the file would eventually delete it.
-    pub(crate) unsupported_version: Option<UnsupportedVersion>,
+    /// Set if recovery may not fall back to an older checkpoint. Replay then fails with this error.
+    pub(crate) error: Option<StoreError>,
 }
 
 /// A checkpoint or manifest that was skipped because it is unusable.
@@ -65,6 +60,11 @@ impl RecoveryBase {
         origin.is_some_and(Origin::starts_new_log)
     }
 
+    /// Lists why checkpoints were skipped, latest first.
+    pub(crate) fn skip_reasons(&self) -> String {
+        Vec::from_iter(self.skipped.iter().map(|it| &*it.reason)).join("; ")
+    }
+
     pub(crate) fn position(&self) -> Option<LogPosition> {
         Some(self.checkpoint.as_ref()?.position)
     }
@@ -75,45 +75,32 @@ impl RecoveryBase {
 pub(crate) fn load(
     directory: &dyn Directory,
     cluster: ClusterId,
-) -> Result<(Manifest, Vec<Skipped>), OpenError> {
+) -> Result<(Manifest, Vec<Skipped>), StoreError> {
     let mut newest: Option<Manifest> = None;
-    let mut skipped = Vec::new();
+    let mut errors = Vec::new();
     for name in manifest::NAMES {
-        if !directory::contains(directory, name)? {
-            continue;
+        match Manifest::load(directory, name) {
+            Ok(Some(found)) if found.cluster != cluster => {
+                let reason = "it belongs to another cluster";
+                errors.push(StoreError::damaged(directory.path(name), 0, reason));
+            }
+            Ok(found) => newest = found.into_iter().chain(newest).max_by_key(|it| it.sequence),
+            Err(error @ StoreError::Damaged { .. }) => errors.push(error),
+            Err(error) => return Err(error),
         }
-        let file = directory.path(name);
-        let bytes = directory::read_file(directory, name, manifest::BYTES_MAX)?;
-        let reason = match Manifest::decode(&bytes.unwrap_or_default()) {
-            Ok(found) if found.cluster != cluster => "it belongs to another cluster",
-            Ok(found) => {
-                let newer = newest.filter(|it| it.sequence >= found.sequence);
-                newest = newer.or(Some(found));
-                continue;
-            }
-            Err(DecodeError::Damaged(reason)) => reason,
-            Err(DecodeError::UnsupportedVersion(found)) => {
-                return Err(OpenError::from(UnsupportedVersion {
-                    file,
-                    found,
-                    supported: CHECKPOINT_FILE_VERSION,
-                }));
-            }
-        };
-        skipped.push(Skipped {
-            checkpoint: None,
-            reason: format!("{} is damaged: {reason}", file.display()),
-        });
     }
-    if let (None, Some(damaged)) = (&newest, skipped.first()) {
-        let reason = damaged.reason.clone();
-        return Err(OpenError::ManifestDamaged { reason });
+    if newest.is_none() && !errors.is_empty() {
+        return Err(errors.remove(0));
     }
+    let skipped = errors.iter().map(|error| Skipped {
+        checkpoint: None,
+        reason: error.to_string(),
+    });
     let empty = Manifest {
         cluster,
         ..Manifest::default()
     };
-    Ok((newest.unwrap_or(empty), skipped))
+    Ok((newest.unwrap_or(empty), skipped.collect()))
 }
 
 impl Checkpoints {
@@ -130,8 +117,9 @@ impl Checkpoints {
                     base.state = state;
                     break;
                 }
-                Err(CheckpointFileError::UnsupportedVersion(unsupported_version)) => {
-                    base.unsupported_version = Some(unsupported_version);
+                // Skipping a file of another version would eventually delete it.
+                Err(error @ StoreError::UnsupportedVersion { .. }) => {
+                    base.error = Some(error);
                     break;
                 }
                 Err(error) => {
@@ -140,7 +128,11 @@ impl Checkpoints {
                         reason: error.to_string(),
                     });
                     if checkpoint.origin.starts_new_log() {
-                        base.rollback_target_unusable = true;
+                        base.error = Some(StoreError::Unrecoverable(format!(
+                            "the checkpoint that the heap was rolled back to cannot be used: {}; \
+                             nothing was loaded; you can roll back to another checkpoint",
+                            base.skip_reasons()
+                        )));
                         break;
                     }
                     self.manifest.checkpoints.pop();
@@ -161,7 +153,7 @@ impl Checkpoints {
         &mut self,
         disk: &mut D,
         base: &RecoveryBase,
-    ) -> Result<(), ReplayError> {
+    ) -> Result<(), StoreError> {
         let Some(position) = base.position().filter(|_| base.starts_new_log()) else {
             return Ok(());
         };
@@ -176,8 +168,7 @@ impl Checkpoints {
         let bytes = directory.length(&name)?;
         let opened = disk.open(&name, bytes, SEGMENT_HEADER_BYTES as u64, false);
         let mut file = opened.map_err(|error| failed("open", error))?;
-        let stamp = base.stamp();
-        let marker = segment::encode_start_marker(position.segment, stamp, stamp.number);
+        let marker = segment::encode_start_marker(position.segment, base.stamp());
         wal::write_first_word_last(&mut file, START_MARKER_OFFSET as u64, &marker);
         Ok(file.sync().map_err(|error| failed("sync", error))?)
     }
@@ -190,13 +181,13 @@ pub(crate) fn open(
     manifest: &Manifest,
     checkpoint: &Checkpoint,
     heap_pages: u64,
-) -> Result<(Locations, Vec<u8>), CheckpointFileError> {
+) -> Result<(Locations, Vec<u8>), StoreError> {
     let mut locations = Locations::default();
     let mut state = Vec::new();
     for id in checkpoint.files.iter().rev() {
         let record = manifest.file(*id).expect("a manifest is consistent");
         let file = CheckpointFile::open(directory, manifest.cluster, record)?;
-        if record.damaged {
+        if record.is_marked_damaged {
             // Verify a file that is marked as corrupt instead of rejecting it, because it may have
             // been restored from a backup since.
             file.verify(&mut |_| {})?;

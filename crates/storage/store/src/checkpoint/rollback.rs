@@ -11,6 +11,9 @@
 //! write commits the rollback. Both manifest files are written, so corruption of one cannot revive
 //! the abandoned history.
 //!
+//! A rollback can also *shrink* the store. The new file then has all pages, and the manifest
+//! retains no other checkpoint.
+//!
 //! **Invariant**: the WAL of an abandoned history is never continued, and its commits after its
 //! latest checkpoint are lost. Its checkpoints remain valid rollback targets until retention drops
 //! them.
@@ -18,11 +21,12 @@
 use plurix_wire::CheckpointId;
 
 use super::{Checkpoints, jobs, open};
+use crate::checkpoint_file::format::{self, Header};
 use crate::checkpoint_file::reader::read_page;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::Disk;
-use crate::error::{CheckpointError, RestoreError};
-use crate::manifest::{Checkpoint, FileRecord, LogPosition, Manifest, Origin};
+use crate::error::StoreError;
+use crate::manifest::{Checkpoint, CheckpointFileInfo, LogPosition, Manifest, Origin};
 use crate::segment;
 use crate::wal::SegmentConfig;
 
@@ -30,57 +34,66 @@ use crate::wal::SegmentConfig;
 pub(crate) struct PreparedRollback {
     /// The checkpoint at which the new history starts.
     pub(crate) checkpoint: Checkpoint,
-    pub(super) file: FileRecord,
+    file: CheckpointFileInfo,
+    /// Number of checkpoints to retain.
+    keep: usize,
 }
 
 impl Checkpoints {
     /// Prepares a rollback to checkpoint `to`, or to the latest one. Verifies all of its pages
-    /// first.
+    /// first, and copies them if `shrink` is set.
     pub(crate) fn prepare_rollback(
         &self,
         disk: &mut impl Disk,
         to: Option<CheckpointId>,
         config: &SegmentConfig,
-    ) -> Result<PreparedRollback, RestoreError> {
+        shrink: bool,
+    ) -> Result<PreparedRollback, StoreError> {
         let directory = disk.directory();
         let target = self.manifest.checkpoint(to)?;
-        let unusable = |source| RestoreError::Unusable {
-            id: target.id,
-            source,
-        };
+        let (target_id, stamp, compression) = (target.id, target.stamp, self.compression);
+        let unusable = move |error: StoreError| StoreError::Unusable(target_id, error.to_string());
         let opened = open(&*directory, &self.manifest, target, self.heap_pages);
         let (locations, state) = opened.map_err(unusable)?;
-        for (file_id, entry) in locations.pages().filter_map(|page| locations.get(page)) {
-            read_page(&*directory, file_id, &entry).map_err(unusable)?;
-        }
-        let position = create_segment(disk, &self.manifest, config)?;
-        let id = self.manifest.newest_id.next();
+        let (id, cluster) = (self.manifest.newest_id.next(), self.manifest.cluster);
         let started_at = directory.now();
-        // The new checkpoint file holds the leader's state but no pages.
-        let (cluster, compression, stamp) = (self.manifest.cluster, self.compression, target.stamp);
-        let written = jobs::run(disk, move |files| {
-            let mut writer = CheckpointFileWriter::create(files, id, cluster, compression)?;
+        let file = jobs::run(disk, move |files| {
+            let (name, header) = (format::name(id), Header { id, cluster });
+            let mut writer = CheckpointFileWriter::create(files, &name, header, compression)?;
+            for (file_id, entry) in locations.pages().filter_map(|page| locations.get(page)) {
+                let bytes = read_page(&*files.directory(), file_id, &entry).map_err(unusable)?;
+                if shrink {
+                    writer.write_page(files, entry.page, &bytes)?;
+                }
+            }
             let written = writer.complete(files, stamp, &state)?;
             writer.finish(files)?;
-            Ok(written)
+            Ok(written.record)
         })?;
+        let position = create_segment(disk, &self.manifest, config)?;
         let now = directory.now();
-        let file = written.record;
-        let mut file_ids = target.files.clone();
-        file_ids.push(id);
+        let (older_files, keep) = if shrink {
+            (&[][..], 1)
+        } else {
+            (&target.files[..], self.keep)
+        };
         let checkpoint = Checkpoint {
             id,
             origin: Origin::Restored,
             taken_at_ms: now.as_millis() as u64,
             duration_us: now.saturating_sub(started_at).as_micros() as u64,
             changed: 0,
-            compacted: 0,
+            compacted: file.pages,
             bytes: file.bytes,
-            files: file_ids,
+            files: [older_files, &[id]].concat(),
             position,
             ..*target
         };
-        Ok(PreparedRollback { checkpoint, file })
+        Ok(PreparedRollback {
+            checkpoint,
+            file,
+            keep,
+        })
     }
 
     /// Commits a prepared rollback by writing the manifest.
@@ -88,14 +101,13 @@ impl Checkpoints {
         &mut self,
         disk: &mut impl Disk,
         rollback: PreparedRollback,
-    ) -> Result<Checkpoint, RestoreError> {
+    ) -> Result<Checkpoint, StoreError> {
         let mut manifest = self.manifest.clone();
         manifest.newest_id = rollback.checkpoint.id;
         manifest.files.push(rollback.file);
         manifest.checkpoints.push(rollback.checkpoint.clone());
-        manifest.retain_newest(self.keep);
-        let written = manifest.write_both(&*disk.directory());
-        written.map_err(CheckpointError::from)?;
+        manifest.retain_newest(rollback.keep);
+        manifest.write_both(&*disk.directory())?;
         self.manifest = manifest;
         self.remove_garbage(disk);
         Ok(rollback.checkpoint)
@@ -108,7 +120,7 @@ pub(crate) fn create_segment(
     disk: &mut impl Disk,
     manifest: &Manifest,
     config: &SegmentConfig,
-) -> Result<LogPosition, CheckpointError> {
+) -> Result<LogPosition, StoreError> {
     let directory = disk.directory();
     let existing = segment::list(&*directory)?.into_iter();
     let checkpoints = manifest.checkpoints.iter();

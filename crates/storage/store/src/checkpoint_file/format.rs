@@ -6,13 +6,12 @@
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId, PageNumber};
+use serde::{Deserialize, Serialize};
 
-use crate::fields::{Field, layout};
-use crate::preamble;
-pub(crate) use crate::preamble::DecodeError;
+use crate::preamble::{Metadata, u32_at, u64_at};
 
 /// Format version of the checkpoint files and manifests that this build writes.
-pub const CHECKPOINT_FILE_VERSION: u32 = 1;
+pub const CHECKPOINT_FILE_VERSION: u32 = 2;
 /// Subdirectory of the data directory that holds the checkpoint files.
 pub(crate) const DIRECTORY: &str = "images";
 /// Size of the header. The file length is a multiple of this, as direct I/O requires.
@@ -21,9 +20,6 @@ pub(crate) const BLOCK_BYTES: usize = 4096;
 pub(crate) const ENTRY_BYTES: usize = 20;
 /// Size of the footer at the end of the file.
 pub(crate) const FOOTER_BYTES: usize = 128;
-
-const HEADER_MAGIC: &[u8; 8] = b"PLURIXIM";
-const FOOTER_MAGIC: &[u8; 8] = b"PLURIXIE";
 
 /// Returns the name of checkpoint file `id`.
 pub(crate) fn name(id: CheckpointId) -> String {
@@ -56,16 +52,6 @@ impl Codec {
     const ALL: [Self; 4] = [Self::Zero, Self::Raw, Self::Lz4, Self::Zstd];
 }
 
-impl Field for Codec {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.push(*self as u8);
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        Self::ALL.get(usize::from(u8::take(input)?)).copied()
-    }
-}
-
 /// Location, encoding and checksum of a page's bytes in a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Blob {
@@ -77,8 +63,6 @@ pub(crate) struct Blob {
     pub(crate) crc: u32,
 }
 
-layout!(Blob { crc, offset, length, codec [1] });
-
 /// An index entry, which maps a page to its blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
@@ -86,85 +70,92 @@ pub(crate) struct Entry {
     pub(crate) blob: Blob,
 }
 
-layout!(Entry { page, blob });
+impl Entry {
+    pub(crate) fn to_bytes(self) -> [u8; ENTRY_BYTES] {
+        let mut bytes = [0; ENTRY_BYTES];
+        bytes[..4].copy_from_slice(&self.page.0.to_le_bytes());
+        bytes[4..8].copy_from_slice(&self.blob.crc.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.blob.offset.to_le_bytes());
+        bytes[16..18].copy_from_slice(&self.blob.length.to_le_bytes());
+        bytes[18] = self.blob.codec as u8;
+        bytes
+    }
 
-/// Contents of the first block of a checkpoint file.
-struct Header {
-    id: CheckpointId,
-    cluster: ClusterId,
+    /// Decodes an entry. Returns `None` if its codec is unknown.
+    #[inline]
+    pub(crate) fn from_bytes(bytes: &[u8; ENTRY_BYTES]) -> Option<Self> {
+        let blob = Blob {
+            crc: u32_at(bytes, 4),
+            offset: u64_at(bytes, 8),
+            length: u16::from_le_bytes([bytes[16], bytes[17]]),
+            codec: *Codec::ALL.get(usize::from(bytes[18]))?,
+        };
+        let page = PageNumber(u32_at(bytes, 0));
+        Some(Self { page, blob })
+    }
 }
 
-layout!(Header { id [4], cluster });
-
-/// Encodes the first block of checkpoint file `id`.
-pub(crate) fn encode_header(id: CheckpointId, cluster: ClusterId) -> Vec<u8> {
-    let header = Header { id, cluster };
-    preamble::encode(HEADER_MAGIC, CHECKPOINT_FILE_VERSION, &header, BLOCK_BYTES)
+/// Contents of the first block of a checkpoint file. Both fields are zero in a shard file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) id: CheckpointId,
+    pub(crate) cluster: ClusterId,
 }
 
-/// Validates the first block of checkpoint file `id`.
-pub(crate) fn check_header(
-    bytes: &[u8],
-    id: CheckpointId,
-    cluster: ClusterId,
-) -> Result<(), DecodeError> {
-    let bad_magic = "expected magic bytes PLURIXIM";
-    let header: Header = preamble::decode(bytes, HEADER_MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
-    if header.id != id {
-        let reason = "the checkpoint id does not match the file name";
-        return Err(DecodeError::Damaged(reason));
-    }
-    if header.cluster != cluster {
-        return Err(DecodeError::Damaged("the file belongs to another cluster"));
-    }
-    Ok(())
+impl Metadata for Header {
+    const MAGIC: &str = "PLURIXIM";
+    const VERSION: u32 = CHECKPOINT_FILE_VERSION;
+    const PADDED_BYTES: usize = BLOCK_BYTES;
 }
 
 /// The footer of a checkpoint file, which locates the index and the leader's state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Footer {
-    pub(crate) id: CheckpointId,
-    pub(crate) cluster: ClusterId,
+    pub(crate) index: Section,
+    pub(crate) state: Section,
+    /// Repeats the header, so that the footer's checksum identifies the file.
+    pub(crate) header: Header,
     /// Stamp of the latest commit in the checkpoint.
     pub(crate) stamp: Stamp,
-    pub(crate) index_offset: u64,
-    pub(crate) entries: u64,
-    pub(crate) index_crc: u32,
-    pub(crate) state_offset: u64,
-    pub(crate) state_bytes: u64,
-    pub(crate) state_crc: u32,
 }
 
-layout!(Footer {
-    id [4], cluster, stamp, index_offset, entries, state_offset, state_bytes, index_crc, state_crc
-});
+/// Location and checksum of the index or the leader's state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Section {
+    #[serde(with = "postcard::fixint::le")]
+    pub(crate) offset: u64,
+    #[serde(with = "postcard::fixint::le")]
+    pub(crate) bytes: u64,
+    #[serde(with = "postcard::fixint::le")]
+    pub(crate) crc: u32,
+}
+
+impl Section {
+    /// Describes `contents`, which are stored at `offset`.
+    pub(crate) fn new(offset: u64, contents: &[u8]) -> Self {
+        let (bytes, crc) = (contents.len() as u64, crc32fast::hash(contents));
+        Self { offset, bytes, crc }
+    }
+
+    pub(crate) fn end(self) -> u64 {
+        self.offset.saturating_add(self.bytes)
+    }
+}
+
+impl Metadata for Footer {
+    const MAGIC: &str = "PLURIXIE";
+    const VERSION: u32 = CHECKPOINT_FILE_VERSION;
+    const PADDED_BYTES: usize = FOOTER_BYTES;
+}
 
 impl Footer {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        preamble::encode(FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, self, FOOTER_BYTES)
-    }
-
-    /// Decodes the footer from the last [`FOOTER_BYTES`] bytes of a file of length `file_bytes`.
-    pub(crate) fn decode(bytes: &[u8], file_bytes: u64) -> Result<Self, DecodeError> {
-        let bad_magic = "the footer is missing";
-        let footer: Self =
-            preamble::decode(bytes, FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
-        if !footer.fits(file_bytes) || !footer.stamp.has_successor() {
-            return Err(DecodeError::Damaged("the footer is inconsistent"));
-        }
-        Ok(footer)
-    }
-
     /// Returns whether the index and the state are adjacent and lie within a file of length
     /// `file_bytes`.
-    fn fits(&self, file_bytes: u64) -> bool {
-        let index_bytes = self.entries.checked_mul(ENTRY_BYTES as u64);
-        let index_end = index_bytes.and_then(|bytes| self.index_offset.checked_add(bytes));
-        let state_end = self.state_offset.checked_add(self.state_bytes);
-        let end = file_bytes.checked_sub(FOOTER_BYTES as u64);
-        self.index_offset >= BLOCK_BYTES as u64
-            && index_end == Some(self.state_offset)
-            && state_end.zip(end).is_some_and(|(state, end)| state <= end)
+    pub(crate) fn fits(&self, file_bytes: u64) -> bool {
+        self.index.offset >= BLOCK_BYTES as u64
+            && self.index.bytes.is_multiple_of(ENTRY_BYTES as u64)
+            && self.index.end() == self.state.offset
+            && self.state.end().saturating_add(FOOTER_BYTES as u64) <= file_bytes
     }
 }
 
@@ -173,24 +164,9 @@ mod tests {
     use plurix_wire::{CommitNumber, Generation, Term};
 
     use super::*;
-    use crate::preamble::testing;
+    use crate::preamble::testing::assert_protected;
 
     const ID: CheckpointId = CheckpointId(7);
-    const CLUSTER: ClusterId = ClusterId([3; 16]);
-
-    fn footer() -> Footer {
-        Footer {
-            id: ID,
-            cluster: CLUSTER,
-            stamp: Stamp::new(Generation(1), Term(4), CommitNumber(99)),
-            index_offset: 8192,
-            entries: 3,
-            index_crc: 5,
-            state_offset: 8252,
-            state_bytes: 11,
-            state_crc: 6,
-        }
-    }
 
     #[test]
     fn entries_round_trip() {
@@ -203,26 +179,24 @@ mod tests {
             };
             let page = PageNumber(9);
             let entry = Entry { page, blob };
-            let mut bytes = Vec::new();
-            entry.put(&mut bytes);
-            assert_eq!(bytes.len(), ENTRY_BYTES);
-            assert_eq!(Entry::take(&mut &bytes[..]), Some(entry));
+            assert_eq!(Entry::from_bytes(&entry.to_bytes()), Some(entry));
         }
     }
 
     #[test]
-    fn header_and_footer_round_trip_and_detect_bit_flips_and_newer_versions() {
-        let (header, foot) = (encode_header(ID, CLUSTER), footer().encode());
-        testing::assert_decodes(&header, (), |bytes| check_header(bytes, ID, CLUSTER));
-        testing::assert_decodes(&foot, footer(), |bytes| Footer::decode(bytes, 12288));
-    }
-
-    #[test]
-    fn rejects_footer_that_points_outside_the_file() {
-        for file_bytes in [0, 127, 8252, 8390] {
-            testing::assert_damaged(Footer::decode(&footer().encode(), file_bytes));
+    fn header_and_footer_detect_damage_and_sections_outside_the_file() {
+        let cluster = ClusterId([3; 16]);
+        let footer = Footer {
+            index: Section::new(8192, &[5; 3 * ENTRY_BYTES]),
+            state: Section::new(8252, &[6; 11]),
+            header: Header { id: ID, cluster },
+            stamp: Stamp::new(Generation(1), Term(4), CommitNumber(99)),
+        };
+        assert_protected(footer.header);
+        assert_protected(footer);
+        for file_bytes in [0, 127, 8252, 8390, 8391] {
+            assert_eq!(footer.fits(file_bytes), file_bytes == 8391);
         }
-        assert!(Footer::decode(&footer().encode(), 8391).is_ok());
     }
 
     #[test]

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use plurix_wire::{CheckpointId, ClusterId, PAGE_BYTES, PageBytes, PageNumber};
 
-use super::format::{
-    self, BLOCK_BYTES, Codec, DecodeError, ENTRY_BYTES, Entry, FOOTER_BYTES, Footer,
-};
-use super::{CHECKPOINT_FILE_VERSION, compression};
-use crate::disk::Directory;
-use crate::error::{CheckpointFileError, FileError};
-use crate::fields::{Field, array};
-use crate::manifest::FileRecord;
+use super::compression;
+use super::format::{self, BLOCK_BYTES, Codec, ENTRY_BYTES, Entry, FOOTER_BYTES, Footer, Header};
+use crate::disk::ReadFiles;
+use crate::error::{FileError, StoreError};
+use crate::manifest::CheckpointFileInfo;
+use crate::preamble::{CRC_OFFSET, Metadata as _, u32_at};
 
 /// Number of index entries per batch, about 256 KiB.
 const ENTRIES_PER_BATCH: usize = 13_107;
@@ -35,59 +33,46 @@ impl<'a> CheckpointFile<'a> {
     /// Opens the checkpoint file that the manifest `record` describes, and validates its header and
     /// footer.
     pub(crate) fn open(
-        directory: &'a dyn Directory,
+        directory: &'a dyn ReadFiles,
         cluster: ClusterId,
-        record: &FileRecord,
-    ) -> Result<Self, CheckpointFileError> {
-        let file = RawFile::new(directory, format::name(record.id));
-        let length = file.length()?;
-        if length != record.bytes {
-            let reason = format!("the file has {length} bytes instead of {}", record.bytes);
-            return Err(file.damaged(length.min(record.bytes), reason));
-        }
-        let header = file.read(0, BLOCK_BYTES as u64)?;
-        format::check_header(&header, record.id, cluster)
-            .map_err(|fault| file.decode_error(0, fault))?;
-        let opened = Self::read(file, length)?;
-        let found = (opened.footer.id, opened.footer.cluster, opened.footer_crc);
-        if found != (record.id, cluster, record.footer_crc) {
+        record: &CheckpointFileInfo,
+    ) -> Result<Self, StoreError> {
+        let id = record.id;
+        let opened = Self::open_named(directory, format::name(id), Header { id, cluster })?;
+        if (opened.bytes, opened.footer_crc) != (record.bytes, record.checksum) {
             return Err(opened.damaged("the file does not match its manifest entry"));
         }
         Ok(opened)
     }
 
-    /// Opens a file that no manifest lists. Also returns its header, as parsed by `decode`.
-    pub(crate) fn open_with_header<T>(
-        directory: &'a dyn Directory,
-        name: &str,
-        decode: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
-    ) -> Result<(Self, T), CheckpointFileError> {
-        let file = RawFile::new(directory, name.to_owned());
+    /// Like [`open`](Self::open), for the file `name`, which must have this `header`.
+    pub(crate) fn open_named(
+        directory: &'a dyn ReadFiles,
+        name: String,
+        header: Header,
+    ) -> Result<Self, StoreError> {
+        let path = directory.path(&name);
+        let file = RawFile::new(directory, name);
         let length = file.length()?;
-        if length < (BLOCK_BYTES + FOOTER_BYTES) as u64 {
-            return Err(file.damaged(length, "unexpected end of file"));
+        if Header::from_bytes(&file.read(0, BLOCK_BYTES as u64)?, &path, 0)? != header {
+            return Err(file.damaged(0, "the file belongs to another checkpoint or cluster"));
         }
-        let header = decode(&file.read(0, BLOCK_BYTES as u64)?);
-        let header = header.map_err(|fault| file.decode_error(0, fault))?;
-        Ok((Self::read(file, length)?, header))
-    }
-
-    /// Reads the footer of a file of `length` bytes.
-    fn read(file: RawFile<'a>, length: u64) -> Result<Self, CheckpointFileError> {
-        let footer_offset = length - FOOTER_BYTES as u64;
-        let bytes = file.read(footer_offset, FOOTER_BYTES as u64)?;
-        let footer = Footer::decode(&bytes, length)
-            .map_err(|fault| file.decode_error(footer_offset, fault))?;
+        let offset = length.saturating_sub(FOOTER_BYTES as u64);
+        let bytes = file.read(offset, FOOTER_BYTES as u64)?;
+        let footer = Footer::from_bytes(&bytes, &path, offset)?;
+        if footer.header != header || !footer.fits(length) || !footer.stamp.has_successor() {
+            return Err(file.damaged(offset, "the footer is inconsistent"));
+        }
         Ok(Self {
             file,
             bytes: length,
             footer,
-            footer_crc: u32::from_le_bytes(array(&bytes, 12)),
+            footer_crc: u32_at(&bytes, CRC_OFFSET),
         })
     }
 
     /// Reads the whole index, sorted by page number.
-    pub(crate) fn entries(&self) -> Result<Vec<Entry>, CheckpointFileError> {
+    pub(crate) fn entries(&self) -> Result<Vec<Entry>, StoreError> {
         let mut all = Vec::new();
         self.visit_index(|entries| {
             all.extend_from_slice(entries);
@@ -101,29 +86,27 @@ impl<'a> CheckpointFile<'a> {
     /// method returns `Ok`.
     pub(crate) fn visit_index(
         &self,
-        mut visitor: impl FnMut(&[Entry]) -> Result<(), CheckpointFileError>,
-    ) -> Result<(), CheckpointFileError> {
-        let damaged = |reason| self.file.damaged(self.footer.index_offset, reason);
+        mut visitor: impl FnMut(&[Entry]) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let index = self.footer.index;
+        let damaged = |reason| self.file.damaged(index.offset, reason);
         let mut checksum = crc32fast::Hasher::new();
         let mut bytes = vec![0; ENTRIES_PER_BATCH * ENTRY_BYTES];
         let mut entries = Vec::with_capacity(ENTRIES_PER_BATCH);
         let mut last = None;
-        let mut done = 0;
-        while done < self.footer.entries {
-            let count = (self.footer.entries - done).min(ENTRIES_PER_BATCH as u64);
-            let bytes = &mut bytes[..count as usize * ENTRY_BYTES];
-            let offset = self.footer.index_offset + done * ENTRY_BYTES as u64;
+        for offset in (index.offset..index.end()).step_by(bytes.len()) {
+            let length = bytes.len().min((index.end() - offset) as usize);
+            let bytes = &mut bytes[..length];
             self.file.fill(offset, bytes)?;
             checksum.update(bytes);
             entries.clear();
-            if !decode_entries(bytes, self.footer.index_offset, last, &mut entries) {
+            if !decode_entries(bytes, index.offset, last, &mut entries) {
                 return Err(damaged("the index is invalid"));
             }
             visitor(&entries)?;
             last = entries.last().map(|entry| entry.page);
-            done += count;
         }
-        match checksum.finalize() == self.footer.index_crc {
+        match checksum.finalize() == index.crc {
             true => Ok(()),
             false => Err(damaged("checksum mismatch in the index")),
         }
@@ -135,12 +118,12 @@ impl<'a> CheckpointFile<'a> {
         &self,
         heap_pages: u64,
         mut visitor: impl FnMut(&[Entry]),
-    ) -> Result<(), CheckpointFileError> {
+    ) -> Result<(), StoreError> {
         self.visit_index(|entries| {
             let last = entries.last().map(|entry| entry.page.0);
             if let Some(page) = last.filter(|page| u64::from(*page) >= heap_pages) {
                 let reason = format!("page {page} is outside the heap");
-                return Err(self.file.damaged(self.footer.index_offset, reason));
+                return Err(self.file.damaged(self.footer.index.offset, reason));
             }
             visitor(entries);
             Ok(())
@@ -149,7 +132,7 @@ impl<'a> CheckpointFile<'a> {
 
     /// Reads and verifies the entire file. Periodically passes the number of pages read so far to
     /// `progress`.
-    pub(crate) fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<(), CheckpointFileError> {
+    pub(crate) fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<(), StoreError> {
         self.verify_tail()?;
         let mut done = 0;
         self.visit_index(|entries| {
@@ -165,9 +148,9 @@ impl<'a> CheckpointFile<'a> {
     }
 
     /// Verifies the leader's state and the padding, but not the index or the pages.
-    pub(crate) fn verify_tail(&self) -> Result<(), CheckpointFileError> {
+    pub(crate) fn verify_tail(&self) -> Result<(), StoreError> {
         self.state()?;
-        let offset = self.footer.state_offset + self.footer.state_bytes;
+        let offset = self.footer.state.end();
         let padding = self.bytes - FOOTER_BYTES as u64 - offset;
         let padding = self.file.read(offset, padding)?;
         match padding.iter().all(|byte| *byte == 0) {
@@ -177,10 +160,10 @@ impl<'a> CheckpointFile<'a> {
     }
 
     /// Reads the leader's state as of the checkpoint.
-    pub(crate) fn state(&self) -> Result<Vec<u8>, CheckpointFileError> {
-        let offset = self.footer.state_offset;
-        let state = self.file.read(offset, self.footer.state_bytes)?;
-        if crc32fast::hash(&state) != self.footer.state_crc {
+    pub(crate) fn state(&self) -> Result<Vec<u8>, StoreError> {
+        let offset = self.footer.state.offset;
+        let state = self.file.read(offset, self.footer.state.bytes)?;
+        if crc32fast::hash(&state) != self.footer.state.crc {
             let reason = "checksum mismatch in the leader's state";
             return Err(self.file.damaged(offset, reason));
         }
@@ -188,32 +171,32 @@ impl<'a> CheckpointFile<'a> {
     }
 
     /// Reads the encoded bytes of `entry`.
-    pub(crate) fn blob(&self, entry: &Entry) -> Result<Vec<u8>, CheckpointFileError> {
+    pub(crate) fn blob(&self, entry: &Entry) -> Result<Vec<u8>, StoreError> {
         self.file.blob(entry)
     }
 
     /// Builds an error for corruption that concerns the file as a whole.
-    pub(crate) fn damaged(&self, reason: &str) -> CheckpointFileError {
+    pub(crate) fn damaged(&self, reason: &str) -> StoreError {
         self.file.damaged(self.bytes, reason)
     }
 }
 
 /// Reads and decodes the page of `entry` from checkpoint file `id`.
 pub(crate) fn read_page(
-    directory: &dyn Directory,
+    directory: &dyn ReadFiles,
     id: CheckpointId,
     entry: &Entry,
-) -> Result<Arc<PageBytes>, CheckpointFileError> {
+) -> Result<Arc<PageBytes>, StoreError> {
     RawFile::new(directory, format::name(id)).page(entry)
 }
 
 /// Reads and decodes the pages of `entries` from the file `name`, and returns them concatenated.
 /// Uncompressed pages that are adjacent in the file are read together.
 pub(crate) fn read_pages(
-    directory: &dyn Directory,
+    directory: &dyn ReadFiles,
     name: String,
     entries: &[Entry],
-) -> Result<Bytes, CheckpointFileError> {
+) -> Result<Bytes, StoreError> {
     let file = RawFile::new(directory, name);
     // Align the pages in memory, so that the directory can use direct I/O.
     let mut bytes = vec![0; entries.len() * PAGE_BYTES + BLOCK_BYTES];
@@ -250,7 +233,7 @@ fn decode_entries(
 ) -> bool {
     let (chunks, rest) = index.as_chunks::<ENTRY_BYTES>();
     for chunk in chunks {
-        let Some(entry) = Entry::take(&mut &chunk[..]) else {
+        let Some(entry) = Entry::from_bytes(chunk) else {
             return false;
         };
         let ascends = last.is_none_or(|last| last < entry.page);
@@ -274,39 +257,39 @@ fn decode_entries(
 
 /// Reads byte ranges of a checkpoint file and adds its path to errors.
 struct RawFile<'a> {
-    directory: &'a dyn Directory,
+    directory: &'a dyn ReadFiles,
     name: String,
 }
 
 impl<'a> RawFile<'a> {
-    fn new(directory: &'a dyn Directory, name: String) -> Self {
+    fn new(directory: &'a dyn ReadFiles, name: String) -> Self {
         Self { directory, name }
     }
 
-    fn length(&self) -> Result<u64, CheckpointFileError> {
+    fn length(&self) -> Result<u64, StoreError> {
         let length = self.directory.length(&self.name);
         length.map_err(|error| self.read_error(0, error))
     }
 
-    fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, CheckpointFileError> {
+    fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, StoreError> {
         let mut buffer = vec![0; bytes as usize];
         self.fill(offset, &mut buffer)?;
         Ok(buffer)
     }
 
-    fn fill(&self, offset: u64, buffer: &mut [u8]) -> Result<(), CheckpointFileError> {
+    fn fill(&self, offset: u64, buffer: &mut [u8]) -> Result<(), StoreError> {
         let read = self.directory.read_at(&self.name, offset, buffer);
         read.map_err(|error| self.read_error(offset, error))
     }
 
     /// Reads the blob of `entry` into `buffer`, which must have the blob's length, and verifies its
     /// checksum.
-    fn fill_blob(&self, entry: &Entry, buffer: &mut [u8]) -> Result<(), CheckpointFileError> {
+    fn fill_blob(&self, entry: &Entry, buffer: &mut [u8]) -> Result<(), StoreError> {
         self.fill(entry.blob.offset, buffer)?;
         self.check_blob(entry, buffer)
     }
 
-    fn check_blob(&self, entry: &Entry, blob: &[u8]) -> Result<(), CheckpointFileError> {
+    fn check_blob(&self, entry: &Entry, blob: &[u8]) -> Result<(), StoreError> {
         if crc32fast::hash(blob) != entry.blob.crc {
             let reason = format!("checksum mismatch in page {}", entry.page.0);
             return Err(self.damaged(entry.blob.offset, reason));
@@ -314,7 +297,7 @@ impl<'a> RawFile<'a> {
         Ok(())
     }
 
-    fn blob(&self, entry: &Entry) -> Result<Vec<u8>, CheckpointFileError> {
+    fn blob(&self, entry: &Entry) -> Result<Vec<u8>, StoreError> {
         let mut blob = vec![0; usize::from(entry.blob.length)];
         self.fill_blob(entry, &mut blob)?;
         Ok(blob)
@@ -322,7 +305,7 @@ impl<'a> RawFile<'a> {
 
     /// Reads and decodes a page. Uncompressed pages are read directly into their final buffer,
     /// because a page server that restarts with a large heap reads many pages sequentially.
-    fn page(&self, entry: &Entry) -> Result<Arc<PageBytes>, CheckpointFileError> {
+    fn page(&self, entry: &Entry) -> Result<Arc<PageBytes>, StoreError> {
         let mut page = Arc::new([0; PAGE_BYTES]);
         let bytes = Arc::get_mut(&mut page).expect("the page is not shared yet");
         if entry.blob.codec == Codec::Raw {
@@ -334,24 +317,15 @@ impl<'a> RawFile<'a> {
         Ok(page)
     }
 
-    fn decode_error(&self, offset: u64, error: DecodeError) -> CheckpointFileError {
-        let (file, supported) = (self.directory.path(&self.name), CHECKPOINT_FILE_VERSION);
-        error.in_file(&file, supported, |reason| self.damaged(offset, reason))
-    }
-
-    fn damaged(&self, offset: u64, reason: impl Into<String>) -> CheckpointFileError {
-        CheckpointFileError::Damaged {
-            file: self.directory.path(&self.name),
-            offset,
-            reason: reason.into(),
-        }
+    fn damaged(&self, offset: u64, reason: impl ToString) -> StoreError {
+        StoreError::damaged(self.directory.path(&self.name), offset, reason)
     }
 
     /// Converts the error of a read at `offset`.
-    fn read_error(&self, offset: u64, error: FileError) -> CheckpointFileError {
+    fn read_error(&self, offset: u64, error: FileError) -> StoreError {
         match error.source.kind() {
             io::ErrorKind::UnexpectedEof => self.damaged(offset, "unexpected end of file"),
-            io::ErrorKind::NotFound => CheckpointFileError::Missing { file: error.path },
+            io::ErrorKind::NotFound => StoreError::Missing(error.path),
             _ => error.into(),
         }
     }

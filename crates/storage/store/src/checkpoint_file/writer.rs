@@ -3,20 +3,19 @@
 use std::io;
 
 use plurix_wire::wal_record::Stamp;
-use plurix_wire::{CheckpointId, ClusterId, Compression, PAGE_BYTES, PageBytes, PageNumber};
+use plurix_wire::{Compression, PAGE_BYTES, PageBytes, PageNumber};
 
 use super::compression;
-use super::format::{self, BLOCK_BYTES, Blob, Codec, Entry, FOOTER_BYTES, Footer};
+use super::format::{BLOCK_BYTES, Blob, Codec, Entry, FOOTER_BYTES, Footer, Header, Section};
 use crate::disk::Files;
 use crate::error::FileError;
-use crate::fields::{Field, array};
-use crate::manifest::FileRecord;
+use crate::manifest::CheckpointFileInfo;
+use crate::preamble::{CRC_OFFSET, Metadata as _, u32_at};
 
 /// Writer for one checkpoint file.
 pub(crate) struct CheckpointFileWriter {
     name: String,
-    id: CheckpointId,
-    cluster: ClusterId,
+    header: Header,
     compression: Compression,
     offset: u64,
     entries: Vec<Entry>,
@@ -27,44 +26,30 @@ pub(crate) struct CheckpointFileWriter {
 #[derive(Debug, Clone)]
 pub(crate) struct WrittenFile {
     /// The manifest entry for the file.
-    pub(crate) record: FileRecord,
+    pub(crate) record: CheckpointFileInfo,
     /// The index, sorted by page number.
     pub(crate) entries: Vec<Entry>,
 }
 
 impl CheckpointFileWriter {
-    /// Creates checkpoint file `id`.
+    /// Creates the file `name`.
     pub(crate) fn create(
         files: &mut dyn Files,
-        id: CheckpointId,
-        cluster: ClusterId,
-        compression: Compression,
-    ) -> Result<Self, FileError> {
-        let (name, header) = (format::name(id), format::encode_header(id, cluster));
-        Self::create_with_header(files, &name, &header, (id, cluster), compression)
-    }
-
-    /// Creates the file `name` with `header` as its first block.
-    pub(crate) fn create_with_header(
-        files: &mut dyn Files,
         name: &str,
-        header: &[u8],
-        (id, cluster): (CheckpointId, ClusterId),
+        header: Header,
         compression: Compression,
     ) -> Result<Self, FileError> {
         let created = files.create(name);
         created.map_err(|error| files.directory().file_error("write", name, error))?;
-        debug_assert_eq!(header.len(), BLOCK_BYTES);
         let writer = Self {
             name: name.to_owned(),
-            id,
-            cluster,
+            header,
             compression,
             offset: BLOCK_BYTES as u64,
             entries: Vec::new(),
             blob: Vec::new(),
         };
-        writer.append(files, header)?;
+        writer.append(files, &header.to_bytes())?;
         Ok(writer)
     }
 
@@ -137,33 +122,27 @@ impl CheckpointFileWriter {
         let mut pairs = self.entries.windows(2);
         let twice = pairs.find(|pair| pair[0].page == pair[1].page);
         assert!(twice.is_none(), "a page was written twice: {twice:?}");
-        let mut index = Vec::with_capacity(self.entries.len() * format::ENTRY_BYTES);
-        self.entries.iter().for_each(|entry| entry.put(&mut index));
+        let entries = Vec::from_iter(self.entries.iter().map(|entry| entry.to_bytes()));
+        let index = entries.as_flattened();
         let footer = Footer {
-            id: self.id,
-            cluster: self.cluster,
+            index: Section::new(self.offset, index),
+            state: Section::new(self.offset + index.len() as u64, state),
+            header: self.header,
             stamp,
-            index_offset: self.offset,
-            entries: self.entries.len() as u64,
-            index_crc: crc32fast::hash(&index),
-            state_offset: self.offset + index.len() as u64,
-            state_bytes: state.len() as u64,
-            state_crc: crc32fast::hash(state),
-        }
-        .encode();
-        let end = self.offset + (index.len() + state.len()) as u64;
+        };
+        let (end, footer) = (footer.state.end(), footer.to_bytes());
         let bytes = (end + FOOTER_BYTES as u64).next_multiple_of(BLOCK_BYTES as u64);
         let padding = bytes - end - FOOTER_BYTES as u64;
-        self.append(files, &index)?;
+        self.append(files, index)?;
         self.append(files, state)?;
         self.append(files, &[0; BLOCK_BYTES][..padding as usize])?;
         self.append(files, &footer)?;
-        let record = FileRecord {
-            id: self.id,
+        let record = CheckpointFileInfo {
+            id: self.header.id,
             bytes,
-            entries: self.entries.len() as u64,
-            footer_crc: u32::from_le_bytes(array(&footer, 12)),
-            damaged: false,
+            pages: self.entries.len() as u64,
+            checksum: u32_at(&footer, CRC_OFFSET),
+            is_marked_damaged: false,
         };
         let entries = std::mem::take(&mut self.entries);
         Ok(WrittenFile { record, entries })

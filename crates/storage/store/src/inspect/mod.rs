@@ -14,9 +14,9 @@ use plurix_wire::{CheckpointId, ClusterId};
 use crate::checkpoint::{self, Skipped};
 use crate::directory;
 use crate::disk::{Directory, Disk};
-use crate::error::{CheckpointFileError, InspectError, OpenError};
+use crate::error::StoreError;
 use crate::identity::Identity;
-use crate::manifest::{Checkpoint, FileRecord, Manifest};
+use crate::manifest::{Checkpoint, CheckpointFileInfo, Manifest};
 pub use verify::{FileState, FileVerification};
 
 /// Number of attempts to read a file. A file that is replaced during a read appears corrupt until
@@ -35,33 +35,9 @@ pub struct Inspector {
     skipped: Vec<Skipped>,
 }
 
-/// Metadata of one checkpoint file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CheckpointFileInfo {
-    /// Id of the file and of the checkpoint that it was written for.
-    pub id: CheckpointId,
-    /// Length of the file in bytes.
-    pub bytes: u64,
-    /// Number of pages in the file.
-    pub pages: u64,
-    /// Whether a page server has marked the file as corrupt.
-    pub is_marked_damaged: bool,
-}
-
-impl CheckpointFileInfo {
-    fn new(record: &FileRecord) -> Self {
-        Self {
-            id: record.id,
-            bytes: record.bytes,
-            pages: record.entries,
-            is_marked_damaged: record.damaged,
-        }
-    }
-}
-
 impl Inspector {
     /// Opens the store on `disk` for inspection.
-    pub fn open(disk: &impl Disk) -> Result<Self, InspectError> {
+    pub fn open(disk: &impl Disk) -> Result<Self, StoreError> {
         let directory = disk.directory();
         directory::check_existing(&*directory)?;
         let identity = retry(|| directory::read_identity(&*directory), |_| true)?;
@@ -102,24 +78,23 @@ impl Inspector {
     }
 
     /// Returns checkpoint `id`, or the latest checkpoint if `id` is `None`.
-    pub fn checkpoint(&self, id: Option<CheckpointId>) -> Result<&Checkpoint, InspectError> {
-        Ok(self.manifest.checkpoint(id)?)
+    pub fn checkpoint(&self, id: Option<CheckpointId>) -> Result<&Checkpoint, StoreError> {
+        self.manifest.checkpoint(id)
     }
 
     /// Returns the files that make up `checkpoint`, oldest first.
     #[must_use]
     pub fn files(&self, checkpoint: &Checkpoint) -> Vec<CheckpointFileInfo> {
-        let records = self.manifest.files_of(checkpoint);
-        records.map(CheckpointFileInfo::new).collect()
+        self.manifest.files_of(checkpoint).copied().collect()
     }
 
     /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from corruption.
-    pub(crate) fn read_error(&self, id: CheckpointId, source: CheckpointFileError) -> InspectError {
-        let is_missing = matches!(source, CheckpointFileError::Missing { .. });
+    pub(crate) fn read_error(&self, id: CheckpointId, source: StoreError) -> StoreError {
+        let is_missing = matches!(source, StoreError::Missing(_));
         if is_missing && !self.manifest_satisfies(|it| it.checkpoint(Some(id)).is_ok()) {
-            return InspectError::Removed { id };
+            return StoreError::Removed(id);
         }
-        InspectError::Unusable { id, source }
+        StoreError::Unusable(id, source.to_string())
     }
 
     /// Rereads the manifest and returns whether it satisfies `predicate`.
@@ -131,9 +106,9 @@ impl Inspector {
 
 /// Calls `read` until the result satisfies `is_good` or the attempts are exhausted.
 fn retry<T>(
-    read: impl Fn() -> Result<T, OpenError>,
+    read: impl Fn() -> Result<T, StoreError>,
     is_good: impl Fn(&T) -> bool,
-) -> Result<T, OpenError> {
+) -> Result<T, StoreError> {
     let mut found = read();
     for _ in 1..READ_ATTEMPTS {
         if found.as_ref().is_ok_and(&is_good) {

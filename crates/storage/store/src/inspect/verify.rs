@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{CheckpointFileInfo, Inspector, Progress};
 use crate::checkpoint_file::reader::CheckpointFile;
-use crate::error::CheckpointFileError;
+use crate::error::StoreError;
 use crate::manifest::Checkpoint;
 
 /// Result of verifying one checkpoint file.
@@ -24,7 +24,7 @@ pub enum FileState {
     /// The file became obsolete and was removed concurrently.
     Removed,
     /// The file is missing or corrupt.
-    Damaged(CheckpointFileError),
+    Damaged(StoreError),
 }
 
 impl Inspector {
@@ -37,7 +37,7 @@ impl Inspector {
         let ids: BTreeSet<_> = checkpoints.iter().flat_map(|it| &it.files).collect();
         let files = self.manifest.files.iter();
         let records: Vec<_> = files.filter(|file| ids.contains(&file.id)).collect();
-        let total = records.iter().map(|record| record.entries).sum();
+        let total = records.iter().map(|record| record.pages).sum();
         let mut done = 0;
         let mut results = Vec::new();
         for record in records {
@@ -47,11 +47,11 @@ impl Inspector {
             let is_listed = || self.manifest_satisfies(|it| it.file(record.id).is_some());
             let state = match verified {
                 Ok(()) => FileState::Intact,
-                Err(CheckpointFileError::Missing { .. }) if !is_listed() => FileState::Removed,
+                Err(StoreError::Missing(_)) if !is_listed() => FileState::Removed,
                 Err(error) => FileState::Damaged(error),
             };
-            done += record.entries;
-            let file = CheckpointFileInfo::new(record);
+            done += record.pages;
+            let file = *record;
             results.push(FileVerification { file, state });
         }
         results

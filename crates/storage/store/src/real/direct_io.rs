@@ -15,7 +15,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::worker::Worker;
 use super::{RealDirectory, temp_path};
-use crate::disk::{Directory, Files};
+use crate::disk::{Directory, Files, ReadFiles as _};
 
 /// Size of one write.
 const BUFFER_BYTES: usize = 1 << 20;

@@ -14,9 +14,9 @@ use plurix_sys::private;
 use rustix::fs::{Advice, OFlags, SeekFrom, fadvise};
 use rustix::io::Errno;
 
-use super::{BLOCK_BYTES, ZEROS};
+use super::{BLOCK_BYTES, RealFiles, ZEROS};
 use crate::directory::TEMP_SUFFIX;
-use crate::disk::Directory;
+use crate::disk::{Directory, Files, ReadFiles};
 use crate::error::FileError;
 
 /// Number of bytes per read. A chunk that turns out to be all zero is not kept in memory.
@@ -30,8 +30,10 @@ pub(crate) struct RealDirectory {
     path: PathBuf,
     /// Files opened by `read_at`, cached by name.
     open: Mutex<BTreeMap<String, Arc<OpenFile>>>,
-    /// Whether the directory is used for shards. See [`for_shards`](Self::for_shards).
-    is_for_shards: bool,
+    /// Whether the directory holds many large files that are read at most once. It then keeps few
+    /// files open, and aligned reads bypass the page cache, which saves a copy and leaves the
+    /// memory to the stations.
+    pub(super) is_for_shards: bool,
     /// Whether the contents need not survive a power failure.
     pub(super) is_temporary: bool,
 }
@@ -50,23 +52,6 @@ impl RealDirectory {
             is_for_shards: false,
             is_temporary: false,
         }
-    }
-
-    /// Creates a directory for many large files that are read at most once. It keeps few files
-    /// open, and aligned reads bypass the page cache, which saves a copy and leaves the memory to
-    /// the stations.
-    pub(crate) fn for_shards(path: impl Into<PathBuf>) -> Self {
-        Self {
-            is_for_shards: true,
-            ..Self::new(path)
-        }
-    }
-
-    /// Returns the free space of the file system in bytes, if known.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
-        let found = rustix::fs::statvfs(&self.path).ok()?;
-        // A file system without a size limit reports zero blocks.
-        (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
     }
 
     /// Calls `sync`, unless the directory is temporary.
@@ -114,7 +99,7 @@ impl RealDirectory {
     }
 }
 
-impl Directory for RealDirectory {
+impl ReadFiles for RealDirectory {
     fn path(&self, name: &str) -> PathBuf {
         match name {
             "" => self.path.clone(),
@@ -122,17 +107,9 @@ impl Directory for RealDirectory {
         }
     }
 
-    fn list(&self, directory: &str) -> Result<Vec<String>, FileError> {
-        list(&self.path(directory)).map_err(|error| self.file_error("list", directory, error))
-    }
-
     fn length(&self, name: &str) -> Result<u64, FileError> {
         let found = fs::metadata(self.path(name)).map(|found| found.len());
         found.map_err(|error| self.file_error("read", name, error))
-    }
-
-    fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError> {
-        read(&self.path(name), skip, buffer).map_err(|error| self.file_error("read", name, error))
     }
 
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
@@ -147,6 +124,16 @@ impl Directory for RealDirectory {
             }
         });
         read.map_err(|error| self.file_error("read", name, error))
+    }
+}
+
+impl Directory for RealDirectory {
+    fn list(&self, directory: &str) -> Result<Vec<String>, FileError> {
+        list(&self.path(directory)).map_err(|error| self.file_error("list", directory, error))
+    }
+
+    fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError> {
+        read(&self.path(name), skip, buffer).map_err(|error| self.file_error("read", name, error))
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), FileError> {
@@ -180,6 +167,16 @@ impl Directory for RealDirectory {
         // A clock set before the Unix epoch yields zero.
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         since.unwrap_or_default()
+    }
+
+    fn files(self: Arc<Self>) -> io::Result<Box<dyn Files + Send>> {
+        Ok(Box::new(RealFiles::new(self)?))
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let found = rustix::fs::statvfs(&self.path).ok()?;
+        // A file system without a size limit reports zero blocks.
+        (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
     }
 }
 

@@ -18,8 +18,11 @@ use super::directory::RealDirectory;
 use super::{make_directory, rename};
 use crate::checkpoint_file::format as file_format;
 use crate::directory::INCOMING_DIR;
-use crate::error::OpenError;
-use crate::{hard_state, identity, manifest, segment};
+use crate::disk::Directory as _;
+use crate::error::StoreError;
+use crate::identity::{self, HARD_STATE_FILE};
+use crate::preamble::Metadata as _;
+use crate::{manifest, segment};
 
 /// Creates an empty directory to receive a snapshot for the heap in `dir`, and returns its path.
 /// Removes any leftovers of an earlier attempt.
@@ -41,12 +44,13 @@ pub fn install_snapshot(dir: &Path, id: ServerId) -> io::Result<bool> {
     // Clear the founder flag. The snapshot may predate the WAL record that lists the page servers,
     // and a founder without that record would assume that it is the only server and lead alone.
     let directory = RealDirectory::new(dir);
-    let hard_state = hard_state::load(&directory).map_err(io::Error::other)?;
+    let hard_state = HardState::load(&directory, HARD_STATE_FILE).map_err(io::Error::other)?;
     let hard_state = without_heap(hard_state.unwrap_or(HardState {
         id,
         ..HardState::default()
     }));
-    hard_state::save(&directory, &hard_state).map_err(io::Error::other)?;
+    let saved = directory.replace(HARD_STATE_FILE, &hard_state.to_bytes());
+    saved.map_err(io::Error::other)?;
     // From here until the snapshot's identity file is moved in, the directory is not a valid store.
     remove(&dir.join(identity::NAME))?;
     let names = [segment::DIRECTORY, file_format::DIRECTORY];
@@ -73,16 +77,16 @@ pub fn remove_heap(dir: &Path) -> io::Result<()> {
 /// Records in the hard state that this server may have lost acknowledged records. Call this before
 /// replacing the heap in `dir`. Returns whether the server is replicated, in which case its peers
 /// may have those records.
-pub fn mark_recovering(dir: &Path) -> Result<bool, OpenError> {
+pub fn mark_recovering(dir: &Path) -> Result<bool, StoreError> {
     let directory = RealDirectory::new(dir);
-    let Some(hard_state) = hard_state::load(&directory)? else {
+    let Some(hard_state) = HardState::load(&directory, HARD_STATE_FILE)? else {
         return Ok(false);
     };
     let hard_state = HardState {
         is_recovering: true,
         ..without_heap(hard_state)
     };
-    hard_state::save(&directory, &hard_state)?;
+    directory.replace(HARD_STATE_FILE, &hard_state.to_bytes())?;
     Ok(true)
 }
 
@@ -138,8 +142,8 @@ mod tests {
                 fs::rename(snapshot.join(name), dir.path().join(name)).unwrap();
             }
             assert!(install_snapshot(dir.path(), ServerId(5)).unwrap());
-            let hard_state = hard_state::load(&RealDirectory::new(dir.path())).unwrap();
-            let hard_state = hard_state.unwrap();
+            let hard_state = HardState::load(&RealDirectory::new(dir.path()), HARD_STATE_FILE);
+            let hard_state = hard_state.unwrap().unwrap();
             assert_eq!((hard_state.id, hard_state.is_founder), (ServerId(5), false));
             for name in files {
                 let text = fs::read_to_string(dir.path().join(name)).unwrap();

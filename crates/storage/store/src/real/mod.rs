@@ -4,7 +4,6 @@
 mod direct_io;
 mod directory;
 mod install_snapshot;
-mod mount;
 mod store_only;
 mod syncer;
 mod worker;
@@ -22,10 +21,9 @@ use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags, fadvise};
 use rustix::io::Errno;
 
 use crate::directory::LOCK_FILE;
-use crate::disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
+use crate::disk::{Directory, Disk, Job, NewSegment, ReadFiles as _, SegmentFile, UnsyncedRange};
 use crate::identity::BootId;
 use crate::segment;
-use crate::shards::ShardDisk;
 pub(crate) use direct_io::RealFiles;
 pub(crate) use directory::{RealDirectory, make_directory, rename, temp_path};
 pub use install_snapshot::{install_snapshot, mark_recovering, prepare_incoming_dir, remove_heap};
@@ -111,7 +109,7 @@ impl Disk for RealDisk {
         self.directory.clone()
     }
 
-    fn lock(&mut self) -> Result<(), LockError> {
+    fn lock(&mut self) -> io::Result<()> {
         let (directory, path) = (self.directory.path(""), self.directory.path(LOCK_FILE));
         self.directory.make_directory(&directory)?;
         private::secure_dir(&directory)?;
@@ -124,10 +122,20 @@ impl Disk for RealDisk {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => {
-                let pid = fs::read_to_string(&path)?.trim().parse().ok();
-                return Err(LockError::Held { pid });
+                let pid = fs::read_to_string(&path)?.trim().parse::<u32>();
+                let holder = pid.map_or("another process".into(), |pid| format!("process {pid}"));
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, holder));
             }
-            Err(errno) => return Err(mount::explain_lock_error(&path, errno.into()).into()),
+            // Locks are mandatory, because two page servers in one directory would corrupt it.
+            Err(errno) => {
+                return Err(io::Error::other(format!(
+                    "the file system at {} does not support file locks ({errno}); choose a \
+                     directory on another file system, or enable flock (Lustre: the flock option; \
+                     NFS: rpc.statd, and no nolock option; BeeGFS: tuneUseGlobalFileLocks; \
+                     OrangeFS: local_lock, if only one machine uses the heap)",
+                    directory.display()
+                )));
+            }
         }
         // Any other contents are a user's, who has named the wrong directory. Without the pid, as
         // on a full disk, the lock still works, but errors cannot name its holder.
@@ -183,10 +191,6 @@ impl Disk for RealDisk {
         self.directory.sync(|| rewrite(&*self.directory, range))
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        self.directory.free_bytes()
-    }
-
     fn create(&mut self, segment: NewSegment) -> io::Result<MappedSegment> {
         create(&self.directory, &segment)
     }
@@ -231,37 +235,13 @@ impl Disk for RealDisk {
     }
 }
 
-/// A [`ShardDisk`] backed by a file system directory.
-pub struct RealShardDisk(Arc<RealDirectory>);
-
-impl RealShardDisk {
-    /// Creates a handle for the data directory at `path`.
-    #[must_use]
-    pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self(Arc::new(RealDirectory::for_shards(path)))
-    }
-
-    /// Like [`RealDisk::temporary`].
-    #[must_use]
-    pub fn temporary(self, is_temporary: bool) -> Self {
-        let mut directory = RealDirectory::for_shards(self.0.path(""));
-        directory.is_temporary = is_temporary;
-        Self(Arc::new(directory))
-    }
-}
-
-impl ShardDisk for RealShardDisk {
-    fn directory(&self) -> Arc<dyn Directory> {
-        self.0.clone()
-    }
-
-    fn files(&self) -> io::Result<Box<dyn Files + Send>> {
-        Ok(Box::new(RealFiles::new(Arc::clone(&self.0))?))
-    }
-
-    fn free_bytes(&self) -> Option<u64> {
-        self.0.free_bytes()
-    }
+/// Returns the data directory at `path` for use by a [`ShardStore`](crate::ShardStore).
+/// `is_temporary` has the same effect as in [`RealDisk::temporary`].
+#[must_use]
+pub fn shard_directory(path: &Path, is_temporary: bool) -> Arc<dyn Directory> {
+    let mut directory = RealDirectory::new(path);
+    (directory.is_for_shards, directory.is_temporary) = (true, is_temporary);
+    Arc::new(directory)
 }
 
 /// A memory-mapped WAL segment.

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use super::files::{Process, SimulatedFiles};
 use super::{Contents, Snapshot};
 use crate::directory::TEMP_SUFFIX;
-use crate::disk::{
-    Directory, Disk, Job, LockError, NewSegment, SegmentFile, UnsyncedRange, clone_result,
-};
+use crate::disk::{Directory, Disk, Job, NewSegment, SegmentFile, UnsyncedRange, clone_result};
 
 /// One process's view of a [`Machine`](super::Machine)'s directory.
 pub struct SimulatedDisk {
@@ -92,11 +90,11 @@ impl Disk for SimulatedDisk {
         Arc::new(self.process.clone())
     }
 
-    fn lock(&mut self) -> Result<(), LockError> {
+    fn lock(&mut self) -> io::Result<()> {
         let mut state = self.process.step()?;
         if let Some(holder) = state.lock {
-            let pid = u32::try_from(holder).ok();
-            return Err(LockError::Held { pid });
+            let holder = format!("process {holder}");
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, holder));
         }
         state.lock = Some(self.process.id);
         Ok(())
@@ -111,10 +109,6 @@ impl Disk for SimulatedDisk {
     fn rewrite(&mut self, range: &UnsyncedRange) -> io::Result<()> {
         self.process.step()?.rewrite(range)?;
         self.process.step()?.sync(&range.name)
-    }
-
-    fn free_bytes(&self) -> Option<u64> {
-        self.process.machine.state().free_bytes
     }
 
     fn create(&mut self, segment: NewSegment) -> io::Result<SimulatedSegment> {

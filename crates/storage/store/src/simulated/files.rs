@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use super::{Contents, Machine, State};
 use crate::directory::TEMP_SUFFIX;
-use crate::disk::{Directory, Files};
+use crate::disk::{Directory, Files, ReadFiles};
 use crate::error::FileError;
-use crate::shards::ShardDisk;
 
 /// A simulated process and its machine.
 #[derive(Debug, Clone)]
@@ -29,13 +28,9 @@ impl Process {
     }
 }
 
-impl Directory for Process {
+impl ReadFiles for Process {
     fn path(&self, name: &str) -> PathBuf {
         PathBuf::from("simulated:").join(name)
-    }
-
-    fn list(&self, directory: &str) -> Result<Vec<String>, FileError> {
-        Ok(self.machine.state().list(directory))
     }
 
     fn length(&self, name: &str) -> Result<u64, FileError> {
@@ -43,6 +38,25 @@ impl Directory for Process {
         let file = state.file(name);
         let file = file.map_err(|error| self.file_error("read", name, error))?;
         Ok(file.cached.len() as u64)
+    }
+
+    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
+        let mut state = self.machine.state();
+        let mut read = || {
+            state.check_alive(self.id)?;
+            let cached = &state.file(name)?.cached;
+            let rest = cached.get(offset as usize..);
+            let bytes = rest.and_then(|rest| rest.get(..buffer.len()));
+            buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+            Ok(())
+        };
+        read().map_err(|error| self.file_error("read", name, error))
+    }
+}
+
+impl Directory for Process {
+    fn list(&self, directory: &str) -> Result<Vec<String>, FileError> {
+        Ok(self.machine.state().list(directory))
     }
 
     fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError> {
@@ -59,19 +73,6 @@ impl Directory for Process {
         Ok(())
     }
 
-    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
-        let mut state = self.machine.state();
-        let mut read = || {
-            state.check_alive(self.id)?;
-            let cached = &state.file(name)?.cached;
-            let rest = cached.get(offset as usize..);
-            let bytes = rest.and_then(|rest| rest.get(..buffer.len()));
-            buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
-            Ok(())
-        };
-        read().map_err(|error| self.file_error("read", name, error))
-    }
-
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), FileError> {
         let replaced = self.step().and_then(|mut state| state.replace(name, bytes));
         replaced.map_err(|error| self.file_error("write", name, error))
@@ -85,16 +86,10 @@ impl Directory for Process {
     fn now(&self) -> Duration {
         Duration::ZERO
     }
-}
 
-impl ShardDisk for Process {
-    fn directory(&self) -> Arc<dyn Directory> {
-        Arc::new(self.clone())
-    }
-
-    fn files(&self) -> io::Result<Box<dyn Files + Send>> {
+    fn files(self: Arc<Self>) -> io::Result<Box<dyn Files + Send>> {
         Ok(Box::new(SimulatedFiles {
-            process: self.clone(),
+            process: Arc::unwrap_or_clone(self),
             pending_file: None,
         }))
     }

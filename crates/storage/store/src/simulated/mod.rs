@@ -20,8 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use disk::{SimulatedDisk, SimulatedSegment};
 
-use crate::disk::UnsyncedRange;
-use crate::shards::ShardDisk;
+use crate::disk::{Directory, UnsyncedRange};
 use files::Process;
 
 /// Size of the pieces that a power failure preserves or loses atomically.
@@ -259,8 +258,8 @@ impl Machine {
 
     /// Starts a new process and returns the storage for its [`ShardStore`](crate::ShardStore).
     #[must_use]
-    pub fn shard_disk(&self) -> impl ShardDisk + use<> {
-        self.spawn()
+    pub fn shard_disk(&self) -> Arc<dyn Directory> {
+        Arc::new(self.spawn())
     }
 
     fn spawn(&self) -> Process {

@@ -5,9 +5,12 @@ use plurix_wire::{CheckpointId, Generation};
 use super::Store;
 use crate::checkpoint::{CheckpointRequest, CollectedPage, PreparedRollback, StoredPages};
 use crate::disk::Disk;
-use crate::error::{AppendError, CheckpointError, FileError, RestoreError};
+use crate::error::{AppendError, FileError, StoreError};
 use crate::identity::Identity;
 use crate::manifest::Checkpoint;
+
+/// Size of the first WAL segment after [`Store::shrink`]. Later segments have the usual size.
+const SHRUNK_SEGMENT_BYTES: u64 = 256 << 10;
 
 impl<D: Disk> Store<D> {
     /// Returns the checkpoints, oldest first.
@@ -74,7 +77,7 @@ impl<D: Disk> Store<D> {
     pub fn poll_checkpoint(
         &mut self,
         is_committed: bool,
-    ) -> Option<Result<Checkpoint, CheckpointError>> {
+    ) -> Option<Result<Checkpoint, StoreError>> {
         let log = self.log.as_mut().expect("the log must be replayed first");
         let outcome = self.checkpoints.poll(&mut self.disk, |position| {
             is_committed && log.is_synced(position)
@@ -100,53 +103,50 @@ impl<D: Disk> Store<D> {
     /// atomic with respect to crashes. Abandoned checkpoints remain until newer ones replace them.
     ///
     /// # Errors
-    /// Returns [`RestoreError`].
+    /// The heap is unchanged after an error, unless only the write of the second manifest has
+    /// failed.
     ///
     /// # Panics
     /// If [`base`](Self::base) has already been called.
-    pub fn roll_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, RestoreError> {
+    pub fn roll_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, StoreError> {
         assert!(self.base.is_none(), "cannot roll back after base()");
         let config = self.options.segment_config(self.identity.cluster);
         let checkpoints = &self.checkpoints;
-        let rollback = checkpoints.prepare_rollback(&mut self.disk, to, &config)?;
+        let rollback = checkpoints.prepare_rollback(&mut self.disk, to, &config, false)?;
         self.commit_rollback(rollback)
     }
 
     /// Rolls the heap back to the latest checkpoint, and deletes the WAL, all other checkpoints,
     /// and the superseded pages.
-    ///
-    /// # Errors
-    /// Returns [`RestoreError`].
-    pub fn shrink(mut self) -> Result<(), RestoreError> {
-        let config = self.options.segment_config(self.identity.cluster);
-        let rollback = self.checkpoints.prepare_shrink(&mut self.disk, config)?;
+    pub fn shrink(mut self) -> Result<(), StoreError> {
+        let mut config = self.options.segment_config(self.identity.cluster);
+        config.segment_bytes = SHRUNK_SEGMENT_BYTES;
+        let rollback = self
+            .checkpoints
+            .prepare_rollback(&mut self.disk, None, &config, true)?;
         self.commit_rollback(rollback)?;
         self.disk.drain();
         Ok(())
     }
 
-    fn commit_rollback(&mut self, rollback: PreparedRollback) -> Result<Checkpoint, RestoreError> {
+    fn commit_rollback(&mut self, rollback: PreparedRollback) -> Result<Checkpoint, StoreError> {
         let generations = self.checkpoints().iter().map(|it| it.stamp.generation);
         let used = generations.fold(self.identity.generation, Generation::max);
         let identity = Identity {
             generation: used.next(),
             ..self.identity
         };
-        self.replace_identity(identity)
-            .map_err(RestoreError::Identity)?;
+        self.replace_identity(identity)?;
         self.checkpoints.commit_rollback(&mut self.disk, rollback)
     }
 
     /// Like [`roll_back`](Self::roll_back), with the latest usable checkpoint as the target.
-    ///
-    /// # Errors
-    /// Returns [`RestoreError`].
-    pub fn roll_back_to_newest_usable(&mut self) -> Result<Checkpoint, RestoreError> {
+    pub fn roll_back_to_newest_usable(&mut self) -> Result<Checkpoint, StoreError> {
         let known: Vec<_> = self.checkpoints().iter().map(|known| known.id).collect();
         let mut unusable = None;
         for id in known.into_iter().rev() {
             match self.roll_back(Some(id)) {
-                Err(error @ RestoreError::Unusable { .. }) => {
+                Err(error @ StoreError::Unusable(..)) => {
                     unusable.get_or_insert(error);
                 }
                 result => return result,

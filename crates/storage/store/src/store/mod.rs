@@ -4,6 +4,8 @@
 mod checkpoints;
 mod space;
 
+use std::fmt::Display;
+
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::server_membership::HardState;
 use plurix_wire::wal_record::{Body, Record, Stamp};
@@ -11,12 +13,13 @@ use plurix_wire::{ClusterId, CommitNumber, Durability, Generation, Term};
 
 use crate::checkpoint::{self, Checkpoints, RecoveryBase, Skipped};
 use crate::disk::Disk;
-use crate::error::{AppendError, ApplyError, FileError, OpenError, ReplayError};
-use crate::identity::{self, Identity};
+use crate::error::{AppendError, FileError, StoreError};
+use crate::identity::{self, HARD_STATE_FILE, Identity};
 use crate::options::Options;
+use crate::preamble::Metadata as _;
 use crate::replay::{LogReader, Recovered, Stop};
 use crate::wal::{LogSpace, Wal};
-use crate::{directory, hard_state, repair, segment};
+use crate::{directory, repair, segment};
 use space::SpaceMonitor;
 pub use space::{CheckpointEstimate, DiskPressure};
 
@@ -43,8 +46,8 @@ impl<D: Disk> Store<D> {
     /// Opens the store on `disk`, creating it if it does not exist.
     ///
     /// # Errors
-    /// Returns [`OpenError`]. Existing data is unchanged in that case.
-    pub fn create_or_open(mut disk: D, options: Options) -> Result<Self, OpenError> {
+    /// Returns [`StoreError`]. Existing data is unchanged in that case.
+    pub fn create_or_open(mut disk: D, options: Options) -> Result<Self, StoreError> {
         options.check()?;
         let directory = &*disk.directory();
         // Validate the directory before creating the lock file, and again while holding the lock.
@@ -89,26 +92,26 @@ impl<D: Disk> Store<D> {
     /// Write sets share the buffer of their segment, so retaining one keeps the whole buffer alive.
     ///
     /// # Errors
-    /// Returns [`ReplayError`]. The caller must then discard the applied records and drop the
+    /// Returns [`StoreError`]. The caller must then discard the applied records and drop the
     /// store.
     ///
     /// # Panics
     /// If the WAL has already been replayed.
-    pub fn replay<E: Into<ApplyError>>(
+    pub fn replay<E: Display>(
         &mut self,
         apply: impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Recovered, ReplayError> {
+    ) -> Result<Recovered, StoreError> {
         self.replay_until(None, apply)
     }
 
     /// Like [`replay`](Self::replay), but permanently truncates the WAL after `max_records` records
     /// past the base. If the process crashes during this call, it must be repeated with the same
     /// limit.
-    pub fn replay_until<E: Into<ApplyError>>(
+    pub fn replay_until<E: Display>(
         &mut self,
         max_records: Option<u64>,
         mut apply: impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Recovered, ReplayError> {
+    ) -> Result<Recovered, StoreError> {
         assert!(self.log.is_none(), "the log has already been replayed");
         let same_boot = self.identity.boot == self.options.boot;
         self.base();
@@ -220,13 +223,15 @@ impl<D: Disk> Store<D> {
     }
 
     /// Loads the Raft hard state. Returns `None` for a standalone page server.
-    pub fn hard_state(&self) -> Result<Option<HardState>, OpenError> {
-        hard_state::load(&*self.disk.directory())
+    pub fn hard_state(&self) -> Result<Option<HardState>, StoreError> {
+        HardState::load(&*self.disk.directory(), HARD_STATE_FILE)
     }
 
     /// Durably saves the Raft hard state.
     pub fn save_hard_state(&mut self, hard_state: &HardState) -> Result<(), FileError> {
-        hard_state::save(&*self.disk.directory(), hard_state)
+        self.disk
+            .directory()
+            .replace(HARD_STATE_FILE, &hard_state.to_bytes())
     }
 
     /// Converts a replica into a standalone store after its peers are permanently lost. A new
@@ -236,7 +241,7 @@ impl<D: Disk> Store<D> {
             generation: self.identity.generation.next(),
             ..self.identity
         })?;
-        self.disk.directory().remove(hard_state::NAME)
+        self.disk.directory().remove(HARD_STATE_FILE)
     }
 
     /// Returns the latest generation that was started or is due to start on this store.
@@ -436,13 +441,13 @@ impl<D: Disk> Store<D> {
 
     fn replace_identity(&mut self, identity: Identity) -> Result<(), FileError> {
         let directory = self.disk.directory();
-        directory.replace(identity::NAME, &identity.encode())?;
+        directory.replace(identity::NAME, &identity.to_bytes())?;
         self.identity = identity;
         Ok(())
     }
 }
 
-fn into_replay_error(error: AppendError) -> ReplayError {
+fn into_replay_error(error: AppendError) -> StoreError {
     match error {
         AppendError::Failed(error) => error.into(),
         other => unreachable!("a sync can only fail with AppendError::Failed: {other}"),

@@ -131,7 +131,7 @@ impl<D: Disk> Store<D> {
     }
 
     fn measure_pressure(&self, next: CheckpointEstimate, old_log: u64) -> DiskPressure {
-        let Some(free) = self.disk.free_bytes() else {
+        let Some(free) = self.disk.directory().free_bytes() else {
             return DiskPressure::Low;
         };
         // Few pages have changed right after a checkpoint, so assume that the next is at least as

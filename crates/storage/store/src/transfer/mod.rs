@@ -1,14 +1,13 @@
 //! Transfers a checkpoint to another store, for backups and for snapshot transfer.
 //!
-//! [`file_copy`] copies the checkpoint's files unchanged, along with a descriptor. The descriptor
-//! names the [`shards`] of team checkpoints, and its [`header`] holds what a store keeps in its
-//! identity file: the heap size and the latest term and generation.
+//! The checkpoint's files and the [`shards`] of its team checkpoints are copied unchanged, along
+//! with a [`descriptor`], from which [`import`] builds a store. The files are immutable, so a later
+//! checkpoint requires copying only its new files.
 
-mod file_copy;
-mod header;
+mod descriptor;
 mod import;
 mod shards;
 
-pub use file_copy::{CheckpointDescriptor, CheckpointFileRef, import_files};
-pub use import::Imported;
-pub use shards::{FileRange, ShardSource};
+pub use descriptor::CheckpointDescriptor;
+pub use import::Part;
+pub use shards::{ShardFile, ShardSource};

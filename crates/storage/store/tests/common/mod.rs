@@ -3,12 +3,11 @@
 pub(crate) mod test_leader;
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::time::Duration;
 
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
-use plurix_store::{
-    AppendError, BootId, Disk, OpenError, Options, Recovered, ReplayError, Store, UnreadablePage,
-};
+use plurix_store::{AppendError, BootId, Disk, Options, Recovered, Store, StoreError};
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     ClusterId, CommitId, CommitSequence, Durability, Generation, Incarnation, PageNumber, WriteSet,
@@ -63,7 +62,7 @@ pub(crate) fn control(stamp: Stamp, body: Body) -> Record {
 /// Replays the WAL and collects its records.
 pub(crate) fn replay<D: Disk>(
     store: &mut Store<D>,
-) -> Result<(Recovered, Vec<Record>), ReplayError> {
+) -> Result<(Recovered, Vec<Record>), StoreError> {
     let mut records = Vec::new();
     let recovered = store.replay(|record| {
         records.push(record.clone());
@@ -73,12 +72,13 @@ pub(crate) fn replay<D: Disk>(
 }
 
 /// Failure to open a store as leader.
-#[derive(Debug)]
-pub(crate) enum Error {
-    Open(OpenError),
-    Replay(ReplayError),
-    Page(#[expect(dead_code, reason = "shown in test failure messages")] UnreadablePage),
-    Append(#[expect(dead_code, reason = "shown in test failure messages")] AppendError),
+pub(crate) type Error = Box<dyn std::error::Error>;
+
+/// Asserts that `result` is an error whose message contains `text`.
+#[track_caller]
+pub(crate) fn assert_fails<T>(result: Result<T, impl Display>, text: &str) {
+    let message = result.err().expect("the operation fails").to_string();
+    assert!(message.contains(text), "{message}");
 }
 
 /// A store opened as leader, with the results of its replay.
@@ -90,9 +90,9 @@ pub(crate) struct OpenStore<D: Disk> {
 
 /// Opens and replays a store, then starts a new term and any pending generation.
 pub(crate) fn try_open_leader<D: Disk>(disk: D, options: Options) -> Result<OpenStore<D>, Error> {
-    let mut store = Store::create_or_open(disk, options).map_err(Error::Open)?;
-    let (recovered, records) = replay(&mut store).map_err(Error::Replay)?;
-    start_term(&mut store, recovered.new_generation).map_err(Error::Append)?;
+    let mut store = Store::create_or_open(disk, options)?;
+    let (recovered, records) = replay(&mut store)?;
+    start_term(&mut store, recovered.new_generation)?;
     Ok(OpenStore {
         store,
         recovered,

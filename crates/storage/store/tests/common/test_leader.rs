@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plurix_store::simulated::{Machine, SimulatedDisk};
-use plurix_store::{Checkpoint, CheckpointError, CheckpointRequest, Disk, Options, Store};
+use plurix_store::{Checkpoint, CheckpointRequest, Disk, Options, Store, StoreError};
 use plurix_wire::team_checkpoint_pages::{self, StagedTeamCheckpoint};
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
@@ -56,19 +56,18 @@ pub(crate) struct Restored<D: Disk> {
 
 /// Opens a store and reads its entire heap.
 pub(crate) fn restore<D: Disk>(disk: D, options: Options) -> Result<Restored<D>, Error> {
-    let mut store = Store::create_or_open(disk, options).map_err(Error::Open)?;
+    let mut store = Store::create_or_open(disk, options)?;
     let base = store.base().clone();
     let (mut heap, mut staged) = (Heap::new(), StagedTeamCheckpoint::default());
     let stored = store.stored_pages();
     for page in stored.pages() {
-        let bytes = stored.read(page).map_err(Error::Page)?;
+        let bytes = stored.read(page)?;
         heap.insert(page.0, *bytes.unwrap());
     }
     let recovered = store.replay(|record| {
         apply(&mut heap, &mut staged, record);
         Ok::<_, Infallible>(())
-    });
-    let recovered = recovered.map_err(Error::Replay)?;
+    })?;
     heap.retain(|_, bytes| *bytes != [0; PAGE_BYTES]);
     Ok(Restored {
         store,
@@ -270,7 +269,7 @@ impl<D: Disk> TestLeader<D> {
     }
 
     /// Advances the running checkpoint.
-    pub(crate) fn poll(&mut self) -> Option<Result<Checkpoint, CheckpointError>> {
+    pub(crate) fn poll(&mut self) -> Option<Result<Checkpoint, StoreError>> {
         if self.store.is_checkpointing() && self.store.checkpoint_capacity() > 0 {
             self.collect();
         }
@@ -287,7 +286,7 @@ impl<D: Disk> TestLeader<D> {
     pub(crate) fn checkpoint(
         &mut self,
         strategy: CheckpointStrategy,
-    ) -> Result<Checkpoint, CheckpointError> {
+    ) -> Result<Checkpoint, StoreError> {
         self.begin_checkpoint(strategy);
         loop {
             self.store.drain();

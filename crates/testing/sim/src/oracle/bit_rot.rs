@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plurix_store::{OpenError, Recovered, ReplayError, UnreadablePage};
+use plurix_store::{Recovered, StoreError, UnreadablePage};
 use plurix_wire::wal_record::Record;
 use plurix_wire::{CheckpointId, PageBytes, PageNumber};
 
@@ -25,9 +25,7 @@ const ORACLE: &str = "bit rot";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
-    Open(#[from] OpenError),
-    #[error(transparent)]
-    Replay(#[from] ReplayError),
+    Store(#[from] StoreError),
     #[error(transparent)]
     Page(UnreadablePage),
 }
@@ -68,7 +66,7 @@ pub(crate) fn check(
     };
     let corrupt = match corrupt {
         Ok(loaded) => loaded,
-        Err(StartError::Replay(ReplayError::Apply { .. })) => {
+        Err(StartError::Store(StoreError::Apply(_))) => {
             fail!("a corrupt record of {file} was replayed")
         }
         Err(error) => {
@@ -153,11 +151,7 @@ mod tests {
     }
 
     fn start_error(file: &str) -> StartResult {
-        Err(StartError::Replay(ReplayError::Length {
-            file: file.into(),
-            expected: 1,
-            found: 2,
-        }))
+        Err(StartError::Store(StoreError::Missing(file.into())))
     }
 
     #[test]

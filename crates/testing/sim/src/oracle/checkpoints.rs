@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use plurix_store::{CheckpointError, RecoveryBase, StoredPages};
+use plurix_store::{RecoveryBase, StoreError, StoredPages};
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
@@ -48,8 +48,8 @@ pub(crate) fn check_contents(
 
 /// Checks that a checkpoint failed only because the disk was full, or because a disk fault is
 /// active (`may_fail`).
-pub(crate) fn check_failure(error: &CheckpointError, may_fail: bool) -> Result<()> {
-    let is_expected = may_fail || matches!(error, CheckpointError::NoSpace { .. });
+pub(crate) fn check_failure(error: &StoreError, may_fail: bool) -> Result<()> {
+    let is_expected = may_fail || matches!(error, StoreError::NoSpace(_));
     require!(
         is_expected,
         "a checkpoint failed on a healthy disk: {error}"

@@ -3,7 +3,7 @@
 
 use plurix_server::core::CheckpointProgress;
 use plurix_store::simulated::SimulatedDisk;
-use plurix_store::{Checkpoint, CheckpointError, DiskPressure, RecoveryBase, Store};
+use plurix_store::{Checkpoint, DiskPressure, RecoveryBase, Store, StoreError};
 use plurix_wire::PAGE_BYTES;
 use plurix_wire::wal_record::Record;
 
@@ -63,7 +63,7 @@ impl World {
         Err(violation("livelock: a checkpoint never completes"))
     }
 
-    fn on_checkpoint_done(&mut self, outcome: Result<Checkpoint, CheckpointError>) -> Result<()> {
+    fn on_checkpoint_done(&mut self, outcome: Result<Checkpoint, StoreError>) -> Result<()> {
         match outcome {
             Ok(checkpoint) => {
                 let (id, changed) = (checkpoint.id, checkpoint.changed);

@@ -22,7 +22,7 @@ use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_server::ServerError;
 use plurix_server::core::{Core, Output};
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
-use plurix_store::{BootId, OpenError, Options, Store};
+use plurix_store::{BootId, Options, Store, StoreError};
 use plurix_wire::message::{Status, ToLeader, ToStation};
 use plurix_wire::{CheckpointId, ClusterId, PageBytes, PageNumber, frame};
 
@@ -197,7 +197,7 @@ impl World {
         let opened = Store::create_or_open(self.server.machine.disk(), self.server.options.clone());
         let mut store = match opened {
             Ok(store) => store,
-            Err(OpenError::NoSpace { .. }) => return self.start_leader_later(),
+            Err(StoreError::NoSpace(_)) => return self.start_leader_later(),
             Err(_) if self.disk_fails => return self.start_leader_later(),
             Err(error) => return Err(violation(error)),
         };

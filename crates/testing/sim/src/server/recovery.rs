@@ -1,11 +1,9 @@
 //! Startup of the simulated page server, which checks the state recovered from disk.
 
-use std::io::ErrorKind;
-
 use plurix_server::ServerError;
 use plurix_server::core::Core;
 use plurix_store::simulated::SimulatedDisk;
-use plurix_store::{ReplayError, Store};
+use plurix_store::{Store, StoreError};
 use plurix_wire::CommitNumber;
 
 use super::violation;
@@ -35,15 +33,11 @@ impl World {
         let mut core = core.map_err(violation)?;
         let recovered = match core.replay(|record| records.push(record.clone())) {
             Ok(recovered) => recovered,
-            Err(ServerError::Replay(ReplayError::RetainedCommit { .. })) if is_invalidate_mode => {
+            Err(ServerError::Store(StoreError::RetainedCommit(_))) if is_invalidate_mode => {
                 self.server.must_roll_back = true;
                 return Ok(None);
             }
-            Err(ServerError::Replay(ReplayError::Io(failure)))
-                if failure.source.kind() == ErrorKind::StorageFull =>
-            {
-                return Ok(None);
-            }
+            Err(ServerError::Store(StoreError::NoSpace(_))) => return Ok(None),
             Err(_) if self.disk_fails => return Ok(None),
             Err(ServerError::Unreadable(_)) if self.server.flipped.is_some() => {
                 self.stats.cover(CoveragePoint::CheckpointFileDamaged);

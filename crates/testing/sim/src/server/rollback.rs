@@ -1,10 +1,8 @@
 //! Rollback of the heap to a checkpoint. The process may be killed during the rollback, so whether
 //! it succeeded is only known when the next page server starts.
 
-use std::io::ErrorKind;
-
 use plurix_store::simulated::SimulatedDisk;
-use plurix_store::{Checkpoint, CheckpointError, Origin, RestoreError, Store};
+use plurix_store::{Checkpoint, Origin, Store, StoreError};
 use plurix_wire::{CommitNumber, Generation, Incarnation};
 
 use super::{ExitCause, violation};
@@ -85,12 +83,9 @@ impl World {
         self.server.machine.cancel_kill();
         match result {
             Ok(_) => self.note(format_args!("the heap is rolled back to {chosen:?}")),
-            Err(RestoreError::NotFound(_)) => {}
-            Err(RestoreError::Unusable { .. }) if self.server.flipped.is_some() => {}
-            Err(RestoreError::Write(CheckpointError::NoSpace { .. })) => {}
-            Err(
-                RestoreError::Identity(failure) | RestoreError::Write(CheckpointError::Io(failure)),
-            ) if failure.source.kind() == ErrorKind::StorageFull => {}
+            Err(StoreError::NotFound(_)) => {}
+            Err(StoreError::Unusable(..)) if self.server.flipped.is_some() => {}
+            Err(StoreError::NoSpace(_)) => {}
             Err(_) if self.disk_fails => {}
             Err(error) => return Err(violation(error)),
         }
