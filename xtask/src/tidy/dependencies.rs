@@ -20,7 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     // `memory` needs `protocol` because it implements that crate's page access traits.
     ("memory", "sys wire protocol"),
     ("store", "sys wire"),
-    ("backup", "sys wire store"),
+    ("backup", "sys wire store server"),
     ("net", "sys wire net"),
     ("checkpoint", "wire protocol net"),
     ("server", "sys wire protocol memory store net"),

@@ -17,7 +17,6 @@
 
 pub mod cgroup;
 mod deferred_free;
-mod error;
 mod exit;
 mod locked_file;
 mod malloc_tuning;
@@ -35,7 +34,6 @@ mod stop_signals;
 pub mod userfault;
 
 pub use deferred_free::{DeferredFree, is_local_file_system};
-pub use error::Error;
 pub use exit::exit_immediately;
 pub use locked_file::LockedFile;
 pub use malloc_tuning::{release_freed_memory, retain_freed_memory};

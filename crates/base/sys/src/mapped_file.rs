@@ -11,11 +11,11 @@
 #![allow(unsafe_code)]
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::Error;
 use crate::mapping::Mapping;
 
 /// Writes of at least this size use `pwrite`, which avoids zeroing and mapping the pages first.
@@ -30,18 +30,16 @@ pub struct MappedFile {
 impl MappedFile {
     /// Maps the first `length` bytes of `file`. The file must be open for reading and writing, and
     /// its blocks must be allocated.
-    pub fn new(file: File, length: u64) -> Result<Self, Error> {
-        let to_error = |source| Error::MapFile {
-            bytes: length,
-            source,
-        };
-        let actual = file.metadata().map_err(to_error)?.len();
+    pub fn new(file: File, length: u64) -> io::Result<Self> {
+        let failed = |reason| io::Error::other(format!("cannot map {length} bytes: {reason}"));
+        let actual = file.metadata()?.len();
+        // Accessing the excess would raise `SIGBUS`.
         if actual < length {
-            let requested = length;
-            return Err(Error::FileTooShort { requested, actual });
+            return Err(failed(format!("the file has only {actual}")));
         }
         // The cast is lossless: `mapping` only compiles for 64-bit targets.
-        let mapping = Mapping::file(&file, length as usize).map_err(to_error)?;
+        let mapping = Mapping::file(&file, length as usize);
+        let mapping = mapping.map_err(|error| failed(format!("{error}; check `ulimit -v`")))?;
         let file = Arc::new(file);
         Ok(Self { mapping, file })
     }
@@ -130,17 +128,10 @@ mod tests {
 
     #[test]
     fn short_or_empty_file_is_rejected() {
-        let file = tempfile::tempfile().unwrap();
-        let error = MappedFile::new(file.try_clone().unwrap(), 1).err();
-        assert!(matches!(
-            error,
-            Some(Error::FileTooShort {
-                requested: 1,
-                actual: 0
-            })
-        ));
-        let error = MappedFile::new(file, 0).err();
-        assert!(matches!(error, Some(Error::MapFile { .. })));
+        for (length, reason) in [(1, "the file has only 0"), (0, "Invalid argument")] {
+            let error = MappedFile::new(tempfile::tempfile().unwrap(), length).err();
+            assert!(error.unwrap().to_string().contains(reason));
+        }
     }
 
     #[test]

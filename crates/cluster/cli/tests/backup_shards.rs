@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use plurix::checkpoints::{ShardReader, ShardSource as _, inspect};
+use plurix::checkpoints::{ShardReader, inspect, required_shards};
 use rustix::process::Signal;
 
 use crate::common::{
@@ -146,7 +146,7 @@ fn damaged_shard_is_reported_and_not_offered_to_a_backup() {
     let inspector = inspect(heap.to_path_buf()).unwrap();
     let mut reader = ShardReader::new(heap.to_path_buf(), None);
     let latest = inspector.checkpoint(None).unwrap().id;
-    let shards = inspector.shards(latest, &reader).unwrap();
+    let shards = required_shards(&inspector, latest).unwrap();
     reader.pin(&shards).unwrap();
     let error = shards.iter().find_map(|it| reader.open(*it).err());
     let error = error.unwrap().to_string();

@@ -6,7 +6,8 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender, TryRecvError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use plurix_store::{Checkpoint, Inspector, RealDisk, ShardSource};
+use plurix_server::shards::ShardReader;
+use plurix_store::{Checkpoint, Inspector, RealDisk};
 
 use crate::objects::Target;
 use crate::uploader::Uploader;
@@ -60,7 +61,7 @@ impl BackupAgent {
     /// event to `notify`. It reads the shards of team checkpoints from `shards`.
     pub fn start(
         options: BackupOptions,
-        mut shards: impl ShardSource + Send + 'static,
+        mut shards: ShardReader,
         mut notify: impl FnMut(BackupEvent) + Send + 'static,
     ) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
@@ -110,7 +111,7 @@ fn run_round(
     options: &BackupOptions,
     target: &mut Option<Target>,
     uploader: &mut Option<Uploader>,
-    shards: &mut dyn ShardSource,
+    shards: &mut ShardReader,
     notify: &mut dyn FnMut(BackupEvent),
 ) -> Result<(), BackupError> {
     if let Some(uploader) = uploader {

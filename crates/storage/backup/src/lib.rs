@@ -15,8 +15,7 @@
 //! another.
 //!
 //! A [`BackupAgent`] reads the page server's data directory, as `plurix cluster checkpoint list`
-//! does, and
-//! gets the shards from a [`ShardSource`](plurix_store::ShardSource).
+//! does, and gets the shards from a [`ShardReader`](plurix_server::shards::ShardReader).
 
 mod agent;
 mod catalog;

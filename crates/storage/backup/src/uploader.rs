@@ -7,7 +7,8 @@ use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
 
-use plurix_store::{CheckpointDescriptor, Inspector, RealDisk, ShardFile, ShardSource, StoreError};
+use plurix_server::shards::{ShardReader, required_shards};
+use plurix_store::{CheckpointDescriptor, Inspector, RealDisk, ShardFile, StoreError};
 use plurix_wire::message::shards::ShardRef;
 
 use crate::catalog::{
@@ -106,7 +107,7 @@ impl Uploader {
     pub(crate) fn run_round(
         &mut self,
         options: &BackupOptions,
-        shards: &mut dyn ShardSource,
+        shards: &mut ShardReader,
         notify: &mut dyn FnMut(BackupEvent),
     ) -> Result<(), BackupError> {
         let mut listing = self.list()?;
@@ -197,14 +198,14 @@ impl Uploader {
     fn upload_latest(
         &mut self,
         options: &BackupOptions,
-        shards: &mut dyn ShardSource,
+        shards: &mut ShardReader,
         listing: &mut Listing,
     ) -> Result<(), BackupError> {
         let local = Inspector::open(&RealDisk::new(&options.dir))?;
         let mut latest = local.describe(None)?;
         match self.retained.get(&position(&latest)) {
             Some(uploaded) => latest = uploaded.clone(),
-            None => latest.shards = local.shards(latest.checkpoint().id, shards)?,
+            None => latest.shards = required_shards(&local, latest.checkpoint().id)?,
         }
         self.upload(options, &latest, &local, shards, listing)
     }
@@ -216,7 +217,7 @@ impl Uploader {
         options: &BackupOptions,
         backup: &CheckpointDescriptor,
         local: &Inspector,
-        shards: &mut dyn ShardSource,
+        shards: &mut ShardReader,
         listing: &mut Listing,
     ) -> Result<(), BackupError> {
         if self.missing(backup, listing).is_empty() {

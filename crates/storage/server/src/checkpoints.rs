@@ -18,12 +18,12 @@ use std::path::{Path, PathBuf};
 
 pub use plurix_store::{
     CheckpointFileInfo, FileState, FileVerification, Inspector, LEASE_PREFIX, LOCK_FILE, Progress,
-    ShardFile, ShardSource, StoreError, VERSION_FILE, is_launcher_file,
+    ShardFile, StoreError, VERSION_FILE, is_launcher_file,
 };
 use plurix_store::{Options, RealDisk, Store, boot_id};
 use plurix_wire::ClusterId;
 
-pub use crate::shards::{RemoteShards, ShardReader};
+pub use crate::shards::{RemoteShards, ShardReader, required_shards};
 
 /// Opens the checkpoints in `dir` for inspection. A page server may be running there.
 pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, StoreError> {

@@ -176,11 +176,8 @@ impl PageServer {
                     self.shards.serve(connection);
                 }
             }
-            PeerEventKind::Closed { process_exited } if self.replicated.is_some() => {
-                return self.on_closed(now, connection, process_exited);
-            }
             PeerEventKind::Closed { process_exited } => {
-                self.on_station_closed(now, connection, process_exited)
+                return self.on_closed(now, connection, process_exited);
             }
             PeerEventKind::Message(message) => {
                 return self.handle_station_message(now, connection, message);
@@ -188,20 +185,6 @@ impl PageServer {
             PeerEventKind::Writable => self.core.writable(connection),
         }
         Ok(LoopAction::Continue)
-    }
-
-    /// Notifies the leader that the connection of a station has closed.
-    pub(super) fn on_station_closed(
-        &mut self,
-        now: Time,
-        connection: ConnectionId,
-        process_exited: bool,
-    ) {
-        let event = Event::Closed {
-            connection,
-            process_exited,
-        };
-        self.core.handle(now, event);
     }
 
     /// Fires timers, syncs or replicates the WAL, sends batches, and does background work.

@@ -463,7 +463,10 @@ impl StartupInfo {
             skipped_checkpoints: base.skipped,
             replayed_records: recovered.records,
             replay_time: started.elapsed().saturating_sub(load_time),
-            torn_tail: recovered.torn.map(|torn| torn.to_string()),
+            torn_tail: recovered.torn.map(|torn| {
+                let (file, at, reason) = (torn.file.display(), torn.offset, torn.reason);
+                format!("the log was truncated in {file} at byte {at}: {reason}")
+            }),
             rolled_back: may_have_lost && core.replica().is_none(),
             restored: false,
             repaired: None,

@@ -174,7 +174,8 @@ impl ServerOptions {
                 || !Self::heap_bytes_range().contains(&bytes))
         {
             return Err(ServerError::Refused(format!(
-                "invalid heap size of {bytes} bytes: expected a multiple of 4096 from 1 MiB to 16 TiB"
+                "invalid heap size of {bytes} bytes: expected a multiple of 4096 from 1 MiB to \
+                 16 TiB"
             )));
         }
         let is_authenticated = self.credentials.keys.is_some() || self.credentials.secret.is_some();

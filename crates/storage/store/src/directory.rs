@@ -3,10 +3,11 @@
 
 use std::io;
 
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{Generation, Term};
 
 use crate::checkpoint_file::format as file_format;
-use crate::disk::{Directory, Disk, NewSegment};
+use crate::disk::{Directory, Disk};
 use crate::error::{FileError, StoreError};
 use crate::identity::{self, HARD_STATE_FILE, Identity};
 use crate::options::Options;
@@ -169,8 +170,12 @@ pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, Stor
     Ok(segment::list(directory)?.len())
 }
 
-/// Creates the first WAL segment.
-pub(crate) fn create_log(disk: &mut impl Disk, first: NewSegment) -> Result<(), StoreError> {
+/// Creates the first WAL segment, with the start marker of an empty log.
+pub(crate) fn create_log(disk: &mut impl Disk, options: &Options) -> Result<(), StoreError> {
+    let mut first = options.segment(1);
+    first
+        .header
+        .extend(segment::encode_start_marker(1, Stamp::default()));
     let (name, bytes, directory) = (first.name.clone(), first.bytes, disk.directory());
     let created = disk.create(first).map(drop);
     created.map_err(

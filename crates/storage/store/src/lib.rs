@@ -56,8 +56,8 @@ pub use real::{
     MappedSegment, RealDisk, StoreOnlyDirectory, boot_id, install_snapshot, mark_recovering,
     prepare_incoming_dir, remove_heap, shard_directory,
 };
-pub use replay::{Recovered, TornTail};
+pub use replay::{Damage, Recovered};
 pub use shards::{SHARDS_DIRECTORY, ShardStore, ShardWriter};
 pub use store::{CheckpointEstimate, DiskPressure, Store};
-pub use transfer::{CheckpointDescriptor, Part, ShardFile, ShardSource};
+pub use transfer::{CheckpointDescriptor, Part, ShardFile};
 pub use wal::LogSpace;

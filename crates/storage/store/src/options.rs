@@ -4,10 +4,12 @@ use plurix_wire::message::COMMIT_BYTES_MAX;
 use plurix_wire::wal_record::RECORD_BYTES_MAX;
 use plurix_wire::{ClusterId, Compression, Durability};
 
+use crate::disk::NewSegment;
 use crate::error::StoreError;
 use crate::identity::BootId;
-use crate::segment::SEGMENT_BYTES_MAX;
-use crate::wal::{self, SegmentConfig};
+use crate::preamble::Metadata as _;
+use crate::segment::{self, SEGMENT_BYTES_MAX};
+use crate::wal;
 
 /// Lower bound on the commit size limit, in bytes.
 const COMMIT_LIMIT_MIN: u64 = 16 << 20;
@@ -73,7 +75,7 @@ impl Options {
         wal::segment_bytes_min(record_bytes)..=SEGMENT_BYTES_MAX
     }
 
-    fn record_bytes_max(&self) -> u64 {
+    pub(crate) fn record_bytes_max(&self) -> u64 {
         self.commit_bytes_max + (RECORD_BYTES_MAX - COMMIT_BYTES_MAX) as u64
     }
 
@@ -89,12 +91,19 @@ impl Options {
         )))
     }
 
-    pub(crate) fn segment_config(&self, cluster: ClusterId) -> SegmentConfig {
-        SegmentConfig {
+    /// Describes the spare segment `index`, which has no start marker yet.
+    pub(crate) fn segment(&self, index: u64) -> NewSegment {
+        let (bytes, cluster) = (self.segment_bytes, self.cluster);
+        let header = segment::StaticHeader {
+            index,
+            bytes,
             cluster,
-            segment_bytes: self.segment_bytes,
-            record_bytes_max: self.record_bytes_max(),
-            durability: self.durability,
+        };
+        NewSegment {
+            name: segment::name(index),
+            bytes,
+            header: header.to_bytes(),
+            zero_fill: self.durability == Durability::Durable,
         }
     }
 }

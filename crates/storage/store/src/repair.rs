@@ -12,7 +12,7 @@
 
 use crate::disk::{Disk, SegmentFile};
 use crate::error::StoreError;
-use crate::replay::{LogReader, Stop, TornTail};
+use crate::replay::{Damage, LogReader, Stop};
 use crate::segment::{self, SEAL_OFFSET, Seal};
 use crate::wal::LogEnd;
 
@@ -22,7 +22,7 @@ pub(crate) fn classify_tail(
     reader: &mut LogReader<'_>,
     stop: Stop,
     nothing_lost: bool,
-) -> Result<Option<TornTail>, StoreError> {
+) -> Result<Option<Damage>, StoreError> {
     let damage = match stop {
         Stop::Limit => return Ok(None),
         Stop::Damaged(damage) if nothing_lost => return Err(reader.error(damage)),
@@ -42,11 +42,7 @@ pub(crate) fn classify_tail(
     if nothing_lost {
         return Err(reader.error(damage));
     }
-    Ok(Some(TornTail {
-        file: reader.directory.path(&segment::name(damage.index)),
-        offset: damage.offset,
-        reason: damage.reason,
-    }))
+    Ok(Some(damage))
 }
 
 /// Truncates the WAL at `end` and returns the last segment, open for appending.

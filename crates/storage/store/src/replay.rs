@@ -28,35 +28,26 @@ pub struct Recovered {
     pub last: Stamp,
     /// Number of records replayed.
     pub records: u64,
-    /// Total size of the replayed records in bytes.
-    pub bytes: u64,
     /// Whether the last leader shut down cleanly. Also true if there was no leader.
     pub ended_clean: bool,
     /// Whether the last leader ran during the current boot, so that no cached WAL data was lost.
     pub same_boot: bool,
     /// The torn tail that was truncated after a power failure, if any. It held no synced commits.
-    pub torn: Option<TornTail>,
+    pub torn: Option<Damage>,
     /// Generation that must start before the next commit, because acknowledged commits may be lost
     /// and their numbers must not be reused within the same generation.
     pub new_generation: Option<Generation>,
 }
 
-/// An incomplete end of the WAL, left by a power failure.
+/// Invalid data in the WAL, such as the incomplete end that a power failure has left.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TornTail {
+pub struct Damage {
     /// Path of the segment.
     pub file: PathBuf,
     /// Offset of the first invalid byte.
     pub offset: u64,
     /// Description of the invalid data.
     pub reason: String,
-}
-
-impl fmt::Display for TornTail {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (file, at, reason) = (self.file.display(), self.offset, &self.reason);
-        write!(f, "the log was truncated in {file} at byte {at}: {reason}")
-    }
 }
 
 /// The reason why reading stopped.
@@ -69,28 +60,9 @@ pub(crate) enum Stop {
     Damaged(Damage),
 }
 
-/// The position and a description of invalid data in the WAL.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Damage {
-    /// Index of the segment.
-    pub(crate) index: u64,
-    pub(crate) offset: u64,
-    pub(crate) reason: String,
-}
-
-impl Damage {
-    fn new(index: u64, offset: usize, reason: impl Into<String>) -> Self {
-        Self {
-            index,
-            offset: offset as u64,
-            reason: reason.into(),
-        }
-    }
-}
-
 /// Sequential reader of the WAL.
 pub(crate) struct LogReader<'a> {
-    pub(crate) directory: &'a dyn Directory,
+    directory: &'a dyn Directory,
     cluster: ClusterId,
     /// Index of the first segment to read. All segments from `first` to `newest` exist.
     pub(crate) first: u64,
@@ -102,7 +74,6 @@ pub(crate) struct LogReader<'a> {
     /// Maximum number of records to replay.
     max_records: Option<u64>,
     pub(crate) records: u64,
-    pub(crate) bytes: u64,
     /// Contents of the loaded segment, possibly without trailing zeros.
     buffer: Bytes,
     /// Index of the loaded segment, or zero if none is loaded.
@@ -159,7 +130,6 @@ impl<'a> LogReader<'a> {
             frontier: SyncFrontier::new((begin.segment, begin.offset)),
             max_records,
             records: 0,
-            bytes: 0,
             buffer: Bytes::new(),
             loaded_index: 0,
             loaded_bytes: 0,
@@ -193,7 +163,7 @@ impl<'a> LogReader<'a> {
                 }
                 StartMarker::Damaged => Some("checksum mismatch"),
             };
-            match invalid_marker.map(|reason| Damage::new(index, START_MARKER_OFFSET, reason)) {
+            match invalid_marker.map(|reason| self.damage(index, START_MARKER_OFFSET, reason)) {
                 Some(damage) if is_first => return Err(self.error(damage)),
                 Some(damage) => return Ok(Stop::Damaged(damage)),
                 None => {}
@@ -214,7 +184,7 @@ impl<'a> LogReader<'a> {
             match segment::seal(&self.buffer, index) {
                 Seal::Open => return Ok(Stop::End),
                 Seal::Damaged => {
-                    let damage = Damage::new(index, SEAL_OFFSET, "checksum mismatch in the seal");
+                    let damage = self.damage(index, SEAL_OFFSET, "checksum mismatch in the seal");
                     return Ok(Stop::Damaged(damage));
                 }
                 Seal::End(end) if end != self.end.offset => {
@@ -271,7 +241,6 @@ impl<'a> LogReader<'a> {
             self.clean = matches!(record.body, Body::CleanShutdown);
             self.end.synced = self.end.synced.max(synced);
             self.records += 1;
-            self.bytes += (next - offset) as u64;
             (self.end.offset, self.end.last_offset) = (next as u64, offset as u64);
         }
     }
@@ -291,7 +260,7 @@ impl<'a> LogReader<'a> {
             Ok(Decoded::End) => "the log ends before the checkpoint position".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(self.error(Damage::new(self.first, offset, reason)))
+        Err(self.error(self.damage(self.first, offset, reason)))
     }
 
     /// Decodes the record at `offset` in the loaded segment.
@@ -430,14 +399,21 @@ impl<'a> LogReader<'a> {
 
     /// Describes invalid data that directly follows the last valid record.
     pub(crate) fn damage_at_end(&self, reason: impl Into<String>) -> Damage {
-        Damage::new(self.end.index, self.end.offset as usize, reason)
+        self.damage(self.end.index, self.end.offset as usize, reason)
+    }
+
+    fn damage(&self, index: u64, offset: usize, reason: impl Into<String>) -> Damage {
+        Damage {
+            file: self.directory.path(&segment::name(index)),
+            offset: offset as u64,
+            reason: reason.into(),
+        }
     }
 
     pub(crate) fn error(&self, damage: Damage) -> StoreError {
-        let file = self.directory.path(&segment::name(damage.index));
         let (reason, last) = (damage.reason, self.end.last.number);
         let reason = format!("{reason}, after commit {last}; nothing was loaded");
-        StoreError::damaged(file, damage.offset, reason)
+        StoreError::damaged(damage.file, damage.offset, reason)
     }
 }
 

@@ -19,13 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
 
+use plurix_wire::CommitNumber;
 use plurix_wire::wal_record::{RECORD_BYTES_MAX, Record, Stamp};
-use plurix_wire::{ClusterId, CommitNumber, Durability};
 
-use crate::disk::{Disk, NewSegment, SegmentFile, UnsyncedRange};
+use crate::disk::{Disk, SegmentFile, UnsyncedRange};
 use crate::error::{AppendError, FileError};
 use crate::manifest::LogPosition;
-use crate::preamble::Metadata as _;
+use crate::options::Options;
 use crate::record_order;
 use crate::segment::{self, SEAL_OFFSET, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET};
 
@@ -43,47 +43,6 @@ pub enum LogSpace {
     Preparing,
     /// The next segment could not be allocated. Allocation is retried every second.
     DiskFull(Arc<io::Error>),
-}
-
-/// Parameters for new segments.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SegmentConfig {
-    pub(crate) cluster: ClusterId,
-    pub(crate) segment_bytes: u64,
-    /// Maximum size of a commit record in bytes.
-    pub(crate) record_bytes_max: u64,
-    pub(crate) durability: Durability,
-}
-
-impl SegmentConfig {
-    /// Describes the spare segment `index`, which has no start marker yet.
-    pub(crate) fn segment(&self, index: u64) -> NewSegment {
-        let (bytes, cluster) = (self.segment_bytes, self.cluster);
-        let header = segment::StaticHeader {
-            index,
-            bytes,
-            cluster,
-        };
-        NewSegment {
-            name: segment::name(index),
-            bytes,
-            header: header.to_bytes(),
-            zero_fill: self.durability == Durability::Durable,
-        }
-    }
-
-    /// Describes segment 1, with the start marker of an empty log.
-    pub(crate) fn first_segment(&self) -> NewSegment {
-        let mut new = self.segment(1);
-        let marker = segment::encode_start_marker(1, Stamp::default());
-        new.header.extend(marker);
-        new
-    }
-
-    /// Bytes that only control records may use.
-    fn reserve(&self) -> u64 {
-        (self.segment_bytes / 16).min(RESERVE_BYTES_MAX)
-    }
 }
 
 /// Maximum bytes that a segment needs in addition to its largest record.
@@ -121,7 +80,7 @@ pub(crate) struct Wal<D: Disk> {
     /// The segment that is being appended to.
     file: D::File,
     pub(crate) end: LogEnd,
-    config: SegmentConfig,
+    options: Options,
     spare: Option<D::File>,
     pub(crate) space: LogSpace,
     /// Earliest time at which to retry allocating a spare segment.
@@ -137,12 +96,12 @@ pub(crate) struct Wal<D: Disk> {
 }
 
 impl<D: Disk> Wal<D> {
-    pub(crate) fn new(file: D::File, end: LogEnd, config: SegmentConfig) -> Self {
+    pub(crate) fn new(file: D::File, end: LogEnd, options: Options) -> Self {
         assert!(end.offset >= SEGMENT_HEADER_BYTES as u64 && end.offset <= end.bytes);
         Self {
             file,
             end,
-            config,
+            options,
             spare: None,
             space: LogSpace::Available,
             retry_at: Duration::ZERO,
@@ -177,14 +136,18 @@ impl<D: Disk> Wal<D> {
     /// Returns the maximum size in bytes of the next control record.
     pub(crate) fn control_capacity(&self) -> u64 {
         let remaining = self.end.bytes - self.end.offset;
-        let spare = self.config.segment_bytes - SEGMENT_HEADER_BYTES as u64;
+        let spare = self.options.segment_bytes - SEGMENT_HEADER_BYTES as u64;
         remaining.max(if self.spare.is_some() { spare } else { 0 })
     }
 
     /// Returns the maximum size in bytes of the next commit record.
     pub(crate) fn commit_capacity(&self) -> u64 {
-        self.control_capacity()
-            .saturating_sub(self.config.reserve())
+        self.control_capacity().saturating_sub(self.reserve())
+    }
+
+    /// Returns the number of bytes that only control records may use.
+    fn reserve(&self) -> u64 {
+        (self.options.segment_bytes / 16).min(RESERVE_BYTES_MAX)
     }
 
     /// Appends `record`, switching to the spare segment if necessary.
@@ -227,7 +190,7 @@ impl<D: Disk> Wal<D> {
         write_first_word_last(&mut next, START_MARKER_OFFSET as u64, &marker);
         disk.retire(mem::replace(&mut self.file, next));
         self.end.index = index + 1;
-        self.end.bytes = self.config.segment_bytes;
+        self.end.bytes = self.options.segment_bytes;
         self.end.offset = SEGMENT_HEADER_BYTES as u64;
         self.end.last_offset = 0;
     }
@@ -247,7 +210,7 @@ impl<D: Disk> Wal<D> {
                 }
             },
             _ if self.should_prepare_segment(now) => {
-                disk.start_create(self.config.segment(self.end.index + 1));
+                disk.start_create(self.options.segment(self.end.index + 1));
                 self.space = LogSpace::Preparing;
             }
             LogSpace::Available | LogSpace::DiskFull(_) => {}
@@ -262,7 +225,7 @@ impl<D: Disk> Wal<D> {
     }
 
     fn needs_spare(&self) -> bool {
-        let needed = self.config.record_bytes_max + self.config.reserve();
+        let needed = self.options.record_bytes_max() + self.reserve();
         let remaining = self.end.bytes - self.end.offset;
         self.spare.is_none() && remaining < needed.max(self.end.bytes / 2)
     }
@@ -273,7 +236,7 @@ impl<D: Disk> Wal<D> {
         if self.commit_capacity() > 0 {
             return;
         }
-        match disk.create(self.config.segment(self.end.index + 1)) {
+        match disk.create(self.options.segment(self.end.index + 1)) {
             Ok(file) => self.spare = Some(file),
             Err(error) => self.space = LogSpace::DiskFull(Arc::new(error)),
         }

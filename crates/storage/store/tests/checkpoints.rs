@@ -8,13 +8,7 @@ use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
 use plurix_wire::{CheckpointStrategy, CommitNumber, Compression};
 
 use crate::common::test_leader::{Heap, TestLeader, reopen, restore};
-use crate::common::{self, assert_matches, clone_machine, mix, options};
-
-const STRATEGIES: [CheckpointStrategy; 3] = [
-    CheckpointStrategy::Blocking,
-    CheckpointStrategy::NonBlocking,
-    CheckpointStrategy::Log,
-];
+use crate::common::{self, assert_matches, clone_machine, crash, mix, options};
 
 /// The expected heap after each commit, and the numbers of completed appends and checkpoints.
 #[derive(Default)]
@@ -69,7 +63,7 @@ fn run_workload(
 
 #[test]
 fn restores_heap_from_checkpoint_files_and_wal() {
-    for strategy in STRATEGIES {
+    for &strategy in CheckpointStrategy::ALL {
         let machine = Machine::new();
         let run = run_workload(&machine, Memory, strategy, 120);
         assert!(run.checkpoints > 5, "{} checkpoints", run.checkpoints);
@@ -115,17 +109,7 @@ fn check_crash_recovery(
         machine.kill_after(steps);
         let run = run_workload(&machine, durability, strategy, commits);
         let context = format!("{durability:?} {strategy:?} {power:?} after {steps} steps");
-        match power {
-            None => machine.kill(),
-            Some(granularity) => {
-                let mut draws = 0;
-                machine.power_failure(granularity, |_, _| {
-                    draws += 1;
-                    mix(steps, draws).is_multiple_of(2)
-                });
-            }
-        }
-        let boot = if power.is_some() { 2 } else { 1 };
+        let boot = crash(&machine, power, steps);
         let restored = reopen(&machine, durability, boot).expect(&context);
         assert_eq!(restored.skipped, 0, "{context}");
         let number = restored.last.number.0 as usize;
@@ -151,7 +135,7 @@ fn check_crash_recovery(
 
 #[test]
 fn kill_loses_no_commits() {
-    for strategy in STRATEGIES {
+    for &strategy in CheckpointStrategy::ALL {
         check_crash_recovery(Memory, strategy, None, 37);
         check_crash_recovery(Durable, strategy, None, 211);
     }
@@ -159,7 +143,7 @@ fn kill_loses_no_commits() {
 
 #[test]
 fn power_failure_leaves_a_consistent_heap() {
-    for strategy in STRATEGIES {
+    for &strategy in CheckpointStrategy::ALL {
         check_crash_recovery(Memory, strategy, Some(Granularity::Word), 101);
         check_crash_recovery(Memory, strategy, Some(Granularity::Block), 307);
         check_crash_recovery(Durable, strategy, Some(Granularity::Word), 409);
@@ -224,34 +208,37 @@ fn bit_flip_causes_fallback_or_error() {
 }
 
 #[test]
-fn missing_or_truncated_checkpoint_file_is_skipped() {
+fn damaged_manifest_or_newest_checkpoint_file_is_skipped() {
     let machine = Machine::new();
     let run = run_workload(&machine, Memory, CheckpointStrategy::NonBlocking, 100);
     machine.kill();
     let store = reopen(&machine, Memory, 1).unwrap().store;
     let newest = store.checkpoints().last().unwrap().id.0;
     let newest = format!("images/{newest:010}.image");
-    drop(store);
-    machine.kill();
-    let mut bytes = machine.bytes(&newest).unwrap();
-    bytes.truncate(bytes.len() - 4096);
-    for damaged in [Some(bytes), None] {
-        match damaged {
-            Some(bytes) => machine.put(&newest, bytes),
-            None => machine.remove(&newest),
-        }
-        let restored = reopen(&machine, Memory, 1).unwrap();
+    let damages: [&dyn Fn(&Machine); 5] = [
+        &|copy| copy.remove(&newest),
+        &|copy| copy.put(&newest, machine.bytes(&newest).unwrap()[..4096].to_vec()),
+        &|copy| {
+            copy.flip_bit(
+                &newest,
+                8 * machine.bytes(&newest).unwrap().len() as u64 - 560,
+            )
+        },
+        &|copy| copy.flip_bit("manifest.0", 999),
+        &|copy| copy.flip_bit("manifest.1", 999),
+    ];
+    for damage in damages {
+        let copy = clone_machine(&machine);
+        damage(&copy);
+        let restored = reopen(&copy, Memory, 1).unwrap();
         assert_eq!(restored.skipped, 1);
         assert!(restored.heap == run.heaps[100]);
-        drop(restored);
-        machine.kill();
     }
 }
 
 #[test]
 fn restores_heap_from_real_directory() {
-    let compressions = [Compression::None, Compression::Lz4, Compression::Zstd];
-    for (strategy, compression) in STRATEGIES.into_iter().zip(compressions) {
+    for (&strategy, &compression) in CheckpointStrategy::ALL.iter().zip(Compression::ALL) {
         let directory = tempfile::tempdir().unwrap();
         let open = || {
             let mut store_options = options(Memory, 1);

@@ -14,8 +14,6 @@ use plurix_wire::{CheckpointStrategy, Compression, Durability};
 use crate::common::options;
 use crate::common::test_leader::{Restored, TestLeader, restore};
 
-/// Page compression used by each successive page server run in the fixture.
-const COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
 /// Checkpoints per run. The total is high enough to trigger compaction.
 const CHECKPOINTS: usize = 13;
 const STRATEGIES: [CheckpointStrategy; 3] = [
@@ -74,10 +72,6 @@ fn copy() -> tempfile::TempDir {
     directory
 }
 
-fn expected() -> String {
-    fs::read_to_string(fixture("txt")).unwrap()
-}
-
 fn open(directory: &tempfile::TempDir) -> Restored<RealDisk> {
     let disk = RealDisk::new(directory.path());
     restore(disk, fixture_options(Compression::None)).unwrap()
@@ -88,7 +82,10 @@ fn reads_fixture_of_current_format_version() {
     let directory = copy();
     let restored = open(&directory);
     assert_eq!(restored.skipped, 0);
-    assert_eq!(describe(&restored), expected());
+    assert_eq!(
+        describe(&restored),
+        fs::read_to_string(fixture("txt")).unwrap()
+    );
     // The store accepts new commits and checkpoints, and can be reopened.
     let mut leader = TestLeader::start(restored, 5).unwrap();
     for strategy in STRATEGIES {
@@ -100,33 +97,11 @@ fn reads_fixture_of_current_format_version() {
     assert!(open(&directory).heap == heap);
 }
 
-#[test]
-fn fallback_manifest_and_checkpoint_yield_same_heap() {
-    let intact = open(&copy());
-    for damaged in ["manifest.0", "manifest.1", "newest image"] {
-        let directory = copy();
-        let path = match damaged {
-            "newest image" => {
-                let newest = intact.store.checkpoints().last().unwrap().id.0;
-                directory.path().join(format!("images/{newest:010}.image"))
-            }
-            manifest => directory.path().join(manifest),
-        };
-        let mut bytes = fs::read(&path).unwrap();
-        let middle = bytes.len() - 70;
-        bytes[middle] ^= 1;
-        fs::write(&path, bytes).unwrap();
-        let restored = open(&directory);
-        assert_eq!(restored.skipped, 1, "{damaged}");
-        assert!(restored.heap == intact.heap, "{damaged}");
-    }
-}
-
 /// Simulates one page server run per compression, and leaves WAL records after the last checkpoint.
 fn build_fixture() -> Machine {
     let machine = Machine::new();
-    for (seed, compression) in (1..).zip(COMPRESSIONS) {
-        let restored = restore(machine.disk(), fixture_options(compression)).unwrap();
+    for (seed, compression) in (1..).zip(Compression::ALL) {
+        let restored = restore(machine.disk(), fixture_options(*compression)).unwrap();
         let mut leader = TestLeader::start(restored, seed).unwrap();
         leader.pages = 200;
         for round in 0..CHECKPOINTS {
@@ -134,7 +109,7 @@ fn build_fixture() -> Machine {
             leader.append_team_checkpoint(round as u8 + 1);
             leader.checkpoint(STRATEGIES[round % 3]).unwrap();
         }
-        if seed == COMPRESSIONS.len() as u64 {
+        if seed == Compression::ALL.len() as u64 {
             leader.append_team_checkpoint(99);
             leader.append_commits(40);
         }

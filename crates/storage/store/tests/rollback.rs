@@ -8,7 +8,7 @@ use plurix_wire::Durability::{self, Durable, Memory};
 use plurix_wire::{CheckpointId, CommitNumber, Generation};
 
 use crate::common::test_leader::{Heap, TestLeader, reopen, restore};
-use crate::common::{assert_fails, clone_machine, mix, open_store, options};
+use crate::common::{assert_fails, clone_machine, crash, open_store, options};
 
 /// Builds a store with four checkpoints and a few later commits. Returns the machine, each
 /// checkpoint with its heap, and the final heap.
@@ -84,8 +84,8 @@ fn shrinking_keeps_the_latest_checkpoint_despite_a_power_failure_at_any_step() {
         machine.kill_after(steps);
         let is_done = store.shrink().is_ok();
         let files = machine.names().iter().filter(|it| it.contains('/')).count();
-        machine.power_failure(Granularity::Block, |_, at| mix(steps, at).is_multiple_of(2));
-        let heap = reopen(&machine, Durable, 2).unwrap().heap;
+        let boot = crash(&machine, Some(Granularity::Block), steps);
+        let heap = reopen(&machine, Durable, boot).unwrap().heap;
         let is_unchanged = heap == newest && !is_done;
         assert!(heap == taken[3].1 || is_unchanged, "{steps}");
         // One checkpoint file and one segment remain.
@@ -112,13 +112,7 @@ fn rollback_is_atomic_under_crash_at_any_step() {
             };
             let result = store.roll_back(Some(CheckpointId(2)));
             drop(store);
-            match power {
-                None => machine.kill(),
-                Some(granularity) => machine.power_failure(granularity, |_, offset| {
-                    mix(steps, offset).is_multiple_of(2)
-                }),
-            }
-            let boot = if power.is_some() { 2 } else { 1 };
+            let boot = crash(&machine, power, steps);
             let context = format!("{power:?} after {steps} steps");
             let restored = reopen(&machine, Durable, boot).expect(&context);
             let was_rolled_back = restored.last.number == taken[1].0.stamp.number;

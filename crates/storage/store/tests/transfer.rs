@@ -8,10 +8,9 @@ use plurix_store::FileState::{Damaged, Intact, Removed};
 use plurix_store::simulated::Machine;
 use plurix_store::{
     Checkpoint, CheckpointDescriptor, Disk, FileState, Inspector, Origin, Part, RealDisk,
-    ShardFile, ShardSource, StoreError,
+    StoreError,
 };
 use plurix_wire::Durability::Memory;
-use plurix_wire::message::shards::ShardRef;
 use plurix_wire::{CheckpointId, ClusterId, Generation};
 use tempfile::{TempDir, tempdir};
 
@@ -199,22 +198,6 @@ fn failed_import_leaves_no_files() {
     assert_fails(rejected, "already contains");
 }
 
-struct NoShards;
-
-impl ShardSource for NoShards {
-    fn required(&self, _: &[u8]) -> Result<Vec<ShardRef>, String> {
-        Ok(Vec::new())
-    }
-
-    fn pin(&mut self, _: &[ShardRef]) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn open(&mut self, _: ShardRef) -> Result<ShardFile, StoreError> {
-        unreachable!("the heap has no shards")
-    }
-}
-
 #[test]
 fn verify_distinguishes_damaged_from_removed_files() {
     let (machine, taken) = machine(3);
@@ -238,6 +221,6 @@ fn verify_distinguishes_damaged_from_removed_files() {
     assert!(current.checkpoint(Some(first)).is_err());
     assert!(states().iter().any(|state| matches!(state, Removed)));
     assert!(!states().iter().any(|state| matches!(state, Damaged(_))));
-    let mut shards = all.iter().map(|it| inspector.shards(it.id, &NoShards));
-    assert!(shards.any(|it| matches!(it, Err(StoreError::Removed(_)))));
+    let mut states = all.iter().map(|it| inspector.state(it.id));
+    assert!(states.any(|it| matches!(it, Err(StoreError::Removed(_)))));
 }

@@ -40,7 +40,7 @@ pub enum NetError {
     /// The peer closed the connection.
     #[error("the peer closed the connection")]
     Closed,
-    /// A socket operation failed.
+    /// A socket operation failed, or the shared memory is unusable or corrupt.
     #[error("connection error: {0}")]
     Io(#[from] io::Error),
     /// The peer sent data that cannot be decoded.
@@ -49,9 +49,6 @@ pub enum NetError {
     /// The TLS handshake failed, or the connection was tampered with.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The shared-memory transport cannot be set up, or the peer corrupted it.
-    #[error(transparent)]
-    Memory(#[from] plurix_sys::Error),
 }
 
 /// A buffered connection that sends and receives framed messages.

@@ -187,6 +187,7 @@ fn shm_poll_reports_close_only_after_check_closed() {
 
 #[test]
 fn corrupted_ring_positions_are_rejected() {
+    let is_corruption = |error: &NetError| error.to_string().contains("corrupted");
     let corrupted = |at| {
         let (local, remote, memory) = shm_pair(1 << 20);
         let position = (1u64 << 40).to_ne_bytes();
@@ -197,7 +198,7 @@ fn corrupted_ring_positions_are_rejected() {
     for at in [0, 256] {
         let (mut local, mut remote) = corrupted(at);
         let errors = local.receive().err().or(remote.receive().err());
-        assert!(matches!(errors, Some(NetError::Memory(_))), "{at}");
+        assert!(errors.is_some_and(|it| is_corruption(&it)), "{at}");
     }
     // Corrupt the read position of each ring. A writer checks it only when the ring seems full, so
     // send a large message.
@@ -208,7 +209,7 @@ fn corrupted_ring_positions_are_rejected() {
             side.queue(&TestMessage(vec![7u8; 1 << 20])).unwrap();
             errors.extend(side.flush().err());
         }
-        assert!(matches!(errors[..], [NetError::Memory(_)]), "{at}");
+        assert!(matches!(&errors[..], [it] if is_corruption(it)), "{at}");
     }
 }
 

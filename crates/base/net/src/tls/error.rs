@@ -20,35 +20,12 @@ pub enum TlsError {
          machines' keys from the same authority (plurix cluster keys issue)"
     )]
     UnknownAuthority,
-    /// The peer's certificate does not match the host that was connected to.
-    #[error(
-        "the peer's certificate is valid for {presented}, not for {expected}; connect to one of \
-         those names, or reissue it with this name (plurix cluster keys issue --host)"
-    )]
-    WrongHost {
-        /// The host name or IP address that was connected to.
-        expected: String,
-        /// The names in the certificate, separated by commas.
-        presented: String,
-    },
-    /// The extended key usage of the peer's certificate does not permit the peer's role.
-    #[error(
-        "the peer's certificate is not valid for accepting connections; reissue it with \
-         plurix cluster keys issue --host"
-    )]
-    WrongPurpose,
-    /// The peer presented no certificate.
-    #[error("the peer presented no certificate; start it with --keys")]
-    NoCertificate,
-    /// The peer's certificate is invalid for another reason.
-    #[error("the peer's certificate is invalid: {0}")]
+    /// The peer's certificate is missing or invalid for another reason.
+    #[error("the peer's certificate {0}")]
     BadCertificate(String),
-    /// The peer rejected this machine's certificate.
-    #[error("the peer rejected this machine's certificate: {reason}")]
-    CertificateRejected {
-        /// An explanation of the peer's TLS alert, with a remedy.
-        reason: &'static str,
-    },
+    /// The peer rejected this machine's certificate, for the given reason.
+    #[error("the peer rejected this machine's certificate: {0}")]
+    CertificateRejected(&'static str),
     /// Data was modified in transit, or replayed from another connection.
     #[error("TLS integrity check failed: the data was corrupted or tampered with in transit")]
     Tampered,
@@ -68,7 +45,9 @@ impl From<rustls::Error> for TlsError {
         use rustls::Error as Tls;
         match error {
             Tls::InvalidCertificate(reason) => reason.into(),
-            Tls::NoCertificatesPresented => Self::NoCertificate,
+            Tls::NoCertificatesPresented => {
+                Self::BadCertificate("is missing; start the peer with --keys".into())
+            }
             Tls::AlertReceived(alert) => alert.into(),
             Tls::InvalidMessage(_) => Self::NotTls,
             Tls::DecryptError
@@ -96,16 +75,18 @@ impl From<CertificateError> for TlsError {
                 presented,
             } => {
                 let names: Vec<_> = presented.iter().map(|name| strip_name_type(name)).collect();
-                let (expected, presented) = (expected.to_str().into_owned(), names.join(", "));
-                Self::WrongHost {
-                    expected,
-                    presented,
-                }
+                Self::BadCertificate(format!(
+                    "is valid for {}, not for {}; connect to one of those names, or reissue it \
+                     with this name (plurix cluster keys issue --host)",
+                    names.join(", "),
+                    expected.to_str()
+                ))
             }
             Certificate::InvalidPurpose | Certificate::InvalidPurposeContext { .. } => {
-                Self::WrongPurpose
+                let remedy = "reissue it with plurix cluster keys issue --host";
+                Self::BadCertificate(format!("is not valid for accepting connections; {remedy}"))
             }
-            other => Self::BadCertificate(other.to_string()),
+            other => Self::BadCertificate(format!("is invalid: {other}")),
         }
     }
 }
@@ -141,7 +122,7 @@ impl From<AlertDescription> for TlsError {
             | AlertDescription::IllegalParameter => return Self::Tampered,
             other => return Self::Other(rustls::Error::AlertReceived(other)),
         };
-        Self::CertificateRejected { reason }
+        Self::CertificateRejected(reason)
     }
 }
 

@@ -195,7 +195,8 @@ fn certificate_without_hosts_is_valid_only_for_clients() {
     // A client rejects a server that presents this certificate without hosts.
     let (client_result, served) = run_handshake(operator, &ca.machine("client"));
     let error = client_result.unwrap_err();
-    assert_tls_error!(error, TlsError::WrongPurpose | TlsError::WrongHost { .. });
+    assert_tls_error!(error, TlsError::BadCertificate(_));
+    assert!(error.to_string().contains("--host"), "{error}");
     assert!(served.is_err());
 }
 
@@ -211,7 +212,7 @@ fn client_of_another_ca_is_rejected_with_a_reason() {
     let client = with_keys(Keys::from_dir(&path).unwrap());
     let (client_result, served) = run_handshake(our_ca.machine("server"), &client);
     let error = client_result.unwrap_err();
-    assert_tls_error!(error, TlsError::CertificateRejected { .. });
+    assert_tls_error!(error, TlsError::CertificateRejected(_));
     assert_matches!(served, Err(NetError::Tls(TlsError::UnknownAuthority)));
 }
 
@@ -224,7 +225,7 @@ fn client_rejects_server_with_wrong_ca_or_name() {
     let stolen = with_keys(our_ca.issue("other", &["10.9.9.9"], 10).unwrap());
     let (client_result, served) = run_handshake(stolen, &our_ca.machine("client"));
     let error = client_result.unwrap_err();
-    assert_tls_error!(error, TlsError::WrongHost { .. });
+    assert_tls_error!(error, TlsError::BadCertificate(_));
     let text = error.to_string();
     assert!(text.contains("10.9.9.9"), "{text}");
     assert!(text.contains(LOCALHOST), "{text}");

@@ -4,14 +4,13 @@
 
 #![allow(unsafe_code)]
 
+use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use loom::cell::UnsafeCell;
 use loom::sync::atomic::{AtomicU64, fence};
-
-use crate::Error;
 
 /// A tiny ring size, so that the models quickly fill the ring and wrap around.
 pub(super) const RING_BYTES: usize = 2;
@@ -57,13 +56,13 @@ impl Word {
 
 impl Shared {
     /// Always fails, because a model has no other process to share memory with.
-    pub(super) fn create() -> Result<(Self, OwnedFd), Error> {
-        Err(unsupported())
+    pub(super) fn create() -> io::Result<(Self, OwnedFd)> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Always fails, because a model has no other process to share memory with.
-    pub(super) fn open(_descriptor: &OwnedFd) -> Result<Self, Error> {
-        Err(unsupported())
+    pub(super) fn open(_descriptor: &OwnedFd) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Creates both sides, each with its optional flaw.
@@ -131,12 +130,5 @@ impl Access<'_> {
         } else {
             ordering
         }
-    }
-}
-
-fn unsupported() -> Error {
-    Error::Share {
-        bytes: 0,
-        source: std::io::ErrorKind::Unsupported.into(),
     }
 }

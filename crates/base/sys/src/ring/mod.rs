@@ -46,10 +46,10 @@ mod shared;
 #[cfg(not(loom))]
 mod tests;
 
+use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
-use crate::Error;
 use crate::scheduler::current_cpu;
 use shared::{RING_BYTES, Shared, Word};
 
@@ -119,14 +119,14 @@ fn encoded_cpu() -> u64 {
 impl Rings {
     /// Creates empty rings. Returns this endpoint, and the descriptor that the peer passes to
     /// [`open`](Self::open).
-    pub fn create() -> Result<(Self, OwnedFd), Error> {
+    pub fn create() -> io::Result<(Self, OwnedFd)> {
         let (shared, descriptor) = Shared::create()?;
         Ok((Self::new(shared, 0), descriptor))
     }
 
     /// Opens the second endpoint of rings from [`create`](Self::create). Only one process may do
     /// so.
-    pub fn open(descriptor: &OwnedFd) -> Result<Self, Error> {
+    pub fn open(descriptor: &OwnedFd) -> io::Result<Self> {
         Ok(Self::new(Shared::open(descriptor)?, 1))
     }
 
@@ -161,7 +161,7 @@ impl Rings {
 
     /// Appends as much of `parts` as fits, and publishes it to the peer with a single head update.
     /// Returns the number of bytes written.
-    pub fn push<'a>(&mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> Result<usize, Error> {
+    pub fn push<'a>(&mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> io::Result<usize> {
         let begin = self.pushed;
         let mut end = begin;
         for part in parts {
@@ -187,7 +187,7 @@ impl Rings {
     }
 
     /// Reads as much available data as fits into `buffer`. Returns the number of bytes read.
-    pub fn pull(&mut self, buffer: &mut [u8]) -> Result<usize, Error> {
+    pub fn pull(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let head = self.shared.word(self.incoming.head).load(Ordering::Acquire);
         let count = distance(head, self.pulled)?.min(buffer.len());
         if count > 0 {
@@ -289,10 +289,11 @@ impl std::fmt::Debug for Rings {
 }
 
 /// Returns `head - tail`, or an error if that exceeds the ring size.
-fn distance(head: u64, tail: u64) -> Result<usize, Error> {
+fn distance(head: u64, tail: u64) -> io::Result<usize> {
     let distance = head.wrapping_sub(tail);
     if distance > RING_BYTES as u64 {
-        return Err(Error::CorruptRing);
+        let reason = "the peer corrupted the shared-memory ring buffer";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(distance as usize)
 }

@@ -3,10 +3,10 @@
 
 #![allow(unsafe_code)]
 
+use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
-use crate::Error;
 use crate::mapping::Mapping;
 
 /// Capacity of one ring in bytes. It is smaller under Miri to keep tests fast.
@@ -35,13 +35,13 @@ impl Word {
 
 impl Shared {
     /// Creates zeroed memory and the descriptor that the peer passes to [`open`](Self::open).
-    pub(super) fn create() -> Result<(Self, OwnedFd), Error> {
-        let (mapping, descriptor) = Mapping::shared(BYTES).map_err(share_error)?;
+    pub(super) fn create() -> io::Result<(Self, OwnedFd)> {
+        let (mapping, descriptor) = Mapping::shared(BYTES)?;
         Ok((Self(mapping), descriptor))
     }
 
-    pub(super) fn open(descriptor: &OwnedFd) -> Result<Self, Error> {
-        let mapping = Mapping::open_shared(descriptor, BYTES).map_err(share_error)?;
+    pub(super) fn open(descriptor: &OwnedFd) -> io::Result<Self> {
+        let mapping = Mapping::open_shared(descriptor, BYTES)?;
         Ok(Self(mapping))
     }
 
@@ -96,9 +96,4 @@ impl Shared {
         assert!(is_inside, "ring access is out of bounds");
         self.0.pointer(CONTROL_BYTES + at)
     }
-}
-
-fn share_error(source: std::io::Error) -> Error {
-    let bytes = BYTES as u64;
-    Error::Share { bytes, source }
 }

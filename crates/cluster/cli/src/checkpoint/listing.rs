@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use plurix::checkpoints::{
-    CheckpointFileInfo, FileState, FileVerification, Inspector, ShardFile, ShardReader, StoreError,
-    inspect,
+    CheckpointFileInfo, FileState, FileVerification, Inspector, ShardFile, StoreError, inspect,
+    required_shards,
 };
 use plurix::{Checkpoint, CheckpointStatus};
 use serde::Serialize;
@@ -194,10 +194,10 @@ fn verify_shards(
     checkpoints: &[&Checkpoint],
     dir: &Path,
 ) -> Vec<ShardResult> {
-    let (source, mut needed) = (ShardReader::new(dir, None), BTreeMap::<_, Vec<_>>::new());
+    let mut needed = BTreeMap::<_, Vec<_>>::new();
     for checkpoint in checkpoints {
         // The verification of the checkpoint's files reports an unreadable leader state.
-        for shard in inspector.shards(checkpoint.id, &source).unwrap_or_default() {
+        for shard in required_shards(inspector, checkpoint.id).unwrap_or_default() {
             needed.entry(shard).or_default().push(checkpoint.id.0);
         }
     }

@@ -171,7 +171,11 @@ impl PageServer {
             self.peers
                 .blocking(|| self.core.handle_replica_event(now, event))?;
         } else if self.core.is_leader() {
-            self.on_station_closed(now, connection, process_exited);
+            let closed = Event::Closed {
+                connection,
+                process_exited,
+            };
+            self.core.handle(now, closed);
         }
         self.process_outputs(now)
     }

@@ -18,7 +18,7 @@ mod session;
 mod snoop_cache;
 
 pub use copy::ShardCopy;
-pub use reader::{RemoteShards, ShardReader};
+pub use reader::{RemoteShards, ShardReader, required_shards};
 pub(crate) use service::ShardService;
 pub use session::Session;
 pub use snoop_cache::{SnoopCache, SnoopedPage};

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use plurix_net::handshake::Client;
 use plurix_net::{Address, Connection, Credentials, LeaderLocator};
-use plurix_protocol::leader::required_shards;
+use plurix_protocol::leader;
 use plurix_store::{
-    SHARDS_DIRECTORY, ShardFile, ShardSource, ShardStore, StoreError, shard_directory,
+    Inspector, SHARDS_DIRECTORY, ShardFile, ShardStore, StoreError, shard_directory,
 };
 use plurix_wire::message::shards::{Holder, ShardRef};
 use plurix_wire::message::{ToLeader, ToStation};
-use plurix_wire::{ClusterId, Compression};
+use plurix_wire::{CheckpointId, ClusterId, Compression};
 
 use super::ShardCopy;
 use crate::ServerOptions;
@@ -30,7 +30,7 @@ const OPEN_FILES_MAX: usize = 128;
 
 type Failure = Box<dyn std::error::Error>;
 
-/// The [`ShardSource`] of a data directory.
+/// Provides the shards of a heap checkpoint, which may be on other hosts.
 pub struct ShardReader {
     dir: PathBuf,
     remote: Option<RemoteShards>,
@@ -159,14 +159,10 @@ impl ShardReader {
         let reason = format!("{} has no intact copy; {others}", self.dir.display());
         StoreError::ShardUnavailable(shard.id, reason)
     }
-}
 
-impl ShardSource for ShardReader {
-    fn required(&self, state: &[u8]) -> Result<Vec<ShardRef>, String> {
-        required_shards(state).map_err(|error| error.to_string())
-    }
-
-    fn pin(&mut self, shards: &[ShardRef]) -> Result<(), StoreError> {
+    /// Protects `shards` from deletion where possible, and releases the shards of the previous
+    /// call. Fails if no copy of a shard can be found.
+    pub fn pin(&mut self, shards: &[ShardRef]) -> Result<(), StoreError> {
         self.pinned = shards.iter().map(|it| (*it, Vec::new())).collect();
         self.opened.clear();
         if shards.is_empty() {
@@ -188,7 +184,8 @@ impl ShardSource for ShardReader {
         Ok(())
     }
 
-    fn open(&mut self, shard: ShardRef) -> Result<ShardFile, StoreError> {
+    /// Returns a verified copy of a [pinned](Self::pin) shard.
+    pub fn open(&mut self, shard: ShardRef) -> Result<ShardFile, StoreError> {
         let local = self.opened.remove(&shard);
         let local = local.or_else(|| ShardFile::open_shard(&self.dir, shard.id).ok());
         if let Some(file) = local.filter(|file| file.verify_shard(shard).is_ok()) {
@@ -206,4 +203,10 @@ impl ShardSource for ShardReader {
         }
         Err(self.unavailable(shard, &failures))
     }
+}
+
+/// Returns the shards of each team's latest checkpoint as of heap checkpoint `id`.
+pub fn required_shards(store: &Inspector, id: CheckpointId) -> Result<Vec<ShardRef>, StoreError> {
+    let shards = leader::required_shards(&store.state(id)?);
+    shards.map_err(|error| StoreError::Unusable(id, error.to_string()))
 }

@@ -39,7 +39,7 @@ use crate::options::Options;
 use jobs::CompletedFile;
 pub use restore::{RecoveryBase, Skipped};
 pub(crate) use restore::{load, open};
-pub(crate) use rollback::{PreparedRollback, create_segment};
+pub(crate) use rollback::create_segment;
 
 /// Maximum number of pages queued for writing.
 const QUEUED_PAGES_MAX: u64 = 2048;

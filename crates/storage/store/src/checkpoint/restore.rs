@@ -195,7 +195,16 @@ pub(crate) fn open(
         if *id == checkpoint.id {
             state = file.state()?;
         }
-        file.visit_index_checked(heap_pages, |entries| locations.add_older(*id, entries))?;
+        file.visit_index(|entries| match entries.last().map(|entry| entry.page.0) {
+            // Check the page numbers before memory is allocated for them.
+            Some(page) if u64::from(page) >= heap_pages => {
+                Err(file.damaged(&format!("page {page} is outside the heap")))
+            }
+            _ => {
+                locations.add_older(*id, entries);
+                Ok(())
+            }
+        })?;
     }
     Ok((locations, state))
 }

@@ -27,13 +27,13 @@ use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::manifest::{Checkpoint, CheckpointFileInfo, LogPosition, Manifest, Origin};
+use crate::options::Options;
 use crate::segment;
-use crate::wal::SegmentConfig;
 
 /// A prepared rollback, which has no effect until it is committed.
 pub(crate) struct PreparedRollback {
     /// The checkpoint at which the new history starts.
-    pub(crate) checkpoint: Checkpoint,
+    checkpoint: Checkpoint,
     file: CheckpointFileInfo,
     /// Number of checkpoints to retain.
     keep: usize,
@@ -46,7 +46,7 @@ impl Checkpoints {
         &self,
         disk: &mut impl Disk,
         to: Option<CheckpointId>,
-        config: &SegmentConfig,
+        options: &Options,
         shrink: bool,
     ) -> Result<PreparedRollback, StoreError> {
         let directory = disk.directory();
@@ -70,7 +70,7 @@ impl Checkpoints {
             writer.finish(files)?;
             Ok(written.record)
         })?;
-        let position = create_segment(disk, &self.manifest, config)?;
+        let position = create_segment(disk, &self.manifest, options)?;
         let now = directory.now();
         let (older_files, keep) = if shrink {
             (&[][..], 1)
@@ -119,14 +119,14 @@ impl Checkpoints {
 pub(crate) fn create_segment(
     disk: &mut impl Disk,
     manifest: &Manifest,
-    config: &SegmentConfig,
+    options: &Options,
 ) -> Result<LogPosition, StoreError> {
     let directory = disk.directory();
     let existing = segment::list(&*directory)?.into_iter();
     let checkpoints = manifest.checkpoints.iter();
     let referenced = checkpoints.map(|checkpoint| checkpoint.position.segment);
     let index = existing.chain(referenced).max().unwrap_or(0) + 1;
-    let created = disk.create(config.segment(index));
+    let created = disk.create(options.segment(index));
     created.map_err(|error| directory.file_error("create", &segment::name(index), error))?;
     Ok(LogPosition::segment_start(index))
 }

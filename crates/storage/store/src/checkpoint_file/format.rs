@@ -119,7 +119,8 @@ pub(crate) struct Footer {
     pub(crate) stamp: Stamp,
 }
 
-/// Location and checksum of the index or the leader's state.
+/// Location and checksum of the index or the leader's state. The integers have a fixed width, so
+/// that tests and fuzz targets can find them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Section {
     #[serde(with = "postcard::fixint::le")]

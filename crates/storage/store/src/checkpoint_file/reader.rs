@@ -112,24 +112,6 @@ impl<'a> CheckpointFile<'a> {
         }
     }
 
-    /// Like [`visit_index`](Self::visit_index), but rejects page numbers at or above `heap_pages`
-    /// before `visitor` can allocate memory for them.
-    pub(crate) fn visit_index_checked(
-        &self,
-        heap_pages: u64,
-        mut visitor: impl FnMut(&[Entry]),
-    ) -> Result<(), StoreError> {
-        self.visit_index(|entries| {
-            let last = entries.last().map(|entry| entry.page.0);
-            if let Some(page) = last.filter(|page| u64::from(*page) >= heap_pages) {
-                let reason = format!("page {page} is outside the heap");
-                return Err(self.file.damaged(self.footer.index.offset, reason));
-            }
-            visitor(entries);
-            Ok(())
-        })
-    }
-
     /// Reads and verifies the entire file. Periodically passes the number of pages read so far to
     /// `progress`.
     pub(crate) fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<(), StoreError> {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use plurix_wire::{CheckpointId, ClusterId};
 
 use crate::checkpoint::{self, Skipped};
+use crate::checkpoint_file::reader::CheckpointFile;
 use crate::directory;
 use crate::disk::{Directory, Disk};
 use crate::error::StoreError;
@@ -86,6 +87,15 @@ impl Inspector {
     #[must_use]
     pub fn files(&self, checkpoint: &Checkpoint) -> Vec<CheckpointFileInfo> {
         self.manifest.files_of(checkpoint).copied().collect()
+    }
+
+    /// Reads the leader state of checkpoint `id`.
+    pub fn state(&self, id: CheckpointId) -> Result<Vec<u8>, StoreError> {
+        let record = self.manifest.file(self.checkpoint(Some(id))?.id);
+        let record = record.ok_or(StoreError::Removed(id))?;
+        let file = CheckpointFile::open(&*self.directory, self.cluster(), record);
+        let state = file.and_then(|file| file.state());
+        state.map_err(|error| self.read_error(id, error))
     }
 
     /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from corruption.

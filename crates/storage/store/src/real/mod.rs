@@ -180,7 +180,7 @@ impl Disk for RealDisk {
             fadvise(&file, 0, None, Advice::DontNeed)?;
         }
         let prefault_file = cold.then(|| file.try_clone()).transpose()?;
-        let segment = MappedSegment(map(file, bytes)?, Arc::clone(&self.directory));
+        let segment = MappedSegment(MappedFile::new(file, bytes)?, Arc::clone(&self.directory));
         if let Some(file) = prefault_file {
             prefault(file, offset..bytes)?;
         }
@@ -268,7 +268,7 @@ fn create(directory: &Arc<RealDirectory>, segment: &NewSegment) -> io::Result<Ma
     directory.make_directory(&directory.path(segment::DIRECTORY))?;
     let created = initialize(&temp_path, segment).and_then(|file| {
         directory.publish(&file, &path)?;
-        let mapped = map(file, segment.bytes)?;
+        let mapped = MappedFile::new(file, segment.bytes)?;
         Ok(MappedSegment(mapped, Arc::clone(directory)))
     });
     if created.is_err() {
@@ -343,17 +343,13 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     reason = "the thread only keeps disk reads off the driver's thread"
 )]
 fn prefault(file: File, range: Range<u64>) -> io::Result<()> {
-    let segment = map(file, range.end)?;
+    let segment = MappedFile::new(file, range.end)?;
     let touch = move || {
         let touch = |offset| segment.read(offset, &mut [0]);
         range.step_by(BLOCK_BYTES).for_each(touch);
     };
     let thread = thread::Builder::new().name("plurix-warm".into());
     thread.spawn(touch).map(drop)
-}
-
-fn map(file: File, bytes: u64) -> io::Result<MappedFile> {
-    MappedFile::new(file, bytes).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use plurix_wire::{CheckpointId, Generation};
 
 use super::Store;
-use crate::checkpoint::{CheckpointRequest, CollectedPage, PreparedRollback, StoredPages};
+use crate::checkpoint::{CheckpointRequest, CollectedPage, StoredPages};
 use crate::disk::Disk;
 use crate::error::{AppendError, FileError, StoreError};
 use crate::identity::Identity;
@@ -110,26 +110,25 @@ impl<D: Disk> Store<D> {
     /// If [`base`](Self::base) has already been called.
     pub fn roll_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, StoreError> {
         assert!(self.base.is_none(), "cannot roll back after base()");
-        let config = self.options.segment_config(self.identity.cluster);
-        let checkpoints = &self.checkpoints;
-        let rollback = checkpoints.prepare_rollback(&mut self.disk, to, &config, false)?;
-        self.commit_rollback(rollback)
+        self.roll_back_with(to, false)
     }
 
     /// Rolls the heap back to the latest checkpoint, and deletes the WAL, all other checkpoints,
     /// and the superseded pages.
     pub fn shrink(mut self) -> Result<(), StoreError> {
-        let mut config = self.options.segment_config(self.identity.cluster);
-        config.segment_bytes = SHRUNK_SEGMENT_BYTES;
-        let rollback = self
-            .checkpoints
-            .prepare_rollback(&mut self.disk, None, &config, true)?;
-        self.commit_rollback(rollback)?;
+        self.options.segment_bytes = SHRUNK_SEGMENT_BYTES;
+        self.roll_back_with(None, true)?;
         self.disk.drain();
         Ok(())
     }
 
-    fn commit_rollback(&mut self, rollback: PreparedRollback) -> Result<Checkpoint, StoreError> {
+    fn roll_back_with(
+        &mut self,
+        to: Option<CheckpointId>,
+        shrink: bool,
+    ) -> Result<Checkpoint, StoreError> {
+        let rollback =
+            (self.checkpoints).prepare_rollback(&mut self.disk, to, &self.options, shrink)?;
         let generations = self.checkpoints().iter().map(|it| it.stamp.generation);
         let used = generations.fold(self.identity.generation, Generation::max);
         let identity = Identity {

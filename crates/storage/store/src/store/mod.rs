@@ -47,7 +47,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// Returns [`StoreError`]. Existing data is unchanged in that case.
-    pub fn create_or_open(mut disk: D, options: Options) -> Result<Self, StoreError> {
+    pub fn create_or_open(mut disk: D, mut options: Options) -> Result<Self, StoreError> {
         options.check()?;
         let directory = &*disk.directory();
         // Validate the directory before creating the lock file, and again while holding the lock.
@@ -57,11 +57,11 @@ impl<D: Disk> Store<D> {
             true => directory::open_identity(directory, &options)?,
             false => directory::create_identity(directory, &options)?,
         };
+        options.cluster = identity.cluster;
         let segments = directory::remove_temp_files(directory)?;
         let (manifest, skipped) = checkpoint::load(directory, identity.cluster)?;
         if segments == 0 && identity.term == Term(0) && manifest.checkpoints.is_empty() {
-            let first = options.segment_config(identity.cluster).first_segment();
-            directory::create_log(&mut disk, first)?;
+            directory::create_log(&mut disk, &options)?;
         }
         Ok(Self {
             checkpoints: Checkpoints::new(manifest, &options),
@@ -127,12 +127,11 @@ impl<D: Disk> Store<D> {
         let hit_limit = stop == Stop::Limit;
         let ended_clean = !hit_limit && reader.ended_clean(self.identity.term);
         let torn = repair::classify_tail(&mut reader, stop, same_boot || ended_clean)?;
-        let (records, bytes, newest) = (reader.records, reader.bytes, reader.newest);
+        let (records, newest) = (reader.records, reader.newest);
         let (end, segment) = reader.into_end(same_boot);
         let last = end.last;
         let file = repair::truncate(&mut self.disk, &end, &segment, newest, same_boot, hit_limit)?;
-        let config = self.options.segment_config(self.identity.cluster);
-        let mut log = Wal::new(file, end, config);
+        let mut log = Wal::new(file, end, self.options.clone());
         log.ensure_reserve(&mut self.disk);
         if self.options.durability == Durability::Durable {
             // Sync the replayed records, because stations and other page servers may see them from
@@ -145,7 +144,6 @@ impl<D: Disk> Store<D> {
         Ok(Recovered {
             last,
             records,
-            bytes,
             ended_clean,
             same_boot,
             torn,

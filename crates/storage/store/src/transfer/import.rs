@@ -74,8 +74,7 @@ impl CheckpointDescriptor {
         let shards = self.shards.iter().copied().map(Part::Shard);
         let parts = Vec::from_iter(self.files().map(Part::File).chain(shards));
         let mut import = || -> Result<(), StoreError> {
-            let config = options.segment_config(identity.cluster);
-            let position = create_segment(&mut disk, &Manifest::default(), &config)?;
+            let position = create_segment(&mut disk, &Manifest::default(), &options)?;
             // Each page counts twice: when it is fetched and when it is verified.
             let (mut done, total) = (0, 2 * self.checkpoint().pages.max(1));
             for &part in &parts {

@@ -10,4 +10,4 @@ mod shards;
 
 pub use descriptor::CheckpointDescriptor;
 pub use import::Part;
-pub use shards::{ShardFile, ShardSource};
+pub use shards::ShardFile;

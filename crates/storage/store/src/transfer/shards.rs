@@ -8,37 +8,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use plurix_wire::CheckpointId;
 use plurix_wire::message::shards::{ShardId, ShardRef};
 
-use crate::checkpoint_file::reader::CheckpointFile;
 use crate::disk::ReadFiles;
 use crate::error::{FileError, StoreError};
-use crate::inspect::Inspector;
 use crate::shards::{file_name, open_file};
-
-/// Provides the shards of a heap checkpoint, which may be on other hosts.
-pub trait ShardSource {
-    /// Returns the shards of each team's latest checkpoint, given the leader `state` of a heap
-    /// checkpoint.
-    ///
-    /// # Errors
-    /// A message for the operator if the state cannot be decoded.
-    fn required(&self, state: &[u8]) -> Result<Vec<ShardRef>, String>;
-
-    /// Protects `shards` from deletion where possible, and releases the shards of the previous
-    /// call.
-    ///
-    /// # Errors
-    /// [`StoreError::ShardUnavailable`] if no copy of a shard can be found.
-    fn pin(&mut self, shards: &[ShardRef]) -> Result<(), StoreError>;
-
-    /// Returns a verified copy of a [pinned](Self::pin) shard.
-    ///
-    /// # Errors
-    /// [`StoreError::ShardUnavailable`] if no intact copy can be read.
-    fn open(&mut self, shard: ShardRef) -> Result<ShardFile, StoreError>;
-}
 
 /// An open shard file, which stays readable after it is removed.
 #[derive(Debug)]
@@ -93,22 +67,5 @@ impl ReadFiles for ShardFile {
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         let read = self.file.read_exact_at(buffer, offset);
         read.map_err(|error| self.file_error("read", name, error))
-    }
-}
-
-impl Inspector {
-    /// Returns the shards of each team's latest checkpoint as of heap checkpoint `id`.
-    pub fn shards(
-        &self,
-        id: CheckpointId,
-        source: &dyn ShardSource,
-    ) -> Result<Vec<ShardRef>, StoreError> {
-        let record = self.manifest.file(self.checkpoint(Some(id))?.id);
-        let record = record.ok_or(StoreError::Removed(id))?;
-        let state = CheckpointFile::open(&*self.directory, self.cluster(), record);
-        let state = state.and_then(|file| file.state());
-        let state = state.map_err(|error| self.read_error(id, error))?;
-        let required = source.required(&state);
-        required.map_err(|reason| StoreError::Unusable(id, reason))
     }
 }

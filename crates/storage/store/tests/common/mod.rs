@@ -142,6 +142,16 @@ pub(crate) fn lose_unsynced(machine: &Machine) {
     machine.power_failure(Granularity::Word, |_, _| false);
 }
 
+/// Kills the processes of the first boot, and returns the current boot. With a `power` failure,
+/// each unsynced piece is lost with probability one half.
+pub(crate) fn crash(machine: &Machine, power: Option<Granularity>, seed: u64) -> u8 {
+    machine.kill();
+    let Some(granularity) = power else { return 1 };
+    let mut draws = (0..).map(|draw| mix(seed, draw).is_multiple_of(2));
+    machine.power_failure(granularity, |_, _| draws.next() == Some(true));
+    2
+}
+
 /// Appends `count` commits of `length` bytes, preparing segments as needed, and returns them.
 pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -> Vec<Record> {
     let mut records = Vec::new();

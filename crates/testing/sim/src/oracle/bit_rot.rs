@@ -118,7 +118,7 @@ pub(crate) fn check(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use plurix_store::TornTail;
+    use plurix_store::Damage;
     use plurix_wire::wal_record::{Body, Stamp};
 
     fn loaded(count: usize, same_boot: bool, is_torn: bool) -> StartResult {
@@ -126,7 +126,7 @@ mod tests {
             stamp: Stamp::default(),
             body: Body::Term,
         };
-        let torn = TornTail {
+        let torn = Damage {
             file: "log".into(),
             offset: 0,
             reason: String::new(),
@@ -134,7 +134,6 @@ mod tests {
         let recovered = Recovered {
             last: Stamp::default(),
             records: count as u64,
-            bytes: 0,
             ended_clean: false,
             same_boot,
             torn: is_torn.then_some(torn),
