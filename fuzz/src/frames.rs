@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use plurix_wire::frame::{self, FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX, HEADER_BYTES, Message};
-use plurix_wire::handshake::{ClientHello, ClientProof, Greeting, MAGIC, ServerFrame, VERSION};
+use plurix_wire::handshake::{ClientHello, ClientProof, MAGIC, Rejection, ServerFrame, VERSION};
 use plurix_wire::message::peer::{PeerHello, PeerHelloAck, ToPeer};
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::shards::{StoreRequest, StoreResponse};
@@ -49,14 +49,13 @@ pub(crate) fn check_handshake(bytes: &[u8]) {
     if let Ok(Some(length)) = frame::length(bytes, HANDSHAKE_BYTES_MAX) {
         assert!(length <= HEADER_BYTES + HANDSHAKE_BYTES_MAX);
     }
-    match Greeting::decode(&framed(bytes)) {
-        Ok(Greeting::Hello(hello)) => {
+    match ClientHello::decode(&framed(bytes)) {
+        Ok(hello) => {
             assert_eq!((hello.magic, hello.version), (MAGIC, VERSION));
-            let decoded = Greeting::decode(&encoded(&hello));
-            assert_eq!(decoded, Ok(Greeting::Hello(hello)));
+            assert_eq!(ClientHello::decode(&encoded(&hello)), Ok(hello));
         }
-        Ok(Greeting::OtherVersion(version)) => assert_ne!(version, VERSION),
-        Ok(Greeting::UnknownProtocol) | Err(_) => {}
+        Err(Rejection::Version { offered, .. }) => assert_ne!(offered, VERSION),
+        Err(_) => {}
     }
     check::<ClientHello>(bytes);
     check::<ServerFrame>(bytes);

@@ -26,7 +26,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
 use crate::frame::{self, HEADER_BYTES, Message};
 use crate::ids::ClusterId;
 
@@ -53,26 +52,18 @@ pub struct ClientHello {
     pub cluster: Option<ClusterId>,
 }
 
-/// Classification of the first frame received on a connection.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Greeting {
-    /// A hello with the current protocol version.
-    Hello(ClientHello),
-    /// A hello with another protocol version. Its remaining fields cannot be decoded.
-    OtherVersion(u32),
-    /// The peer does not use the Plurix protocol.
-    UnknownProtocol,
-}
-
-impl Greeting {
-    /// Decodes the first frame, including its header. If the version differs, the fields after it
-    /// are ignored, so later versions can extend the hello.
-    pub fn decode(frame: &[u8]) -> Result<Self, Error> {
+impl ClientHello {
+    /// Decodes the first frame of a connection, including its header. If the version differs, the
+    /// fields after it are ignored, so later versions can extend the hello.
+    pub fn decode(frame: &[u8]) -> Result<Self, Rejection> {
         let body = frame.get(HEADER_BYTES..).unwrap_or_default();
-        match postcard::take_from_bytes::<([u8; 8], u32)>(body) {
-            Ok(((MAGIC, VERSION), _)) => frame::decode(frame).map(Self::Hello),
-            Ok(((MAGIC, version), _)) => Ok(Self::OtherVersion(version)),
-            Ok(_) | Err(_) => Ok(Self::UnknownProtocol),
+        match postcard::from_bytes::<([u8; 8], u32)>(body) {
+            Ok((MAGIC, VERSION)) => frame::decode(frame).map_err(|_| Rejection::NotPlurix),
+            Ok((MAGIC, offered)) => Err(Rejection::Version {
+                expected: VERSION,
+                offered,
+            }),
+            Ok(_) | Err(_) => Err(Rejection::NotPlurix),
         }
     }
 }
@@ -207,27 +198,26 @@ mod tests {
 
     #[test]
     fn hello_of_current_version_must_decode_exactly() {
-        let read = |frame: &[u8]| Greeting::decode(frame);
-        assert_eq!(read(&framed(&HELLO)), Ok(Greeting::Hello(HELLO)));
-        assert!(read(&framed(&(HELLO, "more"))).is_err());
-        assert!(read(&framed(&(MAGIC, VERSION))).is_err());
-    }
-
-    #[test]
-    fn other_version_is_detected_regardless_of_trailing_fields() {
-        for version in [0, VERSION + 1, u32::MAX] {
-            let other = Greeting::OtherVersion(version);
-            let longer = (MAGIC, version, [9u8; 32], "a field from a later version");
-            assert_eq!(Greeting::decode(&framed(&longer)), Ok(other.clone()));
-            assert_eq!(Greeting::decode(&framed(&(MAGIC, version))), Ok(other));
+        assert_eq!(ClientHello::decode(&framed(&HELLO)), Ok(HELLO));
+        for frame in [
+            framed(&(HELLO, "more")),
+            framed(&(MAGIC, VERSION)),
+            framed(&(*b"HTTP/1.1", VERSION)),
+            framed(&MAGIC),
+            framed(&()),
+            Vec::new(),
+        ] {
+            assert_eq!(ClientHello::decode(&frame), Err(Rejection::NotPlurix));
         }
     }
 
     #[test]
-    fn non_hello_is_unknown_protocol() {
-        let http = framed(&(*b"HTTP/1.1", VERSION));
-        for frame in [http, framed(&MAGIC), framed(&()), Vec::new()] {
-            assert_eq!(Greeting::decode(&frame), Ok(Greeting::UnknownProtocol));
+    fn other_version_is_detected_regardless_of_trailing_fields() {
+        for (expected, offered) in [0, VERSION + 1, u32::MAX].map(|it| (VERSION, it)) {
+            let other = Err(Rejection::Version { expected, offered });
+            let longer = (MAGIC, offered, [9u8; 32], "a field from a later version");
+            assert_eq!(ClientHello::decode(&framed(&longer)), other);
+            assert_eq!(ClientHello::decode(&framed(&(MAGIC, offered))), other);
         }
     }
 

@@ -40,12 +40,6 @@ pub(crate) fn contains(directory: &dyn Directory, name: &str) -> Result<bool, Fi
     Ok(directory.list("")?.iter().any(|entry| entry == name))
 }
 
-/// Returns the names of the files in the subdirectory `parent`, relative to the data directory.
-pub(crate) fn paths_in(directory: &dyn Directory, parent: &str) -> Result<Vec<String>, FileError> {
-    let entries = directory.list(parent)?.into_iter();
-    Ok(entries.map(|entry| format!("{parent}/{entry}")).collect())
-}
-
 /// Lists the data directory, or returns an empty list if it does not exist. Rejects a directory
 /// that contains unrelated files, before anything is written to it.
 pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, StoreError> {
@@ -162,10 +156,11 @@ pub(crate) fn create_identity(
 /// Removes the temporary segments and checkpoint files left by a crash. Returns the number of
 /// complete segments.
 pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, StoreError> {
-    let mut names = paths_in(directory, segment::DIRECTORY)?;
-    names.extend(paths_in(directory, file_format::DIRECTORY)?);
-    for name in names.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
-        directory.remove(name)?;
+    for parent in [segment::DIRECTORY, file_format::DIRECTORY] {
+        let entries = directory.list(parent)?;
+        for entry in entries.iter().filter(|it| it.ends_with(TEMP_SUFFIX)) {
+            directory.remove(&format!("{parent}/{entry}"))?;
+        }
     }
     Ok(segment::list(directory)?.len())
 }

@@ -68,13 +68,13 @@ impl Metadata for HardState {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use plurix_wire::ServerId;
 
     use super::*;
     use crate::preamble::testing::{assert_protected, is_damaged};
 
-    const SAMPLE: Identity = Identity {
+    pub(crate) const SAMPLE: Identity = Identity {
         cluster: ClusterId([7; 16]),
         heap_bytes: 1 << 40,
         term: Term(3),

@@ -270,13 +270,13 @@ impl Metadata for Manifest {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use plurix_wire::{CommitNumber, Generation, Term};
 
     use super::*;
     use crate::preamble::testing::{assert_protected, is_damaged};
 
-    fn sample() -> Manifest {
+    pub(crate) fn sample() -> Manifest {
         let file = |id| CheckpointFileInfo {
             id: CheckpointId(id),
             bytes: 4096 * u64::from(id),

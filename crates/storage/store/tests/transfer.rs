@@ -125,19 +125,6 @@ fn imported_store_has_no_lost_commits_before_first_term() {
 }
 
 #[test]
-fn corrupt_or_truncated_descriptor_is_rejected() {
-    let intact = describe(&machine(2).0, 2).encode();
-    let decode = |bytes: &[u8]| CheckpointDescriptor::decode(bytes, Path::new("descriptor"));
-    decode(&intact).unwrap();
-    for offset in 0..intact.len() {
-        let mut bytes = intact.clone();
-        bytes[offset] ^= 1 << (mix(3, offset as u64) % 8);
-        assert!(decode(&bytes).is_err(), "byte {offset}");
-        assert!(decode(&intact[..offset]).is_err(), "length {offset}");
-    }
-}
-
-#[test]
 fn verification_detects_corruption_anywhere_in_a_file() {
     let ((original, _), scratch) = (machine(1), tempdir().unwrap());
     let descriptor = describe(&original, 1);

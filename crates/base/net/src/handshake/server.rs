@@ -6,7 +6,9 @@ use std::io;
 use plurix_sys::Rings;
 use plurix_wire::ClusterId;
 use plurix_wire::frame::FRAME_BYTES_MAX;
-use plurix_wire::handshake::{ClientKind, ClientProof, Greeting, Rejection, ServerFrame, VERSION};
+use plurix_wire::handshake::{
+    ClientHello, ClientKind, ClientProof, Rejection, ServerFrame, VERSION,
+};
 
 use super::random_nonce;
 use crate::connection::{Connection, NetError};
@@ -97,14 +99,15 @@ impl ServerHandshake {
                     }
                 }
                 ServerState::AwaitingHello { lacks_tls } => {
-                    match connection.next_with(Greeting::decode) {
+                    match connection.next_with(|frame| Ok(ClientHello::decode(frame))) {
                         Ok(None) => return Ok(Progress::Waiting),
-                        Ok(Some(Greeting::Hello(_))) if *lacks_tls => {
+                        Ok(Some(Ok(_))) if *lacks_tls => {
                             ServerFrame::Rejected(Rejection::TlsRequired)
                         }
-                        Ok(Some(greeting)) => {
-                            self.handle_hello(&greeting, connection.channel_binding()?)?
+                        Ok(Some(Ok(hello))) => {
+                            self.handle_hello(&hello, connection.channel_binding()?)?
                         }
+                        Ok(Some(Err(reason))) => ServerFrame::Rejected(reason),
                         Err(NetError::Wire(_)) => ServerFrame::Rejected(Rejection::NotPlurix),
                         Err(error) => return Err(error),
                     }
@@ -141,19 +144,9 @@ impl ServerHandshake {
 
     fn handle_hello(
         &mut self,
-        greeting: &Greeting,
+        hello: &ClientHello,
         channel_binding: Vec<u8>,
     ) -> io::Result<ServerFrame> {
-        let hello = match greeting {
-            Greeting::Hello(hello) => hello,
-            Greeting::OtherVersion(client_version) => {
-                return Ok(ServerFrame::Rejected(Rejection::Version {
-                    expected: VERSION,
-                    offered: *client_version,
-                }));
-            }
-            Greeting::UnknownProtocol => return Ok(ServerFrame::Rejected(Rejection::NotPlurix)),
-        };
         let has_cluster_id = self.cluster != ClusterId::default();
         if has_cluster_id && hello.cluster.is_some_and(|cluster| cluster != self.cluster) {
             return Ok(ServerFrame::Rejected(Rejection::WrongCluster(self.cluster)));

@@ -133,3 +133,24 @@ impl CheckpointDescriptor {
         Ok(opened.and_then(|file| file.verify(&mut |_| {})))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::preamble::testing::{assert_protected, is_damaged};
+    use crate::{identity, manifest};
+
+    #[test]
+    fn detects_damage_and_rejects_generation_without_successor() {
+        let mut descriptor = CheckpointDescriptor {
+            identity: identity::tests::SAMPLE,
+            manifest: manifest::tests::sample(),
+            shards: Vec::new(),
+        };
+        descriptor.manifest.retain_newest(1);
+        descriptor.manifest.cluster = descriptor.identity.cluster;
+        assert_protected(descriptor.clone());
+        descriptor.identity.generation = Generation(u32::MAX - 1);
+        assert!(is_damaged::<CheckpointDescriptor>(&descriptor.encode()));
+    }
+}
