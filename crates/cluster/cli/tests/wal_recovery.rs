@@ -86,7 +86,7 @@ impl CrashedHeap {
     /// Asserts that the page server refuses to start because of damage at offset `at` of the WAL.
     #[track_caller]
     fn assert_damaged_at(&self, at: usize) {
-        let (segment, byte) = (self.segment().to_string(), format!("byte {at},"));
+        let (segment, byte) = (self.segment().to_string(), format!("byte {at}:"));
         fails(&self.command_line(), 1, &["damaged", &segment, &byte]);
     }
 
