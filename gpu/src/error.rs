@@ -50,15 +50,7 @@ pub enum Error {
         /// The adapter's limit.
         allowed: u64,
     },
-    /// A shader does not compile.
-    #[error("invalid {object}: {reason}")]
-    InvalidShader {
-        /// Kind and label of the shader.
-        object: String,
-        /// The compiler's diagnostics.
-        reason: String,
-    },
-    /// A descriptor, handle or command is invalid.
+    /// A descriptor, shader, handle or command is invalid.
     #[error("invalid {object}: {reason}")]
     Invalid {
         /// The object or operation.

@@ -342,12 +342,9 @@ fn create_texture(
 }
 
 fn create_shader(device: &Device, name: &str, source: &str) -> Result<Object> {
-    let invalid = |reason: String| Error::InvalidShader {
-        object: name.to_owned(),
-        reason: reason.trim_end().to_owned(),
-    };
     let parsed = naga::front::wgsl::parse_str(source);
-    let parsed = parsed.map_err(|error| invalid(error.emit_to_string(source)))?;
+    let parsed =
+        parsed.map_err(|error| Error::invalid(name, error.emit_to_string(source).trim_end()))?;
     let is_writable =
         |global: &&naga::GlobalVariable| match (global.space, &parsed.types[global.ty].inner) {
             (naga::AddressSpace::Storage { access }, _)
@@ -362,14 +359,8 @@ fn create_shader(device: &Device, name: &str, source: &str) -> Result<Object> {
         };
     let globals = parsed.global_variables.iter().map(|(_, global)| global);
     let writable = globals.filter(is_writable).filter_map(|it| it.binding);
-    let module = device
-        .inner
-        .create_shader_module(wgpu::ShaderModuleDescriptor {
-            label: Some(name),
-            source: wgpu::ShaderSource::Wgsl(source.into()),
-        });
-    match device.check(name) {
-        Err(Error::Invalid { reason, .. }) => Err(invalid(reason)),
-        checked => checked.map(|()| Object::Shader(module, writable.collect())),
-    }
+    let (label, source) = (Some(name), wgpu::ShaderSource::Wgsl(source.into()));
+    let desc = wgpu::ShaderModuleDescriptor { label, source };
+    let module = device.inner.create_shader_module(desc);
+    Ok(Object::Shader(module, writable.collect()))
 }

@@ -317,50 +317,29 @@ macro_rules! assert_error {
 fn invalid_objects_give_typed_errors() {
     run(StoreOptions::new(1 << 10), |rig| {
         let (gpu, strategy) = (&mut rig.gpu(), Strategy::ReadBack);
-        let limits = gpu.device().limits();
-        assert_error!(
-            buffer(gpu, 1 << 50, strategy),
-            LimitExceeded,
-            "max_buffer_size"
-        );
-        assert_error!(buffer(gpu, 4 << 20, strategy), StoreFull, "buffer 'data'");
-        assert_error!(buffer(gpu, 6, strategy), Invalid, "buffer 'data'");
-        let side = limits.max_texture_dimension_2d;
-        let wide = texture(TextureFormat::R8Unorm, [side + 1, 1, 1]);
-        assert_error!(
-            gpu.create_texture(&wide, strategy),
-            LimitExceeded,
-            "'image'"
-        );
-        let depth = texture(TextureFormat::Depth32Float, [1, 1, 1]);
-        assert_error!(
-            gpu.create_texture(&depth, strategy),
-            Invalid,
-            "create_attachment"
-        );
-        assert_error!(shader(gpu, "fn f( {}"), InvalidShader, "shader 'test'");
-        assert_error!(
-            shader(gpu, "fn f() -> u32 {}"),
-            InvalidShader,
-            "shader 'test'"
-        );
-        assert_error!(
-            pipeline(gpu, SHADER, "missing"),
-            Invalid,
-            "pipeline 'missing'"
-        );
-        assert_error!(
-            gpu.read_buffer(Buffer::default(), 0..4),
-            Invalid,
-            "handle 0"
-        );
+        let mut create = |size| buffer(gpu, size, strategy);
+        assert_error!(create(1 << 50), LimitExceeded, "max_buffer_size");
+        assert_error!(create(4 << 20), StoreFull, "buffer 'data'");
+        assert_error!(create(6), Invalid, "buffer 'data'");
+        for source in ["fn f( {}", "fn f() -> u32 {}"] {
+            assert_error!(shader(gpu, source), Invalid, "shader 'test'");
+        }
+        assert_error!(pipeline(gpu, SHADER, "none"), Invalid, "pipeline 'none'");
+        let null = Buffer::default();
+        assert_error!(gpu.read_buffer(null, 0..4), Invalid, "handle 0");
         assert_eq!(gpu.get_or_create(|_| Ok(1_u32))?, 1);
         assert_error!(gpu.get_or_create(|_| Ok(1_f32)), Invalid, "f32");
-        let huge = texture(
-            TextureFormat::Rgba32Uint,
-            [side, side, limits.max_texture_array_layers],
-        );
-        assert_error!(gpu.create_texture(&huge, strategy), OutOfMemory, "'image'");
+
+        let limits = gpu.device().limits();
+        let side = limits.max_texture_dimension_2d;
+        let mut create = |format, size| gpu.create_texture(&texture(format, size), strategy);
+        let wide = create(TextureFormat::R8Unorm, [side + 1, 1, 1]);
+        assert_error!(wide, LimitExceeded, "'image'");
+        let depth = create(TextureFormat::Depth32Float, [1, 1, 1]);
+        assert_error!(depth, Invalid, "create_attachment");
+        let layers = limits.max_texture_array_layers;
+        let huge = create(TextureFormat::Rgba32Uint, [side, side, layers]);
+        assert_error!(huge, OutOfMemory, "'image'");
         Ok(())
     });
 }
@@ -372,11 +351,8 @@ fn invalid_commands_give_typed_errors_and_have_no_effect() {
         let [constant, _, journaled] = Strategy::ALL.map(|it| buffer(&mut gpu, 256, it).unwrap());
         let pipeline = pipeline(&mut gpu, SHADER, "mix_in")?;
         gpu.write_buffer(constant, 0, &[1; 4])?;
-        assert_error!(
-            mix_in(&mut gpu, pipeline, journaled, constant),
-            ReadOnly,
-            "'data'"
-        );
+        let written = mix_in(&mut gpu, pipeline, journaled, constant);
+        assert_error!(written, ReadOnly, "'data'");
         assert_error!(gpu.write_buffer(constant, 256, &[0; 4]), Invalid, "'data'");
         let mut encoder = CommandEncoder::new();
         encoder.copy_buffer_to_buffer(constant, 0, journaled, 0, 4);
@@ -384,29 +360,19 @@ fn invalid_commands_give_typed_errors_and_have_no_effect() {
         assert_error!(gpu.submit(encoder), Invalid, "commands");
         let target = gpu.create_attachment(&texture(TextureFormat::R8Unorm, [1, 1, 1]))?;
         let view = gpu.create_view(target, &Default::default())?;
-        assert_error!(
-            render(&mut gpu, view, wgpu::LoadOp::Load),
-            Undefined,
-            "'image'"
-        );
+        let loaded = render(&mut gpu, view, wgpu::LoadOp::Load);
+        assert_error!(loaded, Undefined, "'image'");
         render(&mut gpu, view, wgpu::LoadOp::Clear(wgpu::Color::RED))?;
         assert_eq!(gpu.read_texture(target)?, [255]);
         drop(gpu);
         assert_error!(rig.gpu().read_texture(target), Undefined, "'image'");
         rig.recover();
-        assert_eq!(rig.gpu().read_buffer(journaled, 0..4)?, [0; 4]);
-        rig.gpu().device().destroy();
-        assert_error!(
-            rig.gpu().read_buffer(journaled, 0..4),
-            DeviceLost,
-            "destroyed"
-        );
-        assert_error!(
-            rig.gpu().write_buffer(journaled, 0, &[0; 4]),
-            DeviceLost,
-            ""
-        );
-        assert_error!(buffer(&mut rig.gpu(), 4, Strategy::Journal), DeviceLost, "");
+        let mut gpu = rig.gpu();
+        assert_eq!(gpu.read_buffer(journaled, 0..4)?, [0; 4]);
+        gpu.device().destroy();
+        assert_error!(gpu.read_buffer(journaled, 0..4), DeviceLost, "destroyed");
+        assert_error!(gpu.write_buffer(journaled, 0, &[0; 4]), DeviceLost, "");
+        assert_error!(buffer(&mut gpu, 4, Strategy::Journal), DeviceLost, "");
         Ok(())
     });
 }

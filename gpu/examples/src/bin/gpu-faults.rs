@@ -11,7 +11,7 @@ use clap::Parser;
 use plurix::team::{Phase, Program, Worker, launch};
 use plurix_gpu::Gpu;
 use plurix_gpu_examples::heat::Heat;
-use plurix_gpu_examples::render::{self, Render};
+use plurix_gpu_examples::render::Render;
 use plurix_gpu_examples::wrapper::{Wrapped, Wrapper};
 
 const FAULT_PHASE: u64 = 3;
@@ -37,7 +37,7 @@ enum Fault {
 #[derive(clap::Subcommand)]
 enum Example {
     Heat(Heat),
-    Render(render::Arguments),
+    Render(Render),
 }
 
 struct Injector(Fault, PathBuf);
@@ -82,18 +82,15 @@ impl<P: Program> Wrapper<P> for Injector {
 }
 
 fn main() -> anyhow::Result<()> {
-    let Arguments {
-        fault,
-        marker,
-        example,
-    } = Arguments::parse();
-    match example {
+    let arguments = Arguments::parse();
+    let injector = Injector(arguments.fault, arguments.marker);
+    match arguments.example {
         Example::Heat(heat) => {
-            let done = launch(Wrapped(heat, Injector(fault, marker)))?;
+            let done = launch(Wrapped(heat, injector))?;
             done.program.0.write_output(&done)
         }
-        Example::Render(args) => {
-            let done = launch(Wrapped(Render::new(args)?, Injector(fault, marker)))?;
+        Example::Render(render) => {
+            let done = launch(Wrapped(render, injector))?;
             done.program.0.write_output(&done)
         }
     }

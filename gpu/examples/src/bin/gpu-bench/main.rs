@@ -120,13 +120,8 @@ fn run_job<const N: usize>(
     let dir = std::env::temp_dir().join(format!("gpu-bench-{}", std::process::id()));
     fs::create_dir(&dir)?;
     let output = Command::new(plurix)
-        .args([
-            "run",
-            "--stations=1",
-            "--timeout=10m",
-            "--checkpoint-interval",
-            interval,
-        ])
+        .args(["run", "--stations=1", "--timeout=10m"])
+        .args(["--checkpoint-interval", interval])
         .arg(std::env::current_exe()?)
         .args([task, &strategy.to_string()])
         .current_dir(&dir)
@@ -140,11 +135,6 @@ fn run_job<const N: usize>(
         "the {task} job of {strategy} failed: {errors}"
     );
     let text = String::from_utf8(output.stdout)?;
-    let figures: Vec<f64> = text
-        .split_whitespace()
-        .map(str::parse)
-        .collect::<Result<_, _>>()?;
-    figures
-        .try_into()
-        .map_err(|_| anyhow!("expected {N} figures, found {text}"))
+    let figures: Result<Vec<f64>, _> = text.split_whitespace().map(str::parse).collect();
+    <[f64; N]>::try_from(figures?).map_err(|_| anyhow!("expected {N} figures, found {text}"))
 }

@@ -88,11 +88,8 @@ fn create_objects(gpu: &mut Gpu<'_, '_>) -> plurix_gpu::Result<Objects> {
     let layers = gpu.create_view(layers, &Default::default())?;
     let group = gpu.create_bind_group(pipeline, 0, &[(0, Binding::TextureView(layers))])?;
     let target = gpu.create_attachment(&TARGET)?;
-    Ok(Objects(
-        pipeline,
-        group,
-        gpu.create_view(target, &Default::default())?,
-    ))
+    let view = gpu.create_view(target, &Default::default())?;
+    Ok(Objects(pipeline, group, view))
 }
 
 /// Returns incompressible contents for the textures.
