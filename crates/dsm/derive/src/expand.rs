@@ -4,58 +4,31 @@
 use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
 use syn::ext::IdentExt;
-use syn::parse::Parser;
 use syn::spanned::Spanned;
-use syn::{
-    Attribute, Data, DeriveInput, Error, Field, Fields, Ident, LitInt, LitStr, Member, Path,
-    Result, parse_quote,
-};
+use syn::{Attribute, Data, DeriveInput, Error, Field, Fields, Ident, LitInt, Member, Result};
 
 /// Returns the struct `item` with its `repr` and derives, followed by its `Plain` implementation.
 pub(crate) fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
-    let plurix = library_path(arguments)?;
+    if !arguments.is_empty() {
+        return Err(Error::new(arguments.span(), "`plain` takes no arguments"));
+    }
     let mut input: DeriveInput = syn::parse2(item)?;
     let fields = validated_fields(&input)?;
-    let representation = Representation::from_attributes(&input.attrs)?;
-
-    let repr = (representation == Representation::Unspecified).then(|| quote!(#[repr(C)]));
-    let missing = missing_traits(&input.attrs, &plurix)?;
-    let implementation = plain_impl(&input, fields, &plurix);
-    let size_check = size_check(&input, fields, representation);
+    let repr = (!has_repr_c(&input.attrs)?).then(|| quote!(#[repr(C)]));
+    let implementation = plain_impl(&input.ident, fields);
+    let size_check = size_check(&input.ident, fields);
     // A helper attribute must come after every derive that declares it, including the user's.
-    let zerocopy = quote!(#plurix::zerocopy).to_string();
-    let helper = parse_quote!(#[zerocopy(crate = #zerocopy)]);
+    let helper = syn::parse_quote!(#[zerocopy(crate = "::plurix::zerocopy")]);
     input.attrs.push(helper);
     Ok(quote! {
         #repr
-        #[derive(#(#missing),*)]
+        #[derive(::core::clone::Clone, ::core::marker::Copy)]
+        #[derive(::plurix::zerocopy::FromBytes, ::plurix::zerocopy::IntoBytes)]
+        #[derive(::plurix::zerocopy::Immutable, ::plurix::zerocopy::KnownLayout)]
         #input
         #implementation
         #size_check
     })
-}
-
-/// Returns the path of the library: the `crate = "…"` argument, or `::plurix` by default.
-fn library_path(arguments: TokenStream) -> Result<Path> {
-    let mut library: Path = parse_quote!(::plurix);
-    let parser = syn::meta::parser(|meta| {
-        if !meta.path.is_ident("crate") {
-            let message = "unknown argument; `plain` takes only `crate = \"path::to::plurix\"`";
-            return Err(meta.error(message));
-        }
-        let value: LitStr = meta.value()?.parse()?;
-        library = value.parse_with(Path::parse_mod_style)?;
-        Ok(())
-    });
-    parser.parse2(arguments)?;
-
-    // Zerocopy treats a path as absolute unless it starts with one of these keywords. Our expansion
-    // must resolve the path in the same way.
-    let first = &library.segments[0].ident;
-    if !["crate", "self", "super"].iter().any(|word| first == word) {
-        library.leading_colon.get_or_insert_default();
-    }
-    Ok(library)
 }
 
 /// Checks that `input` is a struct that can be stored in the heap, and returns its fields.
@@ -85,87 +58,41 @@ fn validated_fields(input: &DeriveInput) -> Result<&Fields> {
     Ok(&data.fields)
 }
 
-/// The representation that the struct's own `#[repr]` attributes declare.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Representation {
-    Unspecified,
-    C,
-    Transparent,
-}
-
-impl Representation {
-    fn from_attributes(attributes: &[Attribute]) -> Result<Self> {
-        let mut declared = Self::Unspecified;
-        for attribute in attributes_named(attributes, "repr") {
-            attribute.parse_nested_meta(|meta| {
-                if meta.path.is_ident("C") {
-                    declared = Self::C;
-                } else if meta.path.is_ident("transparent") {
-                    declared = Self::Transparent;
-                } else if meta.path.is_ident("align") {
-                    let bytes;
-                    syn::parenthesized!(bytes in meta.input);
-                    bytes.parse::<LitInt>()?;
-                } else {
-                    return Err(meta.error(
-                        "a `plain` struct must be `repr(C)` or `repr(transparent)`, optionally \
-                         with `align(N)`",
-                    ));
-                }
-                Ok(())
-            })?;
-        }
-        Ok(declared)
-    }
-}
-
-/// Returns the required traits that the struct does not already derive.
-fn missing_traits(attributes: &[Attribute], plurix: &Path) -> Result<Vec<Path>> {
-    let mut needed: Vec<Path> = vec![
-        parse_quote!(::core::clone::Clone),
-        parse_quote!(::core::marker::Copy),
-        parse_quote!(#plurix::zerocopy::FromBytes),
-        parse_quote!(#plurix::zerocopy::IntoBytes),
-        parse_quote!(#plurix::zerocopy::Immutable),
-        parse_quote!(#plurix::zerocopy::KnownLayout),
-    ];
-    for attribute in attributes_named(attributes, "derive") {
-        attribute.parse_nested_meta(|derived| {
-            needed.retain(|path| last_segment(path) != last_segment(&derived.path));
+/// Checks the struct's own `#[repr]` attributes, and returns whether they include `C`.
+fn has_repr_c(attributes: &[Attribute]) -> Result<bool> {
+    let mut is_c = false;
+    for attribute in attributes.iter().filter(|it| it.path().is_ident("repr")) {
+        attribute.parse_nested_meta(|meta| {
+            if meta.path.is_ident("C") {
+                is_c = true;
+            } else if meta.path.is_ident("align") {
+                let bytes;
+                syn::parenthesized!(bytes in meta.input);
+                bytes.parse::<LitInt>()?;
+            } else {
+                return Err(meta.error("a `plain` struct allows only `repr(C)` and `align(N)`"));
+            }
             Ok(())
         })?;
     }
-    Ok(needed)
+    Ok(is_c)
 }
 
-fn last_segment(path: &Path) -> Option<&Ident> {
-    path.segments.last().map(|segment| &segment.ident)
-}
-
-fn attributes_named<'a>(
-    attributes: &'a [Attribute],
-    name: &str,
-) -> impl Iterator<Item = &'a Attribute> {
-    attributes.iter().filter(move |it| it.path().is_ident(name))
-}
-
-fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStream {
-    let name = &input.ident;
+fn plain_impl(name: &Ident, fields: &Fields) -> TokenStream {
     let name_text = name.unraw().to_string();
-    let where_clause = &input.generics.where_clause;
     let layouts = fields.members().zip(fields).map(|(member, field)| {
         let text = member_text(&member);
         let ty = &field.ty;
         // The span points at the field's type, for the error if it is not `Plain`, but is marked as
         // macro-generated, so that lints ignore the path.
         let span = Span::mixed_site().located_at(ty.span());
-        let layout = quote_spanned!(span=> <#ty as #plurix::Plain>::LAYOUT);
+        let layout = quote_spanned!(span=> <#ty as ::plurix::Plain>::LAYOUT);
         quote!(.field(#text, ::core::mem::offset_of!(Self, #member), #layout))
     });
     quote! {
         #[automatically_derived]
-        impl #plurix::Plain for #name #where_clause {
-            const LAYOUT: #plurix::Layout = #plurix::Layout::of_struct(
+        impl ::plurix::Plain for #name {
+            const LAYOUT: ::plurix::Layout = ::plurix::Layout::of_struct(
                 #name_text,
                 ::core::mem::size_of::<Self>(),
                 ::core::mem::align_of::<Self>(),
@@ -177,13 +104,8 @@ fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStrea
 
 /// Generates a compile-time check that the struct is not zero-sized and has no padding. Zerocopy
 /// also rejects padding, but this check reports its position and the fix.
-fn size_check(input: &DeriveInput, fields: &Fields, representation: Representation) -> TokenStream {
-    let name = &input.ident;
-    let where_clause = &input.generics.where_clause;
-    // A transparent struct has the layout of its only non-zero-sized field, and the offsets of its
-    // other fields are unspecified.
-    let padding =
-        (representation != Representation::Transparent).then(|| padding_assertions(name, fields));
+fn size_check(name: &Ident, fields: &Fields) -> TokenStream {
+    let padding = padding_assertions(name, fields);
     // The local trait resolves `Self` in field types without adding an associated item to the
     // struct. Unlike `Plain`, it can be evaluated even if the derives have failed.
     quote! {
@@ -191,7 +113,7 @@ fn size_check(input: &DeriveInput, fields: &Fields, representation: Representati
             trait __PlainChecked {
                 const CHECKED: ();
             }
-            impl __PlainChecked for #name #where_clause {
+            impl __PlainChecked for #name {
                 const CHECKED: () = {
                     ::core::assert!(
                         ::core::mem::size_of::<Self>() > 0,
@@ -258,13 +180,13 @@ mod tests {
             "#[repr(C)] struct A { a: u32 }",
             "#[repr(C, align(64))] struct A { a: [u8; 64] }",
             "#[repr(align(64))] #[repr(C)] struct A { a: [u8; 64] }",
-            "#[repr(transparent)] struct A(u32);",
         ] {
             assert!(expands("", item), "{item}");
         }
         for item in [
             "#[repr(packed)] struct A { a: u32 }",
             "#[repr(C, packed(2))] struct A { a: u32 }",
+            "#[repr(transparent)] struct A(u32);",
             "#[repr(Rust)] struct A { a: u32 }",
             "#[repr(u8)] enum A { B }",
             "union A { a: u32, b: f32 }",
@@ -279,47 +201,6 @@ mod tests {
         ] {
             assert!(!expands("", item), "{item}");
         }
-    }
-
-    #[test]
-    fn accepts_only_the_crate_argument() {
-        for accepted in ["", "crate = \"crate\"", "crate = \"::some::path\","] {
-            assert!(expands(accepted, "struct A(u32);"), "{accepted}");
-        }
-        let invalid_paths = ["crate", "crate = 1", "crate = \"\"", "crate = \"a b\""];
-        for rejected in invalid_paths.into_iter().chain(["packed"]) {
-            assert!(!expands(rejected, "struct A(u32);"), "{rejected}");
-        }
-    }
-
-    #[test]
-    fn path_is_absolute_unless_it_starts_with_crate_self_or_super() {
-        for (argument, absolute) in [
-            ("\"crate\"", false),
-            ("\"self::a\"", false),
-            ("\"super::a\"", false),
-            ("\"a::b\"", true),
-            ("\"::a\"", true),
-        ] {
-            let path = library_path(format!("crate = {argument}").parse().unwrap()).unwrap();
-            assert_eq!(path.leading_colon.is_some(), absolute, "{argument}");
-        }
-    }
-
-    #[test]
-    fn does_not_derive_traits_twice() {
-        let qualified =
-            "#[derive(::core::clone::Clone)] #[derive(zerocopy::FromBytes,)] struct A(u32);";
-        for (item, missing) in [
-            ("struct A(u32);", 6),
-            ("#[derive(Debug)] struct A(u32);", 6),
-            ("#[derive(Clone)] struct A(u32);", 5),
-            ("#[derive(Copy, Clone)] struct A(u32);", 4),
-            (qualified, 4),
-        ] {
-            let input: DeriveInput = syn::parse_str(item).unwrap();
-            let found = missing_traits(&input.attrs, &parse_quote!(::plurix)).unwrap();
-            assert_eq!(found.len(), missing, "{item}");
-        }
+        assert!(!expands("packed", "struct A(u32);"));
     }
 }

@@ -19,17 +19,12 @@ use proc_macro::TokenStream;
 /// }
 /// ```
 ///
-/// The macro adds `#[repr(C)]`, unless the struct already has `repr(C)` or `repr(transparent)`;
-/// `align(N)` is also allowed. It derives `Clone`, `Copy`, and zerocopy's `FromBytes`, `IntoBytes`,
-/// `Immutable` and `KnownLayout`, and implements `plurix::Plain`. Traits in a `#[derive]` *below*
-/// this attribute are not derived twice. The macro cannot see a `#[derive]` above it, so write
-/// `#[plurix::plain]` first.
+/// The macro adds `#[repr(C)]`, which may be combined with `align(N)`. It derives `Clone`, `Copy`,
+/// and zerocopy's `FromBytes`, `IntoBytes`, `Immutable` and `KnownLayout`, and implements
+/// `plurix::Plain`.
 ///
 /// The fingerprint covers the struct's name, size and alignment, and the name, offset and layout of
 /// each field. Renaming a field therefore counts as a change of layout.
-///
-/// Use `#[plain(crate = "path::to::plurix")]` if the library is not available as `::plurix`, for
-/// example because the dependency is renamed.
 ///
 /// # Errors
 /// Reports a compile error for enums, unions, generic parameters, lifetimes, zero-sized structs,

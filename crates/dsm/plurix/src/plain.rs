@@ -97,33 +97,12 @@ mod tests {
     }
 
     #[plain]
-    #[derive(Debug, Clone, PartialEq, Default)]
+    #[derive(Debug, PartialEq, Default)]
     struct Pair(u64, f64);
-
-    #[plain]
-    #[repr(transparent)]
-    struct Wrapper(u32);
 
     #[plain]
     #[repr(align(64))]
     struct Line([u8; 64]);
-
-    #[plain]
-    #[repr(C)]
-    #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
-    struct DerivedByHand {
-        a: u32,
-    }
-
-    mod elsewhere {
-        //! Re-exports the library under another path.
-        pub(crate) use crate::{Layout, Plain, zerocopy};
-    }
-
-    #[plain(crate = "crate::plain::tests::elsewhere")]
-    struct Relocated {
-        a: u64,
-    }
 
     /// Shorthand for `<T as Plain>::LAYOUT`. `T::LAYOUT` is ambiguous, because zerocopy's
     /// `KnownLayout` has a hidden constant of the same name.
@@ -141,15 +120,11 @@ mod tests {
         assert_eq!(layout::<Node>(), node);
         let pair = Layout::of_struct("Pair", 16, 8).field("0", 0, layout::<u64>());
         assert_eq!(layout::<Pair>(), pair.field("1", 8, layout::<f64>()));
-        let relocated = Layout::of_struct("Relocated", 8, 8).field("a", 0, layout::<u64>());
-        assert_eq!(layout::<Relocated>(), relocated);
     }
 
     #[test]
     fn explicit_repr_is_preserved() {
-        assert_eq!((size_of::<Wrapper>(), align_of::<Wrapper>()), (4, 4));
         assert_eq!((size_of::<Line>(), align_of::<Line>()), (64, 64));
-        assert_eq!(size_of::<DerivedByHand>(), 4);
     }
 
     #[test]
