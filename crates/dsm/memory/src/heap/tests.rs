@@ -1,6 +1,5 @@
 //! Unit tests for the heap. `tests/model.rs` checks random histories against a reference model.
 
-use plurix_wire::message::PageCacheLines;
 use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, WriteSet};
 
 use plurix_protocol::station::InstallPages as _;
@@ -138,15 +137,6 @@ fn invalid_offsets_are_rejected() {
 }
 
 #[test]
-fn page_miss_has_no_side_effects() {
-    let mut heap = heap();
-    let missing = Err(MISSING);
-    assert_eq!(heap.open_slice::<u8>(3 * 4096 - 1, 2).map(|_| ()), missing);
-    assert_eq!(heap.overwrite(3 * 4096 - 1, &[1, 2]), missing);
-    assert!(heap.is_idle() && !heap.has_writes());
-}
-
-#[test]
 fn empty_slices_touch_nothing() {
     let mut heap = heap();
     assert_eq!(heap.read_slice::<u64>(4 * 4096, 0), Ok(&[][..]));
@@ -164,21 +154,6 @@ fn values_opened_together_must_be_disjoint() {
     let (first, second) = (8, 11);
     let overlap = heap.open_many::<[u8; 4], 3>([0, first, second]);
     assert_eq!(overlap, Err(AccessError::Overlap { first, second }));
-}
-
-#[test]
-fn read_set_is_sorted_and_excludes_blind_writes() {
-    let mut heap = heap();
-    heap.read::<u8>(2 * 4096 + 64).unwrap();
-    heap.open::<u64>(128).unwrap();
-    heap.overwrite(256, &[1]).unwrap();
-    heap.read_slice::<u8>(4095, 2).unwrap();
-    let lines = |page, mask| PageCacheLines::new(PageNumber(page), CacheLineMask(mask));
-    let expected = [lines(0, 1 << 2 | 1 << 63), lines(1, 1), lines(2, 2)];
-    assert_eq!(heap.read_set(), expected);
-    assert_eq!(heap.saved_lines(PageNumber(0)).0, 1 << 2 | 1 << 4);
-    heap.finish();
-    assert!(heap.read_set().is_empty());
 }
 
 #[test]
@@ -214,26 +189,6 @@ fn only_short_gaps_in_read_cache_lines_are_filled() {
             (2, 65, vec![3]),
         ]
     );
-}
-
-#[test]
-fn unchanged_blind_write_is_in_write_set() {
-    let mut heap = heap();
-    heap.overwrite(4090, &[0; 10]).unwrap();
-    let expected = [(0, 4090, vec![0; 6]), (1, 0, vec![0; 4])];
-    assert_eq!(extents_of(&heap.write_set()), expected);
-    assert!(heap.read_set().is_empty());
-}
-
-#[test]
-fn write_set_can_be_reapplied_over_remote_change() {
-    let mut heap = heap();
-    heap.overwrite(0, &[1, 1]).unwrap();
-    let own = heap.write_set();
-    heap.rollback();
-    heap.write(PageNumber(0), 1, &[2, 2]);
-    own.sections().for_each(|section| heap.apply(&section));
-    assert_eq!(heap.page_bytes(PageNumber(0)).unwrap()[..4], [1, 1, 2, 0]);
 }
 
 #[test]

@@ -1,6 +1,5 @@
-//! Fills inaccessible pages and releases their memory. The kernel can fill and map a page in one
-//! call only if the page has no physical memory yet, so [`FilledPages`] tracks which pages may have
-//! some.
+//! Fills inaccessible pages. The kernel can fill and map a page in one call only if the page has no
+//! physical memory yet, so [`FilledPages`] tracks which pages may have some.
 
 #![allow(unsafe_code)]
 
@@ -13,7 +12,7 @@ use super::{Access, PageRange, View, byte_range, page_offset};
 use crate::Error;
 use crate::sys::{Backend, ZeroedSlice};
 
-/// Bitmap of the pages that were filled and not discarded since.
+/// Bitmap of the pages that have been filled.
 pub(super) struct FilledPages(ZeroedSlice<AtomicU64>);
 
 impl FilledPages {
@@ -29,11 +28,6 @@ impl FilledPages {
     fn insert(&mut self, page: PageNumber) {
         let (word, bit) = self.find(page);
         word.fetch_or(bit, Ordering::Relaxed);
-    }
-
-    fn remove(&mut self, page: PageNumber) {
-        let (word, bit) = self.find(page);
-        word.fetch_and(!bit, Ordering::Relaxed);
     }
 
     fn find(&self, page: PageNumber) -> (&AtomicU64, u64) {
@@ -123,23 +117,5 @@ impl View {
         // this `View`, which is borrowed exclusively. `bytes` cannot overlap the page, because all
         // references into the alias are to atomic words.
         unsafe { target.copy_from_nonoverlapping(bytes, 1) };
-    }
-
-    /// Releases the memory of inaccessible pages, which zeroes them.
-    ///
-    /// # Panics
-    /// If any of the pages is accessible, has a twin, or is out of bounds.
-    pub fn discard(&mut self, range: PageRange) {
-        for page in range.pages() {
-            let is_unused = self.inner.access(page) == Access::None && !self.twins.contains(page);
-            assert!(is_unused, "page {page} is in use");
-            self.inner.assert_not_borrowed(page, true);
-        }
-        let bytes = byte_range(self.inner.page_indices(range));
-        self.system_calls += 1;
-        if !self.inner.memory.access_control().discard(bytes) {
-            return range.pages().for_each(|page| self.fill(page, None));
-        }
-        range.pages().for_each(|page| self.filled.remove(page));
     }
 }

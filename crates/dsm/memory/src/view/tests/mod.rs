@@ -243,26 +243,14 @@ fn contents_survive_while_page_is_inaccessible() {
 }
 
 #[test]
-fn discarded_pages_are_zeroed() {
-    for mut view in views(BYTES) {
-        let range = PageRange::new(PageNumber(1), 2);
-        for page in 1..3 {
-            fill_page(&mut view, page, Some(&[1; PAGE_BYTES]), Access::Write);
-        }
-        view.set_access(range, Access::None).unwrap();
-        view.discard(range);
-        view.set_access(range, Access::Read).unwrap();
-        let handle = view.handle();
-        let slice = handle.slice::<u8>(4096, 2 * 4096).unwrap();
-        assert!(slice.iter().all(|&byte| byte == 0));
-    }
-}
-
-#[test]
 fn fill_and_map_handles_allocated_and_unallocated_pages() {
     let range = PageRange::new(PageNumber(2), 8);
-    for mut view in views(BYTES) {
-        for round in 0..12 {
+    for round in 0..12 {
+        for mut view in views(BYTES) {
+            // One page has old contents, and page 7 is allocated by mapping it without a fill.
+            view.fill(PageNumber(2 + round as u32 % 8), Some(&[99; PAGE_BYTES]));
+            set_page(&mut view, 7, Access::Read);
+            set_page(&mut view, 7, Access::None);
             let access = [Access::Read, Access::Write, Access::None][round % 3];
             let bytes: Vec<u8> = range
                 .pages()
@@ -286,12 +274,6 @@ fn fill_and_map_handles_allocated_and_unallocated_pages() {
                 store(&view, 5 * 4096 + 7, &[1, 2]);
                 assert_eq!(page_of(&view, 5)[7..9], [1, 2]);
             }
-            view.set_access(range, Access::None).unwrap();
-            // Discard only some pages, so that the next iteration fills both allocated and
-            // unallocated pages. Page 7 is then allocated by mapping it, without being filled.
-            view.discard(PageRange::new(PageNumber(4), 1 + round as u32 % 6));
-            set_page(&mut view, 7, Access::Read);
-            set_page(&mut view, 7, Access::None);
         }
     }
 }
