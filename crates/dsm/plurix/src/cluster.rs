@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use plurix_net::Address;
-use plurix_server::{
-    PageServer, ServerError, ServerOptions, StartupInfo, StopHandle, TemporaryDir,
-};
+use plurix_server::{PageServer, ServerError, ServerOptions, StopHandle, TemporaryDir};
 
 use crate::error::{ErrorKind, Result};
 use crate::session::Options;
@@ -32,7 +30,6 @@ pub struct Cluster {
     /// Declared first, so that the stations leave while the page server is still running.
     stations: Vec<Station>,
     address: Address,
-    started: StartupInfo,
     options: Options,
     stop: Arc<StopHandle>,
     server: Option<JoinHandle<Result<(), ServerError>>>,
@@ -93,12 +90,11 @@ impl Cluster {
         }
         let server = PageServer::open(server).map_err(ErrorKind::system)?;
         let address = server.addresses().remove(0);
-        let (started, stop) = (server.startup_info().clone(), server.stop_handle());
+        let stop = server.stop_handle();
         let thread = spawn_named("plurix-page-server", move || server.run())?;
         let mut cluster = Self {
             stations: Vec::with_capacity(options.stations),
             address,
-            started,
             options: options.station,
             stop,
             server: Some(thread),
@@ -125,12 +121,6 @@ impl Cluster {
     #[must_use]
     pub fn address(&self) -> &Address {
         &self.address
-    }
-
-    /// The state that the page server recovered at startup.
-    #[must_use]
-    pub fn started(&self) -> &StartupInfo {
-        &self.started
     }
 
     /// Shuts the cluster down gracefully.

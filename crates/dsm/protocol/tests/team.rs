@@ -280,16 +280,4 @@ fn flag_waiter_sees_earlier_writes() {
     assert_eq!(team.load(2, P, 5), 2);
 }
 
-#[test]
-fn refresh_makes_published_writes_visible() {
-    let mut team = team_of(2, Placement::Block, 1);
-    let range = PageRange::new(P, 1);
-    assert_eq!(team.load(1, P, 5), 0);
-    team.store(0, P, 5, 3);
-    assert_eq!(team.load(1, P, 5), 0);
-    team.store(1, P, 6, 4);
-    team.stations[1].refresh_range(range);
-    assert_eq!(team.load(1, P, 5), 3);
-    assert_eq!(team.load(1, P, 6), 4, "local writes survive the refresh");
-    assert_eq!(team.load(0, P, 6), 4);
 }

@@ -29,8 +29,6 @@ pub struct HeapReport {
     pub extents: u64,
     /// Number of free blocks in the buddy allocator.
     pub free_blocks: u64,
-    /// Number of pages that arenas have reserved for future slabs.
-    pub idle_pages: u64,
     /// Number of roots in the name directory.
     pub roots: u64,
 }
@@ -191,7 +189,6 @@ impl Inventory {
             slabs: self.slabs,
             extents: self.extents,
             free_blocks: self.free.len() as u64,
-            idle_pages: self.idle.len() as u64,
             roots: roots(tx)?.len() as u64,
         })
     }

@@ -29,17 +29,8 @@ impl<A: Task> TaskContext<'_, A> {
         self.station.transaction(body)
     }
 
-    /// Runs `program` as one station of a team. Every station of the team must run a task that
-    /// makes this call.
-    pub fn run_team<P: Program>(
-        &mut self,
-        team: &TeamOptions,
-        program: &P,
-    ) -> Result<Report<P::Output>> {
-        self.station.run_team(team, program)
-    }
-
-    /// Like [`run_team`](Self::run_team), but also commits what `finish` writes to the heap.
+    /// Runs `program` as one station of a team, and commits what `finish` writes to the heap. Every
+    /// station of the team must run a task that makes this call.
     pub fn run_team_to<P: Program>(
         &mut self,
         team: &TeamOptions,

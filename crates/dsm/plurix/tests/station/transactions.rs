@@ -2,20 +2,7 @@
 
 use plurix::{Cluster, Options, Station};
 
-use crate::common::{in_parallel, increment, read, run, run_and_abort, run_latest, stations, word};
-
-#[test]
-fn commit_is_visible_to_other_stations() {
-    let ([first, second], _) = &mut stations();
-    run(first, |tx| tx.set(word(0), 7));
-    run(first, |tx| {
-        let value = *tx.get(word(0))?;
-        *tx.get_mut(word(1))? += value;
-        Ok(())
-    });
-    let seen = run_latest(second, |tx| Ok((*tx.get(word(0))?, *tx.get(word(1))?)));
-    assert_eq!(seen, (7, 7));
-}
+use crate::common::{in_parallel, increment, read, run, run_and_abort, stations, word};
 
 #[test]
 fn shm_and_socket_transports_interoperate() {

@@ -118,12 +118,6 @@ pub struct Commit<R> {
 }
 
 impl<R: Send + 'static> Commit<R> {
-    /// Whether the station has learned the transaction's final outcome.
-    #[must_use]
-    pub fn is_settled(&self) -> bool {
-        self.submission.is_settled()
-    }
-
     /// Waits until this transaction and all earlier submissions are settled, and returns the
     /// closure's result. `station` must be the station to which it was submitted.
     ///

@@ -41,6 +41,10 @@ struct Record {
     is_set_up: u64,
     /// Nonzero once a station has finished the program and committed its results.
     is_over: u64,
+    /// Total number of workers.
+    workers: u64,
+    /// Nonzero if the run was resized after its setup.
+    is_resized: u64,
     /// One entry per rank.
     slots: Ptr<[Slot]>,
     region: [RegionRecord; REGIONS_MAX],
@@ -209,17 +213,15 @@ pub(super) fn register(
 
 pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()> {
     let mut record = Record::new_zeroed();
+    record.workers = team.total_workers() as u64;
     record.slots = tx.alloc_slice(team.stations.into())?;
     let record = tx.alloc(record)?;
     tx.set_root(&root(&team.name), record)
 }
 
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
-    resize::remove(tx, name)?;
-    if let Some(record) = tx.find_root::<Record>(&root(name))? {
-        tx.free(tx.get(record)?.slots)?;
-    }
-    lifecycle::free_root::<Record>(tx, &root(name))
+    let record = lifecycle::take_root::<Record>(tx, &root(name))?;
+    record.map_or(Ok(()), |record| tx.free(record.slots))
 }
 
 fn address_of(slot: &Slot) -> Result<Address> {

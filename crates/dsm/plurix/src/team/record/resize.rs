@@ -8,19 +8,6 @@ use crate::error::Result;
 use crate::team::{TeamError, TeamOptions, record, statistics, transactional};
 use crate::transaction::Transaction;
 
-/// The number of workers of a run. A run without this record has [`TeamOptions::workers`] workers
-/// for each of its ranks.
-#[plurix::plain]
-struct WorkerCount {
-    workers: u64,
-    /// Nonzero if the run was resized after its setup.
-    is_resized: u64,
-}
-
-fn root(name: &str) -> String {
-    format!("wrks/{name}")
-}
-
 /// The size of the run that a station enters.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Size {
@@ -36,12 +23,9 @@ pub(super) struct Size {
 pub(super) fn adapt(tx: &mut Transaction<'_>, team: &TeamOptions, is_empty: bool) -> Result<Size> {
     let name = &team.name;
     let at = tx.root::<Record>(&super::root(name))?;
-    let found = tx.get(at)?.slots.len() as u16;
+    let stored = tx.get(at)?;
+    let (found, current) = (stored.slots.len() as u16, stored.workers as usize);
     let regions = record::regions(tx, name)?;
-    let stored = tx.find_root::<WorkerCount>(&root(name))?;
-    let stored = stored.map(|it| tx.get(it).copied()).transpose()?;
-    let implied = |ranks: u16| usize::from(ranks) * usize::from(team.workers);
-    let current = stored.map_or(implied(found), |it| it.workers as usize);
     let workers = match regions.is_none() && is_empty {
         true => team.total_workers(),
         false => current,
@@ -50,11 +34,10 @@ pub(super) fn adapt(tx: &mut Transaction<'_>, team: &TeamOptions, is_empty: bool
         return Err(TeamError::WorkerCountMismatch(workers).into());
     }
     let ranks = usize::from(team.stations).min(workers) as u16;
-    let was_resized = stored.is_some_and(|it| it.is_resized != 0);
     let size = Size {
         workers,
         ranks,
-        is_resized: was_resized || (ranks != found && regions.is_some()),
+        is_resized: stored.is_resized != 0 || (ranks != found && regions.is_some()),
     };
     if (ranks, workers) == (found, current) {
         return Ok(size);
@@ -64,24 +47,15 @@ pub(super) fn adapt(tx: &mut Transaction<'_>, team: &TeamOptions, is_empty: bool
         return Err(TeamError::SizeMismatch { found, requested }.into());
     }
     tx.free(tx.get(at)?.slots)?;
-    tx.get_mut(at)?.slots = tx.alloc_slice(ranks.into())?;
+    let slots = tx.alloc_slice(ranks.into())?;
+    let stored = tx.get_mut(at)?;
+    stored.slots = slots;
+    (stored.workers, stored.is_resized) = (workers as u64, size.is_resized.into());
     lifecycle::clear_departures(tx, name)?;
-    remove(tx, name)?;
-    if size.is_resized || workers != implied(ranks) {
-        let count = tx.alloc(WorkerCount {
-            workers: workers as u64,
-            is_resized: size.is_resized.into(),
-        })?;
-        tx.set_root(&root(name), count)?;
-    }
     if let Some(regions) = regions {
         statistics::remove(tx, name)?;
         statistics::set_up(tx, name, ranks, regions.len())?;
         transactional::clear_abort(tx, name)?;
     }
     Ok(size)
-}
-
-pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
-    lifecycle::free_root::<WorkerCount>(tx, &root(name))
 }

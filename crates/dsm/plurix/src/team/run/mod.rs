@@ -48,7 +48,7 @@ const BACK_OFF_STEP: Duration = Duration::from_millis(50);
 const QUICK_RESTARTS_MAX: u32 = 60;
 
 /// The results and statistics of one station's run in a team.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Report<T> {
     /// The output of each worker of this station.
@@ -87,27 +87,6 @@ pub struct Report<T> {
 }
 
 impl<T> Report<T> {
-    /// Returns the report of a station that has run no worker.
-    pub(super) fn of_spare() -> Self {
-        Self {
-            outputs: Vec::new(),
-            rank: u16::MAX,
-            phases: 0,
-            first_phase: 0,
-            elapsed: Duration::ZERO,
-            waited: Vec::new(),
-            counts: Counts::default(),
-            costs: Costs::default(),
-            mechanism: None,
-            restarts: 0,
-            checkpoints: 0,
-            checkpoint_pages: 0,
-            snooped_pages: 0,
-            retained_pages: 0,
-            preserved_phases: 0,
-        }
-    }
-
     pub(super) fn with_outputs<U>(&self, outputs: Vec<U>) -> Report<U> {
         Report {
             outputs,
@@ -186,7 +165,11 @@ impl Station {
         team.validate()?;
         let fingerprint = Fingerprint::of::<P>(self, team)?;
         let Some((run, team)) = lifecycle::enter(self, team, fingerprint)? else {
-            return Ok(Report::of_spare());
+            let spare = Report::<()> {
+                rank: u16::MAX,
+                ..Report::default()
+            };
+            return Ok(spare.with_outputs(Vec::new()));
         };
         let team = &team;
         let program = TypedProgram::new(program);

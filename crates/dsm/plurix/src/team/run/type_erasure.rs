@@ -29,7 +29,7 @@ pub(crate) trait ErasedProgram: Sync {
 }
 
 /// Refers to a worker's output, which is stored in [`TypedProgram`], by the worker's index.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct OutputHandle(usize);
 
 /// A program together with its typed data and outputs.

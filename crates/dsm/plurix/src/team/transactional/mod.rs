@@ -173,7 +173,7 @@ fn run_rank(
         waited,
         counts: local.sessions.counts(),
         costs: local.sessions.costs(),
-        ..Report::of_spare()
+        ..Report::default()
     })
 }
 
