@@ -208,9 +208,6 @@ pub enum TeamError {
     /// address.
     #[error("a transactional team requires a station that joined through a page server address")]
     NoServerAddress,
-    /// The program accessed the heap while running on plain threads, which have no heap.
-    #[error("the program uses the heap, but a team that runs on plain threads has only regions")]
-    NoHeap,
     /// The workers called different collective operations at the same barrier.
     #[error(
         "mismatched collective operation; all workers must make the same calls in the same order"

@@ -15,8 +15,6 @@ pub struct Recovery {
     pub restore: Duration,
     /// The remaining time, in which the workers repeated lost work.
     pub recomputation: Duration,
-    /// Number of phases that the workers executed, including the interrupted one.
-    pub phases: u64,
 }
 
 /// A callback that receives each [`Recovery`].

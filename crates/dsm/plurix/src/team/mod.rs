@@ -226,15 +226,6 @@ impl<'a, 's> Setup<'a, 's> {
         self.regions.push(record);
         Ok(Region::at(offset, len, options.consistency))
     }
-
-    /// Returns the setup transaction, for allocating heap data other than regions.
-    ///
-    /// # Errors
-    /// [`TeamError::NoHeap`] if the program [runs on local threads](run_on_threads).
-    pub fn transaction(&mut self) -> Result<&mut Transaction<'s>> {
-        let tx = self.heap.as_deref_mut();
-        tx.ok_or_else(|| TeamError::NoHeap.into())
-    }
 }
 
 /// Configuration of a team and its stations.

@@ -40,7 +40,7 @@ const WORKERS: &str = "PLURIX_WORKERS";
 ///   worker, takes checkpoints, and survives the failure of any process or host. The call returns
 ///   only in the process of worker 0, and the exit code of that process is the job's.
 /// - Started directly, it runs on one thread per CPU, or on `PLURIX_WORKERS` threads, without
-///   checkpoints and without a [heap](super::Setup::transaction).
+///   checkpoints.
 ///
 /// ```
 /// use plurix::Result;

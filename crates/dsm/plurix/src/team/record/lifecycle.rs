@@ -308,9 +308,6 @@ fn try_leave(station: &mut Station, team: &TeamOptions) -> Result<()> {
 /// statistics, checkpoint, and the regions that its setup allocated. Returns whether the team
 /// existed.
 ///
-/// Memory that setup allocated through [`Setup::transaction`](crate::team::Setup::transaction)
-/// remains the caller's.
-///
 /// A finished team removes itself unless [`TeamOptions::retain`] is set.
 ///
 /// # Errors

@@ -20,7 +20,6 @@ use crate::threading::MutexExt as _;
 struct Stopwatch {
     formed: Instant,
     started: Instant,
-    first_phase: u64,
 }
 
 /// Tracks a station's progress across membership epochs, and times its recoveries.
@@ -57,7 +56,6 @@ impl RecoveryTimer {
         *self.stopwatch.lock_unpoisoned() = Some(Stopwatch {
             formed,
             started: Instant::now(),
-            first_phase,
         });
         let target = if frontier == 0 { u64::MAX } else { frontier };
         self.target.store(target, Ordering::Relaxed);
@@ -80,7 +78,6 @@ impl RecoveryTimer {
             observer(Recovery {
                 restore: stopwatch.started.duration_since(stopwatch.formed) + loading,
                 recomputation: running - loading,
-                phases: phases - stopwatch.first_phase,
             });
         }
     }

@@ -52,8 +52,7 @@ use trace::{Event, TraceSink};
 /// ```
 ///
 /// # Errors
-/// The first error that a worker returns; [`TeamError::NoHeap`] if the program's setup uses the
-/// heap.
+/// The first error that a worker returns.
 pub fn run_on_threads<P: Program>(workers: u16, program: &P) -> Result<Vec<P::Output>> {
     run_with_sink(workers, program, None).map(|(_, outputs)| outputs)
 }
