@@ -61,14 +61,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         !status.servers.is_empty(),
         "the page server is standalone; start it with --peers to enable replication"
     );
-    output::print_result(query.json, &status.servers, |_| print_servers(&status))
+    let table = server_table(&status).join("\n");
+    output::print_result(query.json, &status.servers, |_| output::print_line(table))
 }
 
-pub(crate) fn print_servers(status: &Status) {
+pub(crate) fn server_table(status: &Status) -> Vec<String> {
     let rows = status.servers.iter().map(|it| {
         let newest = or_dash(it.checkpoint.as_ref().map(describe_checkpoint));
         let (role, lag) = (it.role.to_string(), or_dash(it.lag));
         vec![it.address.clone(), role, lag, newest]
     });
-    table::print("page server|role|records behind|newest checkpoint", rows);
+    table::format("page server|role|records behind|newest checkpoint", rows)
 }

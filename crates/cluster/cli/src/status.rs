@@ -1,8 +1,7 @@
 //! `plurix cluster status`: shows the status of a page server and its stations.
 
-use plurix::{CheckpointTiming, ShardStatus, Status, StoreStatus};
+use plurix::{ShardStatus, StationStatus, Status, StoreStatus};
 use plurix_launcher::cluster::checkpoint_timings;
-use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
 use crate::client::observer::InspectArgs;
@@ -19,72 +18,81 @@ Examples:
 pub(crate) fn run(options: &InspectArgs) -> anyhow::Result<Exit> {
     let (address, credentials) = options.target.resolve()?;
     let status = plurix::status(&address, credentials)?;
-    let output = Output {
-        checkpoint_age_ms: status.checkpoint.as_ref().map(age_ms),
-        status,
-    };
-    output::print_result(options.json, &output, |output| print_text(&output.status))
-}
-
-/// JSON output of `plurix cluster status`.
-#[derive(Debug, Serialize)]
-struct Output {
-    #[serde(flatten)]
-    status: Status,
-    checkpoint_age_ms: Option<u64>,
+    let mut json = serde_json::json!(status);
+    json["checkpoint_age_ms"] = status.checkpoint.as_ref().map(age_ms).into();
+    output::print_result(options.json, &json, |_| print_text(&status))
 }
 
 /// Returns the state of a station, as tables show it.
-pub(crate) fn station_state(is_connected: bool, is_observer: bool) -> &'static str {
-    match (is_connected, is_observer) {
+pub(crate) fn station_state(station: &StationStatus) -> String {
+    let state = match (station.connected, station.observer) {
         (false, _) => "disconnected",
         (true, true) => "observer",
         (true, false) => "running",
-    }
+    };
+    state.to_owned()
 }
 
-fn print_text(status: &Status) {
+/// Describes everything in `status` but the individual stations.
+pub(crate) fn describe_cluster(status: &Status) -> Vec<String> {
     let uptime = format_millis(status.uptime_ms);
-    output::print_line(format_args!("cluster   {}", status.cluster));
-    output::print_line(format_args!(
-        "leader    term {}, generation {}, up {uptime}, durability {}",
-        status.term, status.generation, status.durability
-    ));
-    output::print_line(format_args!(
-        "commits   newest {}, durable through {}; in this term: {} committed, {} rejected for \
-         conflicts, {} rejected for a full log",
-        status.commit, status.durable, status.commits, status.conflicts, status.log_full
-    ));
     let [heap, log] = [status.heap_bytes, status.log_bytes].map(format_bytes);
     let [written, cached] = [status.pages, status.cached_pages].map(format_pages);
-    output::print_line(format_args!(
-        "heap      {heap}, {written} written, {cached} in memory; {} pages served; log {log}",
-        status.fetches
-    ));
     let start = match &status.checkpoint {
         Some(latest) => format!("{}, plus the log after it", describe_checkpoint(latest)),
         None => "the log only (no checkpoint yet)".to_owned(),
     };
-    output::print_line(format_args!("restart   from {start}"));
+    let (term, generation, durability) = (status.term, status.generation, &status.durability);
+    let (newest, durable, fetches) = (status.commit, status.durable, status.fetches);
+    let summary = format!(
+        "cluster   {}\n\
+         leader    term {term}, generation {generation}, up {uptime}, durability {durability}\n\
+         commits   newest {newest}, durable through {durable}; in this term: {} committed, {} \
+         rejected for conflicts, {} rejected for a full log\n\
+         heap      {heap}, {written} written, {cached} in memory; {fetches} pages served; log {log}\n\
+         restart   from {start}",
+        status.cluster, status.commits, status.conflicts, status.log_full
+    );
+    let mut lines = Vec::from_iter(summary.lines().map(str::to_owned));
     if status.generation > 0 {
-        output::print_line(format_args!(
+        lines.push(format!(
             "rollback  to commit {}; at least {} commits were lost",
             status.rollback_point, status.lost_commits
         ));
     }
     if !status.servers.is_empty() {
-        members::print_servers(status);
+        lines.extend(members::server_table(status));
     }
     if let Some(shards) = describe_shards(&status.shards) {
-        output::print_line(format_args!("shards    {shards}"));
-        let header = "store|state|shards|size";
-        table::print(header, status.shards.stores.iter().map(store_row));
+        lines.push(format!("shards    {shards}"));
+        let rows = status.shards.stores.iter().map(store_row);
+        lines.extend(table::format("store|state|shards|size", rows));
     }
+    for (station, timing) in checkpoint_timings(status) {
+        let [interval, cost, at_risk] =
+            [timing.interval_ms, timing.cost_ms, timing.at_risk_ms].map(format_millis);
+        lines.push(format!(
+            "team of station {station}: checkpoint interval {interval}, cost {cost}; a failure now \
+             would lose {at_risk}"
+        ));
+    }
+    for stats in status.stations.iter().filter_map(|it| it.stats.as_ref()) {
+        let age = match stats.team.checkpoint_overdue_ms {
+            0 => String::new(),
+            ms => format!(" (no checkpoint for {})", format_millis(ms)),
+        };
+        lines.extend((stats.team.warning.iter()).map(|it| format!("warning   {it}{age}")));
+    }
+    lines
+}
+
+fn print_text(status: &Status) {
+    output::print_line(describe_cluster(status).join("\n"));
     let rows = status.stations.iter().map(|station| {
         vec![
             station.station.to_string(),
             format!("i{}", station.incarnation),
-            station_state(station.connected, station.observer).to_owned(),
+            station_state(station),
             station.commits.to_string(),
             station.conflicts.to_string(),
             station.pages.to_string(),
@@ -93,23 +101,11 @@ fn print_text(status: &Status) {
     });
     let header = "station|incarnation|state|commits|conflicts|pages|backlog";
     table::print(header, rows);
-    checkpoint_timings(status).for_each(|it| output::print_line(describe_timing(it)));
-    let stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
-    for team in stats.map(|stats| &stats.team) {
-        let Some(warning) = &team.warning else {
-            continue;
-        };
-        let age = match team.checkpoint_overdue_ms {
-            0 => String::new(),
-            ms => format!(" (no checkpoint for {})", format_millis(ms)),
-        };
-        output::print_line(format_args!("warning   {warning}{age}"));
-    }
 }
 
 /// Describes the shards of the latest team checkpoints in one line. Returns `None` for a single
 /// page server without shards.
-pub(crate) fn describe_shards(shards: &ShardStatus) -> Option<String> {
+fn describe_shards(shards: &ShardStatus) -> Option<String> {
     let stores = shards.stores.len();
     let Some(copies) = shards.min_copies else {
         return (stores > 1).then(|| format!("none; stores: {stores}"));
@@ -138,14 +134,4 @@ fn store_row(store: &StoreStatus) -> Vec<String> {
     };
     let (shards, size) = (store.shards.to_string(), format_bytes(store.bytes));
     vec![address.to_owned(), state.to_owned(), shards, size]
-}
-
-/// Describes an item of [`checkpoint_timings`] in one line.
-pub(crate) fn describe_timing((station, timing): (u32, CheckpointTiming)) -> String {
-    format!(
-        "team of station {station}: checkpoint interval {}, cost {}; a failure now would lose {}",
-        format_millis(timing.interval_ms),
-        format_millis(timing.cost_ms),
-        format_millis(timing.at_risk_ms),
-    )
 }

@@ -1,35 +1,31 @@
 //! `plurix cluster top`: shows live statistics of stations and teams.
 //!
 //! ```text
-//!  teams ──slots in the heap──► Observer ──► TeamsView ──┬─► text lines ──┬─► terminal UI
-//!  stations ──► page server ──► (a thread)   HeapView    │                └─► plain tables
-//!                                        (two samples)   └─► JSON
+//!  teams ──slots in the heap──► Observer ───► Screen ──┬─► text lines ──┬─► terminal UI
+//!  stations ──► page server ──► (a thread)             └─► JSON         └─► plain tables
 //! ```
 
-mod heap_stats;
-mod heap_table;
+mod heap;
+mod rates;
 mod sampler;
 mod screen;
-mod team_stats;
-mod team_table;
+mod teams;
 
-use std::io::{IsTerminal, Write};
-use std::sync::mpsc::{self, Receiver};
+use std::io::IsTerminal;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::{Args, ValueEnum};
-use serde::Serialize;
+use clap::Args;
+use crossterm::event::{self, Event as Input};
 
-use crate::client::join::observer_options;
+use crate::client::join::{is_shutdown, observer_options};
 use crate::client::observer::ObserverArgs;
+use crate::threads::spawn;
 use crate::units::{format_duration, parse_duration};
 use crate::{Exit, output, signals};
-use heap_stats::HeapView;
-use sampler::{Event, Observer, Sample, Sampler};
-use screen::ExitReason;
-use team_stats::TeamsView;
-use team_table::Line;
+use sampler::{Observer, Sample, Sampler};
+use screen::{Screen, Terminal, View};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,6 +46,7 @@ second, and other statistics once per second.";
 
 /// Minimum sampling interval. Stations do not publish statistics more often.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
+const DRAW_ERROR: &str = "cannot draw on this terminal; try --once";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -70,44 +67,12 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// Selects the tables to show.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub(crate) enum View {
-    /// Stations and teams.
-    #[default]
-    All,
-    /// The heap and its stations.
-    Stations,
-    /// Teams only.
-    Teams,
-}
-
-impl View {
-    fn next(self) -> Self {
-        match self {
-            Self::All => Self::Stations,
-            Self::Stations => Self::Teams,
-            Self::Teams => Self::All,
-        }
-    }
-
-    fn lines(self, heap: &HeapView, teams: &TeamsView, commits: &[f64]) -> Vec<Line> {
-        let (heap, teams) = (heap_table::lines(heap, commits), team_table::lines(teams));
-        match self {
-            Self::All => [heap, teams].join(&Line::plain("")),
-            Self::Stations => heap,
-            Self::Teams => teams,
-        }
-    }
-}
-
-/// JSON output for one sample.
-#[derive(Debug, Serialize)]
-struct Output<'a> {
-    #[serde(flatten)]
-    heap: &'a HeapView,
-    #[serde(flatten)]
-    teams: &'a TeamsView,
+/// An event for the display loop.
+enum Event {
+    Sample(plurix::Result<Box<Sample>>),
+    Input(Input),
+    /// SIGINT or SIGTERM was received.
+    Stop,
 }
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
@@ -124,67 +89,64 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (address, credentials) = options.target.resolve()?;
     let mut observer = Observer::join(address.clone(), observer_options(credentials))?;
+    let mut screen = Screen::default();
+    screen.view = options.view;
     if options.once {
-        // Ignore write errors: the reader may have closed the pipe.
-        let _ = print_sample(options, None, &observer.sample()?);
+        screen.update(observer.sample()?);
+        print(options, &mut screen);
         return Ok(Exit::Done);
     }
-    let (events, receiver) = mpsc::channel();
-    let stop = events.clone();
-    signals::on_stop(move || {
-        // The main loop may already have exited.
-        let _ = stop.send(Event::Stop);
-    })?;
-    let _sampler =
-        Sampler::spawn(observer, options.interval, events).context("cannot start a thread")?;
-    let reason = if options.json || !std::io::stdout().is_terminal() {
-        print_all(options, &receiver)
-    } else {
-        screen::show(address.to_string(), options, &receiver)
-            .context("cannot draw on this terminal; try --once")?
-    };
-    match reason {
-        ExitReason::User(exit) => Ok(exit),
-        ExitReason::Sampler(Event::Failed(error)) => Err(error.into()),
-        ExitReason::Sampler(_) => {
-            output::eprint_line("the page server has shut down");
-            Ok(Exit::Done)
-        }
-    }
-}
 
-/// Prints each sample until sampling ends or stdout is closed.
-fn print_all(options: &Options, receiver: &Receiver<Event>) -> ExitReason {
-    let mut previous = None;
-    for event in receiver {
-        match event {
+    // A send fails only after the loop below has ended.
+    let (sender, events) = mpsc::channel();
+    let (stop, samples) = (sender.clone(), sender.clone());
+    signals::on_stop(move || _ = stop.send(Event::Stop))?;
+    let report = move |it: plurix::Result<_>| _ = samples.send(Event::Sample(it.map(Box::new)));
+    let _sampler = Sampler::spawn(observer, options.interval, report)?;
+    let terminal = (!options.json && std::io::stdout().is_terminal()).then(Terminal::open);
+    let terminal = terminal.transpose().context(DRAW_ERROR)?;
+    if terminal.is_some() {
+        let mut inputs = std::iter::from_fn(|| event::read().ok()).map(Event::Input);
+        spawn("plurix-keys", move || {
+            _ = inputs.all(|it| sender.send(it).is_ok())
+        })?;
+    }
+    loop {
+        if let Some(terminal) = &terminal {
+            let (interval, sort) = (format_duration(options.interval), screen.sort_column());
+            let keys = format!("q quits, v view, s sort ({sort}), r reverse");
+            let title = format!("plurix cluster top  {address}, every {interval}; {keys}");
+            terminal.draw(title, screen.lines()).context(DRAW_ERROR)?;
+        }
+        match events.recv()? {
+            Event::Sample(Err(error)) if is_shutdown(&error) => break,
             Event::Sample(sample) => {
-                let printed = print_sample(options, previous.as_ref(), &sample);
-                if !output::check("standard output", printed) {
-                    return ExitReason::User(Exit::Done);
+                screen.update(*sample?);
+                if terminal.is_none() && !print(options, &mut screen) {
+                    return Ok(Exit::Done);
                 }
-                previous = Some(*sample);
             }
-            Event::Stop => return ExitReason::User(Exit::Interrupted),
-            Event::ServerShutdown | Event::Failed(_) => return ExitReason::Sampler(event),
+            Event::Input(input) => {
+                if let Some(exit) = input.as_key_event().and_then(|it| screen.handle_key(it)) {
+                    return Ok(exit);
+                }
+            }
+            Event::Stop => return Ok(Exit::Interrupted),
         }
     }
-    // The sampler thread has panicked and printed the reason.
-    ExitReason::User(Exit::Failed)
+    drop(terminal);
+    output::eprint_line("the page server has shut down");
+    Ok(Exit::Done)
 }
 
-fn print_sample(options: &Options, previous: Option<&Sample>, now: &Sample) -> std::io::Result<()> {
-    let (heap, teams) = &now.since(previous);
-    let text = if options.json {
-        serde_json::to_string(&Output { heap, teams })?
-    } else {
-        let lines = options.view.lines(heap, teams, &[]);
-        let separator = previous.map(|_| "");
-        let lines = lines.iter().map(|line| line.text.trim_end());
-        let lines: Vec<_> = separator.into_iter().chain(lines).collect();
-        lines.join("\n")
-    };
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "{text}")?;
-    out.flush()
+/// Prints the latest sample. Returns `false` if that has failed.
+fn print(options: &Options, screen: &mut Screen) -> bool {
+    if options.json {
+        return output::print_bytes(format!("{}\n", screen.json()).as_bytes());
+    }
+    let lines = screen.lines().into_iter();
+    let mut text = String::from_iter(lines.map(|it| format!("{}\n", it.content().trim_end())));
+    // An empty line separates the samples.
+    text.extend((!options.once).then_some('\n'));
+    output::print_bytes(text.as_bytes())
 }

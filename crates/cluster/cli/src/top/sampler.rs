@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use plurix::net::Address;
 use plurix::team::{self, TeamStatistics};
-use plurix::{Error, Station, Status};
+use plurix::{Station, Status};
 
-use super::heap_stats::HeapView;
-use super::team_stats::TeamsView;
-use crate::client::join::{is_lost_session, is_shutdown, is_unavailable, join, join_running};
+use crate::client::join::{is_lost_session, is_unavailable, join, join_running};
 use crate::threads::spawn;
 
 /// Maximum time to wait for the thread to leave the cluster. It may be blocked on an unavailable
@@ -21,30 +19,10 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The page server's status and the team statistics, read at nearly the same time.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug)]
 pub(crate) struct Sample {
     pub(crate) status: Status,
     pub(crate) teams: Vec<TeamStatistics>,
-}
-
-impl Sample {
-    /// Computes the statistics of this sample, with rates relative to the `previous` one.
-    pub(crate) fn since(&self, previous: Option<&Self>) -> (HeapView, TeamsView) {
-        let heap = HeapView::new(previous.map(|it| &it.status), &self.status);
-        let teams = previous.map_or(&[][..], |it| &it.teams);
-        (heap, TeamsView::new(teams, &self.teams))
-    }
-}
-
-/// An event for the display loop.
-#[derive(Debug)]
-pub(crate) enum Event {
-    Sample(Box<Sample>),
-    /// The page server has shut down gracefully.
-    ServerShutdown,
-    Failed(Error),
-    /// SIGINT or SIGTERM was received.
-    Stop,
 }
 
 /// An observer station that takes samples.
@@ -79,23 +57,6 @@ impl Observer {
         }
     }
 
-    /// Sends a sample to `events` every `interval`, until one fails or `quit` disconnects.
-    fn run(mut self, interval: Duration, events: &Sender<Event>, quit: &Receiver<()>) {
-        loop {
-            let event = match self.sample() {
-                Ok(sample) => Event::Sample(Box::new(sample)),
-                Err(error) if is_shutdown(&error) => Event::ServerShutdown,
-                Err(error) => Event::Failed(error),
-            };
-            let is_sample = matches!(event, Event::Sample(_));
-            let is_delivered = events.send(event).is_ok();
-            let is_due = matches!(quit.recv_timeout(interval), Err(RecvTimeoutError::Timeout));
-            if !(is_sample && is_delivered && is_due) {
-                return;
-            }
-        }
-    }
-
     fn teams(&mut self) -> plurix::Result<Vec<TeamStatistics>> {
         match read_teams(&mut self.station) {
             Err(error) if is_lost_session(&error) => {
@@ -124,18 +85,20 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Starts a thread that sends a sample to `events` immediately and then every `interval`.
+    /// Starts a thread that passes a sample to `report` immediately and then every `interval`.
     pub(crate) fn spawn(
-        observer: Observer,
+        mut observer: Observer,
         interval: Duration,
-        events: Sender<Event>,
+        report: impl Fn(plurix::Result<Sample>) + Send + 'static,
     ) -> std::io::Result<Self> {
-        let (quit, quit_rx) = mpsc::channel();
-        // Nothing is sent on this channel. It disconnects when the thread exits.
-        let (running, ended) = mpsc::channel();
+        // Nothing is sent on these channels. Each signals by disconnecting.
+        let ((quit, has_quit), (running, ended)) = (mpsc::channel(), mpsc::channel());
         spawn("plurix-watch", move || {
-            let _running = running;
-            observer.run(interval, &events, &quit_rx);
+            report(observer.sample());
+            while has_quit.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                report(observer.sample());
+            }
+            drop((observer, running));
         })?;
         Ok(Self {
             quit: Some(quit),

@@ -1,314 +1,239 @@
-//! The interactive terminal UI of `plurix cluster top`.
+//! What `plurix cluster top` shows, the keys that change it, and the terminal that it is drawn on.
 
-use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::mpsc::{Receiver, TryRecvError};
-use std::time::Duration;
 
+use clap::ValueEnum;
 use crossterm::cursor::{Hide, MoveTo, Show};
-use crossterm::event::{self, Event as Input, KeyCode, KeyEvent, KeyModifiers};
-use crossterm::style::{ContentStyle, PrintStyledContent, StyledContent, Stylize};
+use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use crossterm::style::{PrintStyledContent, StyledContent, Stylize};
 use crossterm::terminal::{
     BeginSynchronizedUpdate, Clear, ClearType, EndSynchronizedUpdate, EnterAlternateScreen,
     LeaveAlternateScreen, disable_raw_mode, enable_raw_mode, size,
 };
 use crossterm::{execute, queue};
+use plurix::team::TeamStatistics;
 
-use super::heap_stats::{HeapView, SortColumn};
-use super::sampler::{Event, Sample};
-use super::team_stats::TeamsView;
-use super::team_table::{Line, LineKind};
-use super::{Options, View};
-use crate::Exit;
-use crate::units::format_duration;
+use super::heap::HeapView;
+use super::sampler::Sample;
+use super::teams::Team;
+use crate::{Exit, table};
 
-/// Timeout for polling the keyboard. It also bounds the delay before a new sample is drawn.
-const TICK: Duration = Duration::from_millis(50);
 const SPARKLINE_SAMPLES: usize = 40;
+const SORT_COLUMNS: &str = "number commits conflicts restarts misses bytes cache";
 
+pub(super) type Line = StyledContent<String>;
+
+/// Selects the tables to show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub(super) enum View {
+    /// Stations and teams.
+    #[default]
+    All,
+    /// The heap and its stations.
+    Stations,
+    /// Teams only.
+    Teams,
+}
+
+/// The latest statistics, and how the user wants to see them.
 #[derive(Debug, Default)]
-struct Screen {
-    address: String,
-    interval: Duration,
-    view: View,
-    sort: SortColumn,
-    is_reversed: bool,
-    previous: Option<Box<Sample>>,
-    /// `None` until the first sample arrives.
-    stats: Option<(HeapView, TeamsView)>,
-    lines: Option<Vec<Line>>,
+pub(super) struct Screen {
+    pub(super) view: View,
+    heap: HeapView,
+    teams: Vec<Team>,
+    /// The latest samples of the teams. `None` until the first sample arrives.
+    team_samples: Option<Vec<TeamStatistics>>,
     /// Commit rates of recent samples, oldest first.
-    commits: VecDeque<f64>,
+    commits: Vec<f64>,
+    /// How often the user has switched to the next of the [`SORT_COLUMNS`].
+    sort: usize,
+    is_reversed: bool,
     /// Number of lines scrolled off the top.
     scroll_offset: usize,
 }
 
-/// Why the display loop ended.
-#[derive(Debug)]
-pub(super) enum ExitReason {
-    User(Exit),
-    /// The sampler sent this final event.
-    Sampler(Event),
-}
-
-/// Restores the terminal on drop.
-struct TerminalGuard;
-
-impl Drop for TerminalGuard {
-    fn drop(&mut self) {
-        restore_terminal();
-    }
-}
-
-fn restore_terminal() {
-    // Ignore errors, because a broken terminal cannot display them.
-    let _ = execute!(io::stdout(), LeaveAlternateScreen, Show);
-    let _ = disable_raw_mode();
-}
-
-/// Runs the terminal UI until the user quits or sampling ends.
-pub(super) fn show(
-    address: String,
-    options: &Options,
-    events: &Receiver<Event>,
-) -> io::Result<ExitReason> {
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        // Leave the alternate screen first, so that the panic message stays visible.
-        restore_terminal();
-        print(panic);
-    }));
-    let _guard = TerminalGuard;
-    enable_raw_mode()?;
-    execute!(io::stdout(), EnterAlternateScreen, Hide)?;
-    let screen = Screen {
-        address,
-        interval: options.interval,
-        view: options.view,
-        ..Screen::default()
-    };
-    screen.run(events)
-}
-
 impl Screen {
-    fn run(mut self, events: &Receiver<Event>) -> io::Result<ExitReason> {
-        let mut is_drawn = false;
-        loop {
-            if !std::mem::replace(&mut is_drawn, true) {
-                self.draw(&mut io::stdout().lock())?;
-            }
-            if event::poll(TICK)? {
-                is_drawn = false;
-                if let Input::Key(key) = event::read()?
-                    && let Some(exit) = self.handle_key(key)
-                {
-                    return Ok(ExitReason::User(exit));
-                }
-            }
-            match events.try_recv() {
-                Ok(Event::Sample(sample)) => {
-                    self.update(sample);
-                    is_drawn = false;
-                }
-                Ok(Event::Stop) => return Ok(ExitReason::User(Exit::Interrupted)),
-                Ok(event) => return Ok(ExitReason::Sampler(event)),
-                Err(TryRecvError::Empty) => {}
-                // The sampler thread has panicked and printed the reason.
-                Err(TryRecvError::Disconnected) => return Ok(ExitReason::User(Exit::Failed)),
-            }
-        }
-    }
-
-    fn update(&mut self, sample: Box<Sample>) {
-        let previous = self.previous.as_deref();
-        let (heap, teams) = sample.since(previous);
-        if previous.is_some() {
-            self.commits.push_back(heap.heap.recent.commits);
+    pub(super) fn update(&mut self, Sample { status, teams }: Sample) {
+        self.heap = HeapView::new(&self.heap.heap.status, &status);
+        let before = self.team_samples.as_deref().unwrap_or_default();
+        self.teams = teams.iter().map(|it| Team::new(before, it)).collect();
+        if self.team_samples.replace(teams).is_some() {
+            self.commits.push(self.heap.heap.recent.get("commits"));
         }
         if self.commits.len() > SPARKLINE_SAMPLES {
-            self.commits.pop_front();
+            self.commits.remove(0);
         }
-        self.stats = Some((heap, teams));
-        self.previous = Some(sample);
-        self.layout();
     }
 
-    /// Sorts and formats the latest statistics.
-    fn layout(&mut self) {
-        let Some((heap, teams)) = &mut self.stats else {
-            return;
-        };
-        heap.sort(self.sort);
-        if self.is_reversed {
-            heap.stations.reverse();
+    pub(super) fn json(&self) -> serde_json::Value {
+        let mut json = serde_json::json!(self.heap);
+        json["teams"] = serde_json::json!(self.teams);
+        json
+    }
+
+    pub(super) fn sort_column(&self) -> &'static str {
+        let mut columns = SORT_COLUMNS.split(' ').cycle();
+        columns.nth(self.sort).unwrap_or_default()
+    }
+
+    /// Formats the tables of the current view, without the lines that were scrolled off the top.
+    pub(super) fn lines(&mut self) -> Vec<Line> {
+        if self.team_samples.is_none() {
+            return vec![plain("loading …")];
         }
-        self.lines = Some(self.view.lines(heap, teams, self.commits.make_contiguous()));
+        self.heap.sort(self.sort_column());
+        if self.is_reversed {
+            self.heap.stations.reverse();
+        }
+        let heap = self.heap.lines(&self.commits);
+        let mut teams = Vec::from_iter(self.teams.iter().map(Team::lines)).join(&plain(""));
+        if teams.is_empty() {
+            teams.push(plain("no team has run in this heap yet"));
+        }
+        let mut lines = match self.view {
+            View::All => [heap, teams].join(&plain("")),
+            View::Stations => heap,
+            View::Teams => teams,
+        };
+        // The last line stays visible.
+        self.scroll_offset = self.scroll_offset.min(lines.len() - 1);
+        lines.split_off(self.scroll_offset)
     }
 
     /// Handles a key press. Returns the exit status if the key quits.
-    fn handle_key(&mut self, key: KeyEvent) -> Option<Exit> {
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> Option<Exit> {
         let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
-        let max_offset = self.lines.as_ref().map_or(0, Vec::len).saturating_sub(1);
+        let offset = &mut self.scroll_offset;
         match key.code {
             KeyCode::Char('c') if is_control => return Some(Exit::Interrupted),
             KeyCode::Char('q') | KeyCode::Esc => return Some(Exit::Done),
-            KeyCode::Up | KeyCode::Char('k') => {
-                self.scroll_offset = self.scroll_offset.saturating_sub(1)
-            }
-            KeyCode::Down | KeyCode::Char('j') => {
-                self.scroll_offset = (self.scroll_offset + 1).min(max_offset)
-            }
-            KeyCode::Home => self.scroll_offset = 0,
+            KeyCode::Up | KeyCode::Char('k') => *offset = offset.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => *offset += 1,
+            KeyCode::Home => *offset = 0,
             KeyCode::Char('v') | KeyCode::Tab => {
-                (self.view, self.scroll_offset) = (self.view.next(), 0);
+                let views = View::value_variants();
+                (self.view, *offset) = (views[(self.view as usize + 1) % views.len()], 0);
             }
-            KeyCode::Char('s') => self.sort = self.sort.next(),
+            KeyCode::Char('s') => self.sort += 1,
             KeyCode::Char('r') => self.is_reversed = !self.is_reversed,
             _ => {}
         }
-        self.layout();
         None
     }
+}
 
-    /// Returns the rows to draw, starting at the top of the screen.
-    fn rows(&self) -> Vec<StyledContent<String>> {
-        let title = format!(
-            "plurix cluster top  {}, every {}; q quits, v view, s sort ({}), r reverse",
-            self.address,
-            format_duration(self.interval),
-            self.sort.name()
-        );
-        let mut rows = vec![title.bold(), String::new().stylize()];
-        match &self.lines {
-            None => rows.push("loading …".to_owned().stylize()),
-            Some(lines) => rows.extend(lines.iter().skip(self.scroll_offset).map(styled)),
-        }
-        rows
+fn plain(text: &str) -> Line {
+    text.to_owned().stylize()
+}
+
+/// Formats a table. `is_missing` selects, by index, the rows of stations that are absent or failed.
+pub(super) fn table_lines(
+    header: &str,
+    rows: impl IntoIterator<Item = Vec<String>>,
+    is_missing: impl Fn(usize) -> bool,
+) -> impl Iterator<Item = Line> {
+    let lines = table::format(header, rows).into_iter().enumerate();
+    lines.map(move |(index, text)| match index.checked_sub(1) {
+        None => text.dim(),
+        Some(row) if is_missing(row) => text.red(),
+        Some(_) => text.stylize(),
+    })
+}
+
+/// The alternate screen of a terminal in raw mode. Dropping this restores the terminal.
+pub(super) struct Terminal(io::Stdout);
+
+impl Terminal {
+    pub(super) fn open() -> io::Result<Self> {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            // Leave the alternate screen first, so that the panic message stays visible.
+            drop(Self(io::stdout()));
+            print(panic);
+        }));
+        let mut terminal = Self(io::stdout());
+        enable_raw_mode()?;
+        execute!(terminal.0, EnterAlternateScreen, Hide).map(|()| terminal)
     }
 
-    fn draw(&self, out: &mut impl Write) -> io::Result<()> {
-        let (width, height) = size()?;
-        queue!(out, BeginSynchronizedUpdate)?;
-        let rows = self.rows();
-        for (at, row) in (0..height).zip(&rows) {
-            let text: String = row.content().chars().take(width.into()).collect();
-            let row = PrintStyledContent(row.style().apply(text));
-            queue!(out, MoveTo(0, at), Clear(ClearType::CurrentLine), row)?;
-        }
-        if rows.len() < height.into() {
-            queue!(out, MoveTo(0, rows.len() as u16))?;
-            queue!(out, Clear(ClearType::FromCursorDown))?;
+    pub(super) fn draw(&self, title: String, lines: Vec<Line>) -> io::Result<()> {
+        let ((width, height), mut out) = (size()?, self.0.lock());
+        queue!(out, BeginSynchronizedUpdate, Clear(ClearType::All))?;
+        for (row, line) in (0..height).zip([title.bold(), plain("")].iter().chain(&lines)) {
+            let text: String = line.content().chars().take(width.into()).collect();
+            let line = PrintStyledContent(line.style().apply(text));
+            queue!(out, MoveTo(0, row), line)?;
         }
         queue!(out, EndSynchronizedUpdate)?;
         out.flush()
     }
 }
 
-fn styled(line: &Line) -> StyledContent<String> {
-    let style = match line.kind {
-        LineKind::Title => ContentStyle::new().bold().cyan(),
-        LineKind::Header => ContentStyle::new().dim(),
-        LineKind::Missing => ContentStyle::new().red(),
-        LineKind::Normal | LineKind::Plain => ContentStyle::new(),
-    };
-    style.apply(line.text.clone())
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // Ignore errors, because a broken terminal cannot display them.
+        let _ = execute!(self.0, LeaveAlternateScreen, Show);
+        let _ = disable_raw_mode();
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::heap_stats::tests::status;
-    use super::super::team_stats::tests::samples;
+    use super::super::{heap, teams};
     use super::*;
 
-    fn screen() -> Screen {
-        Screen {
-            address: "node-1:7700".to_owned(),
-            interval: Duration::from_secs(1),
-            view: View::Teams,
-            ..Screen::default()
+    /// Returns the lines that are shown after two samples and the given key presses.
+    fn lines_after(keys: &str) -> Vec<String> {
+        let (mut screen, (before, now)) = (Screen::default(), teams::tests::samples());
+        assert_eq!(screen.lines(), [plain("loading …")]);
+        for (seconds, commits, teams) in [(10, [0, 40], before), (12, [20, 90], vec![now])] {
+            let status = heap::tests::status(seconds, commits, 0);
+            screen.update(Sample { status, teams });
         }
-    }
-
-    /// Returns a screen that has received two samples of a team and of a heap with two stations.
-    fn loaded_screen() -> Screen {
-        let (mut screen, [previous, now]) = (screen(), samples());
-        let sample = |status, teams| Box::new(Sample { status, teams });
-        screen.update(sample(status(10, [0, 40], 0), previous));
-        screen.update(sample(status(12, [20, 50], 0), now));
-        screen
-    }
-
-    fn rows(screen: &Screen) -> Vec<String> {
-        let text = |row: &StyledContent<String>| row.content().trim_end().to_owned();
-        screen.rows().iter().map(text).collect()
+        assert_eq!(screen.commits, [35.0]);
+        for key in keys.chars().map(KeyCode::Char) {
+            assert_eq!(screen.handle_key(key.into()), None);
+        }
+        let words = |it: &Line| Vec::from_iter(it.content().split_whitespace()).join(" ");
+        screen.lines().iter().map(words).collect()
     }
 
     #[test]
-    fn team_table_is_drawn_below_the_title() {
-        assert!(rows(&screen())[2].contains("loading"));
-        assert_eq!(
-            rows(&loaded_screen()),
-            [
-                "plurix cluster top  node-1:7700, every 1.00 s; q quits, v view, s sort (number), r reverse",
-                "",
-                "jacobi: running; stations 2, workers 4; 12.00 s; imbalance 25 %",
-                "rank    state  phase  wait  phases/s  faults/s  fetches/s  pages/s  diffs/s  notices/s  bytes/s",
-                "   0  running    140   0 %        20       300          0        0        0          0  1.2 MiB",
-                "   1  running    140  50 %        20         0          0        0        0          0      0 B",
-                " all             140  25 %        20       300          0        0        0          0  1.2 MiB",
-            ]
-        );
+    fn team_table_has_a_row_per_station_and_a_total_and_scrolls() {
+        // On average three of the four workers compute, and the busiest never waits.
+        let table = [
+            "jacobi: running; stations 2, workers 4; 12.00 s; imbalance 25 %",
+            "rank state phase wait phases/s faults/s fetches/s pages/s diffs/s notices/s \
+             messages/s bytes/s",
+            "0 running 140 0 % 20 300 0 0 0 0 0 1.2 MiB",
+            "1 running 140 50 % 20 0 0 0 0 0 0 0 B",
+            "all 140 25 % 20 300 0 0 0 0 0 1.2 MiB",
+        ];
+        for (keys, first) in [("vv", 0), ("vvjjjk", 2), ("vvjjjjjjjj", 4), ("vjjv", 0)] {
+            assert_eq!(lines_after(keys), table[first..], "{keys}");
+        }
     }
 
     #[test]
-    fn keys_scroll_the_output() {
-        let mut screen = loaded_screen();
-        let press = |screen: &mut Screen, code: KeyCode| screen.handle_key(KeyEvent::from(code));
-        for _ in 0..2 {
-            assert_eq!(press(&mut screen, KeyCode::Down), None);
+    fn keys_select_the_sort_order() {
+        // Station 2 has the higher commit rate.
+        for (keys, last) in [("v", '2'), ("vr", '1'), ("vs", '1'), ("vsssssss", '2')] {
+            let lines = lines_after(keys);
+            assert!(lines[0].starts_with("heap: 2 stations"), "{lines:?}");
+            assert!(lines.last().unwrap().starts_with(last), "{keys}: {lines:?}");
         }
-        assert!(rows(&screen)[2].starts_with("   0  running"));
-        for _ in 0..100 {
-            assert_eq!(press(&mut screen, KeyCode::Char('j')), None);
-        }
-        // The last line stays visible.
-        assert!(rows(&screen)[2].starts_with(" all"));
-        assert_eq!(press(&mut screen, KeyCode::Home), None);
-        assert!(rows(&screen)[2].starts_with("jacobi"));
-    }
-
-    #[test]
-    fn keys_select_view_and_sort_order() {
-        let mut screen = loaded_screen();
-        let press =
-            |screen: &mut Screen, key| screen.handle_key(KeyEvent::from(KeyCode::Char(key)));
-        for _ in 0..2 {
-            assert_eq!(press(&mut screen, 'v'), None);
-        }
-        let first = |screen: &Screen| {
-            let row = rows(screen)[6].trim_start().to_owned();
-            row.split_whitespace().next().unwrap().to_owned()
-        };
-        assert!(rows(&screen)[2].starts_with("heap: 2 stations"));
-        assert_eq!(first(&screen), "1");
-        press(&mut screen, 'r');
-        assert_eq!(first(&screen), "2");
-        press(&mut screen, 's');
-        press(&mut screen, 'r');
-        assert_eq!(first(&screen), "1", "station 1 has the higher commit rate");
-        assert_eq!(screen.commits, [15.0]);
     }
 
     #[test]
     fn quit_keys_exit() {
         let control_c = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
         for (key, exit) in [
-            (KeyEvent::from(KeyCode::Char('q')), Some(Exit::Done)),
-            (KeyEvent::from(KeyCode::Esc), Some(Exit::Done)),
+            (KeyCode::Char('q').into(), Some(Exit::Done)),
+            (KeyCode::Esc.into(), Some(Exit::Done)),
             (control_c, Some(Exit::Interrupted)),
-            (KeyEvent::from(KeyCode::Char('c')), None),
+            (KeyCode::Char('c').into(), None),
         ] {
-            assert_eq!(screen().handle_key(key), exit, "{key:?}");
+            assert_eq!(Screen::default().handle_key(key), exit, "{key:?}");
         }
     }
 }
