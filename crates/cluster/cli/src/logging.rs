@@ -1,7 +1,5 @@
 //! The `--log` options, which write `tracing` spans and events to standard error.
 
-use std::str::FromStr;
-
 use clap::{Args, ValueEnum};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -17,7 +15,8 @@ pub(crate) struct LogArgs {
     /// Log to standard error. FILTER is a level (error, warn, info, debug, trace) or a list with
     /// per-module levels, such as warn,plurix::session=debug.
     #[arg(long, global = true, value_name = "FILTER", env = "PLURIX_LOG")]
-    log: Option<Filter>,
+    #[arg(value_parser = parse_filter)]
+    log: Option<Targets>,
     /// Format of log lines.
     #[arg(long, global = true, value_name = "FORMAT", env = "PLURIX_LOG_FORMAT")]
     #[arg(value_enum, default_value_t = Format::Pretty)]
@@ -38,16 +37,15 @@ impl LogArgs {
     pub(crate) fn from_environment() -> Self {
         let filter = std::env::var("PLURIX_LOG").ok();
         Self {
-            log: filter.and_then(|it| it.parse().ok()),
+            log: filter.and_then(|it| parse_filter(&it).ok()),
             ..Self::default()
         }
     }
 
     pub(crate) fn init(&self) {
         // Without `--log`, show only the warnings that say what a process is waiting for.
-        let default_filter =
-            || Filter(Targets::new().with_target("plurix::progress", LevelFilter::WARN));
-        let filter = self.log.clone().unwrap_or_else(default_filter);
+        let default = Targets::new().with_target("plurix::progress", LevelFilter::WARN);
+        let filter = self.log.clone().unwrap_or(default);
         let layer = tracing_subscriber::fmt::layer()
             .with_writer(|| output::StderrWriter)
             .with_ansi(false)
@@ -59,14 +57,10 @@ impl LogArgs {
             Format::Json => layer.json().boxed(),
         };
         tracing_subscriber::registry()
-            .with(layer.with_filter(filter.0))
+            .with(layer.with_filter(filter))
             .init();
     }
 }
-
-/// Which spans and events are logged.
-#[derive(Debug, Clone)]
-struct Filter(Targets);
 
 /// An invalid directive in a log filter.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -74,32 +68,20 @@ struct Filter(Targets);
     "invalid log filter '{0}': expected a level (off, error, warn, info, debug, trace) or \
      MODULE=LEVEL, such as plurix::session=debug"
 )]
-struct FilterError(String);
 
-impl FromStr for Filter {
-    type Err = FilterError;
-
-    fn from_str(text: &str) -> Result<Self, FilterError> {
-        let mut targets = Targets::new();
-        for directive in text.split(',').map(str::trim) {
-            let invalid = || FilterError(directive.to_owned());
-            let (target, level) = match directive.split_once('=') {
-                Some((target, level)) => (Some(target), level),
-                None => (None, directive),
-            };
-            // `LevelFilter` also parses numbers. Reject them, because their order is not obvious.
-            if !level.starts_with(|first: char| first.is_ascii_alphabetic()) {
-                return Err(invalid());
-            }
-            let level: LevelFilter = level.parse().map_err(|_| invalid())?;
-            targets = match target {
-                Some("") => return Err(invalid()),
-                Some(target) => targets.with_target(target, level),
-                None => targets.with_default(level),
-            };
-        }
-        Ok(Self(targets))
-    }
+/// Parses a list of levels and `MODULE=LEVEL` pairs. [`Targets`] alone would take a misspelled
+/// level for a module.
+fn parse_filter(text: &str) -> Result<Targets, &'static str> {
+    let is_valid = |directive: &str| {
+        let (module, level) = directive.split_once('=').unwrap_or(("*", directive));
+        // `LevelFilter` also parses numbers. Reject them, because their order is not obvious.
+        let is_level =
+            level.starts_with(char::is_alphabetic) && level.parse::<LevelFilter>().is_ok();
+        is_level && !module.is_empty()
+    };
+    let text = text.replace(' ', "");
+    let filter = text.parse().ok().filter(|_| text.split(',').all(is_valid));
+    filter.ok_or("expected a level (off, error, warn, info, debug, trace) or MODULE=LEVEL")
 }
 
 #[cfg(test)]
@@ -108,32 +90,19 @@ mod tests {
 
     #[test]
     fn filter_accepts_default_and_per_target_levels() {
-        let filter: Filter = "warn, plurix::session=debug".parse().unwrap();
+        let filter = parse_filter("warn, plurix::session=debug").unwrap();
         for (target, level, is_enabled) in [
             ("plurix::session", tracing::Level::DEBUG, true),
             ("plurix::server", tracing::Level::INFO, false),
             ("plurix::server", tracing::Level::WARN, true),
         ] {
-            let found = filter.0.would_enable(target, &level);
+            let found = filter.would_enable(target, &level);
             assert_eq!(found, is_enabled, "{target}");
         }
-        let off: Filter = "off".parse().unwrap();
-        assert_eq!(off.0.default_level(), Some(LevelFilter::OFF));
-    }
-
-    #[test]
-    fn invalid_filter_is_rejected() {
-        for text in [
-            "",
-            "fly",
-            "3",
-            "plurix::session",
-            "=debug",
-            "plurix=fly",
-            "info,,warn",
-        ] {
-            let error = text.parse::<Filter>().unwrap_err();
-            assert!(error.to_string().contains("expected a level"), "{text}");
+        let off = parse_filter("off").unwrap();
+        assert_eq!(off.default_level(), Some(LevelFilter::OFF));
+        for text in ["", "fly", "3", "a::b", "=debug", "a=fly", "info,,warn"] {
+            assert!(parse_filter(text).is_err(), "{text}");
         }
     }
 }

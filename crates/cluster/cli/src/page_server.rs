@@ -12,13 +12,14 @@ use anyhow::Context;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix::{PageServer, ServerError, ServerOptions, StopHandle, StoreServer};
-use plurix_launcher::{Failure, lease};
+use plurix_launcher::{Failure, MemberId, lease};
+use serde_json::json;
 
 use crate::backup::{BackupArgs, SharedBackupStatus};
 use crate::metrics::MetricsOptions;
 use crate::reporter::Reporter;
-use crate::reporter::events::MemberEvent;
-use crate::reporter::ready::{Ready, ServerReady, StoreReady};
+use crate::reporter::events::{MemberEvent, Operation};
+use crate::reporter::ready::{Ready, ServerReady};
 use crate::reporter::supervised::SupervisorArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
@@ -131,7 +132,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
         (options.settings).check_servers(config.servers.len(), "--peers")?;
     }
     let timeline = options.timeline.as_ref();
-    let reporter = supervised.reporter(Lane::Server(0), timeline)?;
+    let reporter = supervised.reporter(Lane::Member(MemberId::Server(0)), timeline)?;
     let served = match join {
         Some(join) => serve_shards(&config, join, &reporter, options),
         None => serve(config, &reporter, options),
@@ -170,11 +171,8 @@ fn serve_shards(
     *lock(&stop) = Some(server.stop_handle());
     let event_reporter = reporter.clone();
     server.on_event(move |event| event_reporter.server_event(&event));
-    let ready = StoreReady {
-        cluster: server.cluster().to_string(),
-        address: server.address().to_string(),
-    };
-    reporter.ready(&Ready::Store(ready), options.json);
+    let (cluster, address) = (server.cluster().to_string(), server.address().to_string());
+    reporter.ready(&Ready::Store { cluster, address }, options.json);
     Ok(server.run()?)
 }
 
@@ -267,7 +265,7 @@ fn with_option_hint(error: ServerError) -> anyhow::Error {
 fn report_replay(reporter: &Reporter, server: &PageServer) {
     let (started, end) = (server.startup_info(), Timestamp::now());
     let begin = end.before(started.replay_time);
-    let records = [("records", started.replayed_records.into())];
-    reporter.report(MemberEvent::begin("replay", begin, records));
-    reporter.report(MemberEvent::end("replay", end, []));
+    let records = json!({"records": started.replayed_records});
+    reporter.report(MemberEvent::Begin(begin, Operation::Replay, records));
+    reporter.report(MemberEvent::End(end, Operation::Replay, json!({})));
 }

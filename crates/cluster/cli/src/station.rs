@@ -12,7 +12,7 @@ use plurix::team::job::WorkerEnvironment;
 use plurix::{ErrorKind, Interrupt};
 use plurix_jobs::{Launcher, LauncherOptions, Obstacle};
 use plurix_launcher::cluster::Cluster;
-use plurix_launcher::{Alert, checkpoint, resume_gate};
+use plurix_launcher::{Alert, MemberId, checkpoint, resume_gate};
 use rustix::process::Signal;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -20,7 +20,7 @@ use crate::client::args::ConnectArgs;
 use crate::client::join::{is_lost_session, is_shutdown, join};
 use crate::reporter::Reporter;
 use crate::reporter::events::MemberEvent;
-use crate::reporter::ready::{Ready, StationReady};
+use crate::reporter::ready::Ready;
 use crate::reporter::supervised::SupervisorArgs;
 use crate::threads::lock;
 use crate::timeline::{Lane, TimelineFile};
@@ -121,7 +121,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         let cluster = Cluster::new(options.server.address.clone(), config.credentials.clone());
         stop_after_checkpoint(cluster, handler)?;
     }
-    let lane = Lane::Station(options.station.unwrap_or_default());
+    let lane = Lane::Member(MemberId::Station(options.station.unwrap_or_default()));
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(lane, timeline)?;
     let served = run_until_stopped(options, &config, &stop, &reporter);
@@ -193,7 +193,11 @@ fn run_session(
     crate::research::register_tasks(&mut station);
     let recoveries = reporter.clone();
     station.on_recovery(move |recovery| recoveries.report(MemberEvent::recovered(recovery)));
-    reporter.ready(&Ready::Station(StationReady::new(&station)), options.json);
+    let ready = Ready::Station {
+        station: station.number(),
+        incarnation: station.incarnation().0,
+    };
+    reporter.ready(&ready, options.json);
     if let Some(id) = options.resume_id {
         while !stop.is_requested() && !resume_gate::is_open(&mut station, id)? {
             station.wait_for_update(GATE_PERIOD)?;

@@ -81,6 +81,10 @@ pub(crate) fn format_pages(count: u64) -> String {
     format_bytes(count * 4096)
 }
 
+pub(crate) fn millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
 pub(crate) fn format_seconds(seconds: f64) -> String {
     format_duration(Duration::from_secs_f64(seconds))
 }

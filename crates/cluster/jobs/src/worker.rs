@@ -71,7 +71,7 @@ impl Executable {
         })
     }
 
-    /// Returns the worker of a native job, which fetches the job's program by itself.
+    /// Returns the worker of a native job, which fetches the job's program automatically.
     fn native_worker() -> Self {
         let path = PathBuf::from("/proc/self/exe");
         let variable = |(name, value)| [name, value].join(OsStr::new("="));

@@ -1,4 +1,4 @@
-//! The event loop of a run: it starts the agents and the coordinator, and ends them in order.
+//! The event loop of a run: it starts the agents and the coordinator, and ends them gracefully.
 
 use std::cell::RefCell;
 use std::sync::Arc;

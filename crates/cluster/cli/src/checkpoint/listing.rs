@@ -10,6 +10,7 @@ use plurix::checkpoints::{
 };
 use plurix::{Checkpoint, CheckpointStatus};
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::progress::{with_progress, with_spinner};
 use super::{DirArgs, ShowOptions, VerifyOptions};
@@ -96,56 +97,31 @@ fn open(args: &DirArgs) -> anyhow::Result<Inspector> {
     Ok(inspector)
 }
 
-/// JSON description of a checkpoint file.
-#[derive(Debug, Serialize)]
-struct FileRow {
-    id: u32,
-    bytes: u64,
-    pages: u64,
-    is_marked_damaged: bool,
-}
-
-impl From<&CheckpointFileInfo> for FileRow {
-    fn from(file: &CheckpointFileInfo) -> Self {
-        Self {
-            id: file.id.0,
-            bytes: file.bytes,
-            pages: file.pages,
-            is_marked_damaged: file.is_marked_damaged,
-        }
-    }
-}
-
-/// JSON output of `plurix cluster checkpoint show`.
-#[derive(Debug, Serialize)]
-struct CheckpointDetails {
-    #[serde(flatten)]
-    row: CheckpointRow,
-    cluster: String,
-    heap_bytes: u64,
-    files: Vec<FileRow>,
+fn file_json(file: &CheckpointFileInfo) -> Value {
+    let (id, bytes, pages) = (file.id.0, file.bytes, file.pages);
+    json!({"id": id, "bytes": bytes, "pages": pages, "is_marked_damaged": file.is_marked_damaged})
 }
 
 pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
     let inspector = open(&options.place)?;
     let checkpoint = inspector.checkpoint(options.id)?;
-    let files = inspector.files(checkpoint);
-    let details = CheckpointDetails {
-        row: CheckpointRow::new(checkpoint.status()),
-        cluster: inspector.cluster().to_string(),
-        heap_bytes: inspector.heap_bytes(),
-        files: files.iter().map(FileRow::from).collect(),
-    };
-    output::print_result(options.place.json, &details, print_details)
+    let mut json = json!(CheckpointRow::new(checkpoint.status()));
+    json["cluster"] = inspector.cluster().to_string().into();
+    json["heap_bytes"] = inspector.heap_bytes().into();
+    json["files"] = inspector.files(checkpoint).iter().map(file_json).collect();
+    output::print_result(options.place.json, &json, |_| {
+        print_details(&inspector, checkpoint)
+    })
 }
 
-fn print_details(details: &CheckpointDetails) {
-    let (status, cluster) = (&details.row.status, &details.cluster);
+fn print_details(inspector: &Inspector, checkpoint: &Checkpoint) {
+    let (status, cluster) = (&checkpoint.status(), inspector.cluster());
     let (id, commit, pages) = (status.id, status.commit, status.pages);
     let date = format_date(Duration::from_millis(status.taken_at_ms));
     let age = format_age(age(status));
     let duration = format_duration(Duration::from_micros(status.duration_us));
-    let [used, heap, written] = [pages * 4096, details.heap_bytes, status.bytes].map(format_bytes);
+    let [used, heap, written] =
+        [pages * 4096, inspector.heap_bytes(), status.bytes].map(format_bytes);
     let snooped = match status.snooped_percent {
         Some(percent) => format!("{percent} % of the pages needed no upload"),
         None => "none".to_owned(),
@@ -160,21 +136,12 @@ fn print_details(details: &CheckpointDetails) {
          cluster     {cluster}",
         status.strategy, status.generation, status.term, status.changed, status.compacted
     ));
-    let rows = details.files.iter().map(|file| {
+    let rows = inspector.files(checkpoint).into_iter().map(|file| {
         let state = file.is_marked_damaged.then_some("damaged");
         let (size, state) = (format_bytes(file.bytes), state.unwrap_or("").to_owned());
-        vec![file.id.to_string(), file.pages.to_string(), size, state]
+        vec![file.id.0.to_string(), file.pages.to_string(), size, state]
     });
     table::print("file|pages|size|", rows);
-}
-
-/// JSON output of `plurix cluster checkpoint verify`.
-#[derive(Debug, Serialize)]
-struct VerifyOutput {
-    is_intact: bool,
-    checkpoints: Vec<CheckpointResult>,
-    files: Vec<FileResult>,
-    shards: Vec<ShardResult>,
 }
 
 /// The state of a shard that the team checkpoints in the verified checkpoints consist of.
@@ -218,20 +185,6 @@ fn verify_shards(
     results.collect()
 }
 
-#[derive(Debug, Serialize)]
-struct CheckpointResult {
-    id: u32,
-    is_intact: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct FileResult {
-    #[serde(flatten)]
-    file: FileRow,
-    state: &'static str,
-    reason: Option<String>,
-}
-
 pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
     let inspector = open(&options.place)?;
     let chosen = match options.id {
@@ -252,38 +205,42 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
     let is_unusable =
         |it: &&ShardResult| it.reason.is_some() || it.state == "absent" && !options.local;
     let unusable_shards = || shards.iter().filter(is_unusable);
-    let result_of = |checkpoint: &&Checkpoint| CheckpointResult {
-        id: checkpoint.id.0,
-        is_intact: !corrupt().any(|it| checkpoint.files.contains(&it.file.id))
-            && !unusable_shards().any(|it| it.checkpoints.contains(&checkpoint.id.0)),
+    let is_intact = |checkpoint: &&Checkpoint| {
+        !corrupt().any(|it| checkpoint.files.contains(&it.file.id))
+            && !unusable_shards().any(|it| it.checkpoints.contains(&checkpoint.id.0))
     };
-    let checkpoints: Vec<_> = chosen.iter().map(result_of).collect();
-    let verified = VerifyOutput {
-        is_intact: checkpoints.iter().all(|result| result.is_intact),
-        checkpoints,
-        files: results.iter().map(FileResult::from).collect(),
-        shards,
-    };
-    output::print_result(options.place.json, &verified, |verified| {
-        let problems = verified.files.iter().filter_map(|it| it.reason.as_ref());
-        let shards = &verified.shards;
-        let problems = problems.chain(shards.iter().filter_map(|it| it.reason.as_ref()));
+    let checkpoints = chosen
+        .iter()
+        .map(|it| json!({"id": it.id.0, "is_intact": is_intact(it)}));
+    let files = Vec::from_iter(results.iter().map(verification_json));
+    let json = json!({
+        "is_intact": chosen.iter().all(is_intact),
+        "checkpoints": Value::from_iter(checkpoints),
+        "files": files,
+        "shards": shards,
+    });
+    output::print_result(options.place.json, &json, |_| {
+        let problems = files.iter().filter_map(|it| it["reason"].as_str());
+        let problems = problems.chain(shards.iter().filter_map(|it| it.reason.as_deref()));
         problems.for_each(output::print_line);
-        for CheckpointResult { id, is_intact } in &verified.checkpoints {
-            let state = match (is_intact, has_damage) {
+        for checkpoint in &chosen {
+            let state = match (is_intact(checkpoint), has_damage) {
                 (true, _) => "intact",
                 (false, true) => "damaged",
                 (false, false) => "incomplete",
             };
-            let absent = shards.iter().filter(|it| it.state == "absent");
-            let note = match absent.filter(|it| it.checkpoints.contains(id)).count() {
+            let (id, absent) = (
+                checkpoint.id.0,
+                shards.iter().filter(|it| it.state == "absent"),
+            );
+            let note = match absent.filter(|it| it.checkpoints.contains(&id)).count() {
                 0 => String::new(),
                 count => format!("; {count} of its shards are not in this directory"),
             };
             output::print_line(format_args!("checkpoint {id} is {state}{note}"));
         }
     })?;
-    if verified.is_intact {
+    if chosen.iter().all(is_intact) {
         return Ok(Exit::Done);
     }
     output::eprint_line(if has_damage {
@@ -295,22 +252,19 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
     Ok(Exit::Failed)
 }
 
-impl From<&FileVerification> for FileResult {
-    fn from(result: &FileVerification) -> Self {
-        let file = FileRow::from(&result.file);
-        let (state, reason) = match &result.state {
-            FileState::Intact => ("intact", None),
-            FileState::Removed => {
-                let reason = "was removed by the page server during verification";
-                let reason = format!("checkpoint file {} {reason}", file.id);
-                ("removed", Some(reason))
-            }
-            FileState::Damaged(error) => ("damaged", Some(error.to_string())),
-        };
-        Self {
-            file,
-            state,
-            reason,
+fn verification_json(result: &FileVerification) -> Value {
+    let mut json = file_json(&result.file);
+    let (state, reason) = match &result.state {
+        FileState::Intact => ("intact", None),
+        FileState::Removed => {
+            let reason = "was removed by the page server during verification";
+            (
+                "removed",
+                Some(format!("checkpoint file {} {reason}", json["id"])),
+            )
         }
-    }
+        FileState::Damaged(error) => ("damaged", Some(error.to_string())),
+    };
+    (json["state"], json["reason"]) = (state.into(), reason.into());
+    json
 }

@@ -1,4 +1,4 @@
-//! Joins a cluster, and tells the user if that has to wait.
+//! Joins a cluster, and reports if that has to wait.
 
 use plurix::net::Address;
 use plurix::{Error, Options, Station};

@@ -3,11 +3,12 @@
 use std::io::{BufRead as _, BufReader};
 
 use clap::Args;
+use serde_json::json;
 
 use super::directory::{Directory, EVENTS};
 use super::record::{Event, State};
 use super::status::Summary;
-use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, TimelineFile};
+use crate::timeline::{Kind, Lane, Timeline, TimelineFile};
 use crate::timestamp::Timestamp;
 use crate::units::format_span;
 use crate::{Exit, output};
@@ -32,7 +33,7 @@ pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
     // Some events are appended only when their consequences are known.
     events.sort_by_key(|it| it.0);
     options.output.write(&draw(&summary, events))?;
-    output::print_line(format_args!("wrote {}", options.output.path().display()));
+    output::print_line(format_args!("wrote {}", options.output.path.display()));
     Ok(Exit::Done)
 }
 
@@ -49,7 +50,7 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
         let text = match event {
             Event::Start { host } => {
                 let track = timeline.track(Lane::Job);
-                track.switch(SpanKind::Running, &host, time(at), Details::new());
+                track.switch(Kind::Running, &host, time(at), json!({}));
                 format!("a run starts on {host}")
             }
             Event::End { state } => {
@@ -68,12 +69,12 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
             } => {
                 let name = format!("checkpoint {number}");
                 let track = timeline.track(Lane::Checkpoints);
-                track.span(SpanKind::Running, &name, until_now(duration_ms));
+                track.span(Kind::Running, &name, until_now(duration_ms));
                 continue;
             }
             Event::Process { name, duration_ms } => {
                 let track = timeline.track(Lane::Job);
-                track.span(SpanKind::Reported, &name, until_now(duration_ms));
+                track.span(Kind::Reported, &name, until_now(duration_ms));
                 continue;
             }
             Event::Recovery {
@@ -82,9 +83,9 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
             } => {
                 let (lost, failed) = (format_span(lost_ms), time(failed_unix_ms));
                 let track = timeline.track(Lane::Job);
-                track.mark(MarkKind::Kill, "failure", failed, Details::new());
+                track.mark(Kind::Kill, "failure", failed, json!({}));
                 let track = timeline.track(Lane::Repeated);
-                track.span(SpanKind::Recovery, &lost, time(at)..time(at + lost_ms));
+                track.span(Kind::Recovery, &lost, time(at)..time(at + lost_ms));
                 format!("the program recovers, and repeats {lost} of work")
             }
             Event::Message { text } => text.trim_end().to_owned(),

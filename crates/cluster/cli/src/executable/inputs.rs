@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use flate2::CrcReader;
 use plurix_jobs::Submission;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use sha2::Sha256;
 
 /// Larger files are compared by size and modification time instead of by contents.
 const CHECKSUM_BYTES_MAX: u64 = 256 << 20;
@@ -119,14 +119,14 @@ impl Inputs {
         }
     }
 
-    /// Accepts the environment of the `original` run in place of this one.
+    /// Accepts the environment of the `original` run instead of this one.
     pub(crate) fn adopt_variables(&mut self, original: &Self) {
         self.values.retain(|name, _| !name.starts_with(VARIABLE));
         let variables = original.values.clone().into_iter();
         (self.values).extend(variables.filter(|it| it.0.starts_with(VARIABLE)));
     }
 
-    /// Accepts the executable of the `original` run in place of this one. Returns whether they
+    /// Accepts the executable of the `original` run instead of this one. Returns whether they
     /// differ.
     pub(crate) fn adopt_executable(&mut self, original: &Self) -> bool {
         let differs = self.values.get(EXECUTABLE) != original.values.get(EXECUTABLE);

@@ -8,10 +8,11 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
 use plurix::ServerEvent;
+use serde_json::json;
 
 use crate::output;
 use crate::threads::lock;
-use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile, Track, details};
+use crate::timeline::{Kind, Lane, Timeline, TimelineFile, Track};
 use crate::timestamp::Timestamp;
 use events::MemberEvent;
 use ready::Ready;
@@ -34,8 +35,8 @@ impl Reporter {
     }
 
     /// Begins the next stage of this process's life on the timeline.
-    fn switch_span(&self, kind: SpanKind, name: &str) {
-        let pid = details([("pid", std::process::id().into())]);
+    fn switch_span(&self, kind: Kind, name: &str) {
+        let pid = json!({"pid": std::process::id()});
         self.record(|track, now| track.switch(kind, name, now, pid));
     }
 
@@ -43,8 +44,7 @@ impl Reporter {
     pub(crate) fn ready(&self, ready: &Ready, json: bool) {
         self.record(|track, now| ready.record(track, std::process::id(), now));
         if json {
-            let json = serde_json::to_string(ready);
-            output::print_line(json.expect("strings and numbers always serialize"));
+            output::print_line(json!(ready));
         } else {
             output::print_line(ready);
         }
@@ -54,9 +54,8 @@ impl Reporter {
     pub(crate) fn report(&self, event: MemberEvent) {
         self.record(|track, _| event.record(track));
         if self.is_supervised {
-            let json = serde_json::to_string(&event);
-            output::print_line(json.expect("strings and numbers always serialize"));
-        } else if let MemberEvent::Notice { text, .. } = event {
+            output::print_line(json!(event));
+        } else if let MemberEvent::Notice(_, text) | MemberEvent::Warning(_, text) = event {
             output::eprint_line(text);
         }
     }
@@ -82,7 +81,7 @@ impl Reporter {
 
     /// Reports that the session was lost and that the member is rejoining.
     pub(crate) fn session_lost(&self, error: impl Display) {
-        self.switch_span(SpanKind::Recovery, "rejoining");
+        self.switch_span(Kind::Recovery, "rejoining");
         self.notice(format_args!("rejoining: {error}"));
     }
 

@@ -2,22 +2,30 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use plurix::{PageServer, Skipped, Station};
+use plurix::{PageServer, Skipped};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use crate::timeline::{MarkKind, SpanKind, Track, details};
+use crate::timeline::{Kind, Track};
 use crate::timestamp::Timestamp;
-use crate::units::{format_bytes, format_duration};
+use crate::units::{format_bytes, format_seconds, millis};
 
 /// The ready message of a member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "ready")]
 pub(crate) enum Ready {
     PageServer(ServerReady),
-    Store(StoreReady),
-    Station(StationReady),
+    /// A store-only page server has found its cluster, and listens at the advertised address.
+    Store {
+        cluster: String,
+        address: String,
+    },
+    /// A station has joined the cluster.
+    Station {
+        station: u32,
+        incarnation: u64,
+    },
 }
 
 /// Ready message of a page server that has recovered its heap and is listening.
@@ -39,60 +47,32 @@ pub(crate) struct ServerReady {
     /// Description of the torn write that recovery removed from the end of the log.
     pub(crate) torn: Option<String>,
     /// Whether this page server is the leader. Always set for a standalone server.
-    #[serde(default)]
     pub(crate) is_leader: bool,
     pub(crate) rolled_back: bool,
     /// Commit number that the heap was rolled back to by `--restore`.
     pub(crate) restored: Option<u64>,
     /// Address of the metrics endpoint.
-    #[serde(default)]
     pub(crate) metrics: Option<String>,
-}
-
-/// Ready message of a store-only page server that has found its cluster and is listening.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StoreReady {
-    pub(crate) cluster: String,
-    /// The advertised address.
-    pub(crate) address: String,
-}
-
-/// Ready message of a station that has joined the cluster.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StationReady {
-    pub(crate) station: u32,
-    pub(crate) incarnation: u64,
 }
 
 impl Ready {
     /// Records in `track` that the process `pid` became ready at `at`.
     pub(crate) fn record(&self, track: &mut Track, pid: u32, at: Timestamp) {
-        let (name, mut attributes) = match self {
-            Self::PageServer(server) => {
-                let attributes = details([
-                    ("term", server.term.into()),
-                    ("generation", server.generation.into()),
-                    ("commit", server.commit.into()),
-                    ("records_replayed", server.records.into()),
-                    ("replay_ms", server.replay_ms.into()),
-                ]);
-                (format!("term {}", server.term), attributes)
-            }
-            Self::Store(_) => ("store-only".to_owned(), details([])),
-            Self::Station(station) => (
-                // Label the span with the pid, which the chaos report also shows.
-                format!("pid {pid}"),
-                details([("incarnation", station.incarnation.into())]),
-            ),
+        let name = match self {
+            Self::PageServer(server) => format!("term {}", server.term),
+            Self::Store { .. } => "store-only".to_owned(),
+            // The chaos report also shows the pid.
+            Self::Station { .. } => format!("pid {pid}"),
         };
-        attributes.insert("pid".to_owned(), pid.into());
+        let mut attributes = json!(self);
+        attributes["pid"] = pid.into();
         if let Self::PageServer(server) = self
             && server.rolled_back
         {
             let name = format!("rolled back to commit {}", server.commit);
-            track.mark(MarkKind::Rollback, &name, at, attributes.clone());
+            track.mark(Kind::Rollback, &name, at, attributes.clone());
         }
-        track.switch(SpanKind::Running, &name, at, attributes);
+        track.switch(Kind::Running, &name, at, attributes);
     }
 }
 
@@ -108,7 +88,7 @@ impl ServerReady {
             checkpoint: started.checkpoint.as_ref().map(|it| it.id.0),
             skipped: skipped.map(describe_skipped).collect(),
             records: started.replayed_records,
-            replay_ms: started.replay_time.as_secs_f64() * 1e3,
+            replay_ms: millis(started.replay_time),
             heap_bytes: started.heap_bytes,
             is_heap_reduced: started.heap_size_reduced,
             addresses: server.addresses().iter().map(ToString::to_string).collect(),
@@ -120,14 +100,14 @@ impl ServerReady {
         }
     }
 
-    /// Describes from which checkpoint the server has recovered, if any, as the start of a phrase.
-    pub(crate) fn origin(&self) -> String {
+    /// Describes how the server has recovered its heap.
+    pub(crate) fn replay(&self) -> String {
         let origin = self.checkpoint.map(|id| format!("from checkpoint {id}, "));
-        origin.unwrap_or_default()
-    }
-
-    pub(crate) fn replay_time(&self) -> Duration {
-        Duration::try_from_secs_f64(self.replay_ms / 1e3).unwrap_or_default()
+        let (records, time) = (self.records, format_seconds(self.replay_ms / 1e3));
+        format!(
+            "{}replayed {records} records in {time}",
+            origin.unwrap_or_default()
+        )
     }
 }
 
@@ -138,25 +118,18 @@ fn describe_skipped(entry: &Skipped) -> String {
     }
 }
 
-impl StationReady {
-    pub(crate) fn new(station: &Station) -> Self {
-        Self {
-            station: station.number(),
-            incarnation: station.incarnation().0,
-        }
-    }
-}
-
 impl fmt::Display for Ready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PageServer(server) => server.fmt(f),
-            Self::Store(StoreReady { cluster, address }) => {
-                let role = "store-only page server";
-                write!(f, "{role} ready on {address}: cluster {cluster}")
-            }
-            Self::Station(it) => {
-                let (station, incarnation) = (it.station, it.incarnation);
+            Self::Store { cluster, address } => write!(
+                f,
+                "store-only page server ready on {address}: cluster {cluster}"
+            ),
+            Self::Station {
+                station,
+                incarnation,
+            } => {
                 write!(f, "station {station} joined as incarnation i{incarnation}")
             }
         }
@@ -165,19 +138,13 @@ impl fmt::Display for Ready {
 
 impl fmt::Display for ServerReady {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (addresses, cluster) = (self.addresses.join(" and "), &self.cluster);
+        let (replay, heap) = (self.replay(), format_bytes(self.heap_bytes));
         write!(
             f,
-            "page server ready on {}: cluster {}, term {}, generation {}, newest commit {}; \
-             {}replayed {} records in {}; heap of {}",
-            self.addresses.join(" and "),
-            self.cluster,
-            self.term,
-            self.generation,
-            self.commit,
-            self.origin(),
-            self.records,
-            format_duration(self.replay_time()),
-            format_bytes(self.heap_bytes),
+            "page server ready on {addresses}: cluster {cluster}, term {}, generation {}, newest \
+             commit {}; {replay}; heap of {heap}",
+            self.term, self.generation, self.commit
         )?;
         if !self.is_leader {
             f.write_str("; running as a follower")?;

@@ -11,7 +11,7 @@ use crate::client::args::IS_LAUNCHED;
 use crate::output;
 use crate::reporter::Reporter;
 use crate::signals::{self, SHUT_DOWN};
-use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile};
+use crate::timeline::{Kind, Lane, Timeline, TimelineFile};
 use crate::timestamp::Timestamp;
 
 /// Set by `plurix run` for the processes it starts.
@@ -39,7 +39,7 @@ impl SupervisorArgs {
             lane,
             timeline: file.map(|file| (file.clone(), timeline)),
         };
-        reporter.switch_span(SpanKind::Start, "start");
+        reporter.switch_span(Kind::Start, "start");
         Ok(reporter)
     }
 

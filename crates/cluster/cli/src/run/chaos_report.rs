@@ -1,16 +1,17 @@
 //! The report of a `--chaos` run: the recovery times of each injected fault, and percentiles by
 //! kind of fault.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use plurix_launcher::MemberId;
 use serde::Serialize;
 
 use super::chaos::{ChaosSchedule, FaultKind};
-use super::recovery_times::{FaultRecord, MemberState};
+use super::recovery_times::{FaultRecord, MemberState, Recovery};
 use super::stats::TimePercentiles;
 use crate::table;
-use crate::units::{format_seconds, or_dash};
+use crate::units::{format_count, format_seconds, or_dash};
 
 /// Maximum number of faults in the text report, which shows the slowest recoveries. The JSON report
 /// has all faults.
@@ -47,13 +48,13 @@ pub(super) struct KindSummary {
 }
 
 impl KindSummary {
-    fn new(kind: &'static str, faults: &[&FaultRecord]) -> Self {
+    fn new((kind, faults): (&'static str, Vec<&Recovery>)) -> Self {
         Self {
             kind,
             count: faults.len(),
-            ready: TimePercentiles::of(faults.iter().map(|fault| fault.ready_after_ms)),
-            any_commit: TimePercentiles::of(faults.iter().map(|fault| fault.any_commit_after_ms)),
-            own_commit: TimePercentiles::of(faults.iter().map(|fault| fault.own_commit_after_ms)),
+            ready: TimePercentiles::of(faults.iter().map(|it| it.ready_after_ms)),
+            any_commit: TimePercentiles::of(faults.iter().map(|it| it.any_commit_after_ms)),
+            own_commit: TimePercentiles::of(faults.iter().map(|it| it.own_commit_after_ms)),
         }
     }
 }
@@ -72,31 +73,20 @@ fn category(fault: &FaultRecord) -> &'static str {
     }
 }
 
-const CATEGORIES: [&str; 8] = [
-    "station",
-    "page server",
-    "two processes",
-    "all processes",
-    "while recovering",
-    "paused",
-    "stalled",
-    "hung",
-];
-
 impl ChaosReport {
     pub(super) fn new(chaos: &ChaosSchedule, faults: &[FaultRecord]) -> Self {
-        let by_kind = CATEGORIES.map(|name| {
-            let of_kind: Vec<_> = faults.iter().filter(|it| category(it) == name).collect();
-            KindSummary::new(name, &of_kind)
-        });
-        let rollbacks = faults.iter().filter(|it| it.rolled_back == Some(true));
+        let (mut by_kind, mut rollbacks) = (BTreeMap::<_, Vec<_>>::new(), 0);
+        for fault @ FaultRecord { recovery, .. } in faults {
+            by_kind.entry(category(fault)).or_default().push(recovery);
+            rollbacks += usize::from(recovery.rolled_back == Some(true));
+        }
         Self {
             seed: chaos.seed,
             duration_s: chaos.duration.as_secs_f64(),
             interval_s: chaos.interval.as_secs_f64(),
             ended_early: chaos.next_due().is_some(),
-            rollbacks: rollbacks.count(),
-            by_kind: by_kind.into_iter().filter(|it| it.count > 0).collect(),
+            rollbacks,
+            by_kind: by_kind.into_iter().map(KindSummary::new).collect(),
             faults: faults.to_vec(),
         }
     }
@@ -124,17 +114,14 @@ impl ChaosReport {
     /// Returns the faults for the text report, in chronological order.
     fn shown(&self) -> Vec<&FaultRecord> {
         let mut faults: Vec<_> = self.faults.iter().collect();
-        if faults.len() > MAX_FAULTS_SHOWN {
-            let slowness =
-                |fault: &FaultRecord| match (fault.ready_after_ms, fault.any_commit_after_ms) {
-                    (Some(ready), Some(any)) => ready.max(any),
-                    (None, Some(any)) if fault.resumed_after_ms.is_some() => any,
-                    _ => f64::INFINITY,
-                };
-            faults.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
-            faults.truncate(MAX_FAULTS_SHOWN);
-            faults.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
-        }
+        let slowness = |it: &Recovery| match (it.ready_after_ms, it.any_commit_after_ms) {
+            (Some(ready), Some(any)) => ready.max(any),
+            (None, Some(any)) if it.resumed_after_ms.is_some() => any,
+            _ => f64::INFINITY,
+        };
+        faults.sort_by(|a, b| slowness(&b.recovery).total_cmp(&slowness(&a.recovery)));
+        faults.truncate(MAX_FAULTS_SHOWN);
+        faults.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
         faults
     }
 }
@@ -156,57 +143,35 @@ fn row(fault: &FaultRecord) -> Vec<String> {
         MemberState::Starting => "starting",
         MemberState::Recovering => "restarting",
     };
-    let member = match fault.member {
-        MemberId::Server(0) => "server".to_owned(),
-        MemberId::Server(number) => format!("server {number}"),
-        station @ MemberId::Station(_) => station.to_string(),
-    };
-    let before = fault.term_before;
-    let term = match fault.term_after {
+    let (recovery, before) = (&fault.recovery, fault.term_before);
+    let term = match recovery.term_after {
         Some(after) if after != before => format!("{before}\u{2192}{after}"),
         _ => before.to_string(),
     };
     vec![
-        format_time(fault.at_s),
+        format!("{:.*}", if fault.at_s < 100.0 { 2 } else { 1 }, fault.at_s),
         fault.kind.name().to_owned(),
-        member,
+        fault.member.to_string().replace("page ", ""),
         fault.pid.to_string(),
         state.to_owned(),
-        format_ms(fault.ready_after_ms),
-        format_ms(fault.any_commit_after_ms),
-        format_ms(fault.own_commit_after_ms),
+        format_ms(recovery.ready_after_ms),
+        format_ms(recovery.any_commit_after_ms),
+        format_ms(recovery.own_commit_after_ms),
         term,
-        or_dash(fault.records_replayed.map(format_records)),
+        or_dash(
+            recovery
+                .records_replayed
+                .map(|it| format_count(it as f64).replace(' ', "")),
+        ),
     ]
-}
-
-/// Formats seconds since setup, with fewer decimals from 100 s on.
-fn format_time(seconds: f64) -> String {
-    match seconds {
-        ..100.0 => format!("{seconds:.2}"),
-        _ => format!("{seconds:.1}"),
-    }
-}
-
-/// Formats a record count in at most six characters.
-fn format_records(records: u64) -> String {
-    match records {
-        ..1_000_000 => records.to_string(),
-        _ => format!("{:.1}M", records as f64 / 1e6),
-    }
 }
 
 fn summary_row(summary: &KindSummary) -> Vec<String> {
     let mut cells = vec![summary.kind.to_owned(), summary.count.to_string()];
-    let of = |times: &Option<TimePercentiles>, pick: fn(&TimePercentiles) -> f64| {
-        format_ms(times.as_ref().map(pick))
-    };
-    cells.push(of(&summary.ready, |times| times.p50_ms));
-    cells.push(of(&summary.ready, |times| times.p99_ms));
-    cells.push(of(&summary.ready, |times| times.max_ms));
-    for times in [&summary.any_commit, &summary.own_commit] {
-        cells.push(of(times, |times| times.p50_ms));
-        cells.push(of(times, |times| times.max_ms));
+    let ready = summary.ready.map(|it| [it.p50_ms, it.p99_ms, it.max_ms]);
+    cells.extend([0, 1, 2].map(|index| format_ms(ready.map(|it| it[index]))));
+    for times in [summary.any_commit, summary.own_commit] {
+        cells.extend([times.map(|it| it.p50_ms), times.map(|it| it.max_ms)].map(format_ms));
     }
     cells
 }
@@ -222,15 +187,10 @@ impl fmt::Display for ChaosReport {
             write!(f, "\nthe {} slowest recoveries:", shown.len())?;
         }
         let header = "time|fault|member|pid|state|ready|any|own|term|log";
-        for line in table::format(header, shown.into_iter().map(row)) {
-            write!(f, "\n{line}")?;
-        }
-        write!(f, "\n{LEGEND}\n")?;
+        let faults = table::format(header, shown.into_iter().map(row)).join("\n");
         let header = "fault|count|ready p50|p99|max|any p50|max|own p50|max";
-        for line in table::format(header, self.by_kind.iter().map(summary_row)) {
-            write!(f, "\n{line}")?;
-        }
-        Ok(())
+        let kinds = table::format(header, self.by_kind.iter().map(summary_row)).join("\n");
+        write!(f, "\n{faults}\n{LEGEND}\n\n{kinds}")
     }
 }
 
@@ -238,32 +198,29 @@ impl fmt::Display for ChaosReport {
 mod tests {
     use std::time::Instant;
 
+    use super::super::recovery_times::tests::killed;
     use super::*;
 
     fn report(count: usize) -> ChaosReport {
         let fault = |number: usize| {
-            let member = match number % 4 {
-                0 => MemberId::Server(0),
-                station => MemberId::Station(station as u32),
-            };
-            let (kind, state) = (FaultKind::Repeated, MemberState::Recovering);
-            let at_s = number as f64;
-            let mut fault =
-                FaultRecord::new(Instant::now(), at_s, (member, 4_194_303), kind, state, 9);
-            fault.ready_after_ms = Some(1000.0 + at_s);
-            fault.any_commit_after_ms = Some(99.94);
-            (fault.term_after, fault.records_replayed) = (Some(10), Some(999_999));
+            let member = [MemberId::Server(0), MemberId::Station(1)][number % 2];
+            let mut fault = killed(member, Instant::now()).records.remove(0);
+            (fault.at_s, fault.term_before) = (number as f64, 9);
+            let recovery = &mut fault.recovery;
+            recovery.ready_after_ms = Some(1000.0 + fault.at_s);
+            recovery.any_commit_after_ms = Some(99.94);
+            (recovery.term_after, recovery.records_replayed) = (Some(10), Some(999_000));
             fault
         };
         let faults: Vec<_> = (0..count).map(fault).collect();
-        let all: Vec<_> = faults.iter().collect();
+        let all = faults.iter().map(|it| &it.recovery).collect();
         ChaosReport {
             seed: 999_999,
             duration_s: 30.0,
             interval_s: 0.25,
             ended_early: true,
             rollbacks: 0,
-            by_kind: vec![KindSummary::new("while recovering", &all)],
+            by_kind: vec![KindSummary::new(("while recovering", all))],
             faults,
         }
     }

@@ -7,17 +7,19 @@ use plurix_launcher::{Fault, Injection, MemberId};
 
 use super::chaos::{ChaosSchedule, FaultKind};
 use super::chaos_report::ChaosReport;
-use super::kill_spec::{KillSchedule, Victim};
-use super::recovery_times::{FaultLog, FaultRecord, MemberState};
+use super::kill_spec::{KillSpec, Victim};
+use super::options::Options;
+use super::recovery_times::{FaultLog, FaultRecord, MemberState, Recovery};
 
 /// The pending and the injected faults of a run, and their possible victims.
 #[derive(Debug, Default)]
 pub(super) struct Injector {
-    pub(super) kills: KillSchedule,
+    /// The pending kills of `--kill`, in chronological order.
+    pub(super) kills: Vec<KillSpec>,
     pub(super) chaos: Option<ChaosSchedule>,
-    pub(super) failure_timeout: Duration,
+    failure_timeout: Duration,
     /// Number of voting page servers.
-    pub(super) servers: u32,
+    servers: u32,
     pub(super) log: FaultLog,
     /// The last known leader among the page servers.
     pub(super) leader: Option<MemberId>,
@@ -44,6 +46,18 @@ pub(super) struct Target {
 }
 
 impl Injector {
+    pub(super) fn new(options: &Options, chaos: Option<ChaosSchedule>) -> Self {
+        let mut kills = options.kill.clone();
+        kills.sort_by_key(|kill| kill.at);
+        Self {
+            kills,
+            chaos,
+            failure_timeout: options.settings.failure_timeout,
+            servers: options.page_servers,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn target(&mut self, member: MemberId) -> &mut Target {
         self.targets.entry(member).or_default()
     }
@@ -72,8 +86,8 @@ impl Injector {
             self.due.push((pid, Fault::Resume));
             self.log.on_resumed(pid, now);
         }
-        while let Some(victim) = self.kills.take_due(since) {
-            let member = match victim {
+        for kill in Vec::from_iter(self.kills.extract_if(.., |it| it.at <= since)) {
+            let member = match kill.target {
                 Victim::Member(member) => member,
                 Victim::Leader => self.leader.unwrap_or(MemberId::Server(0)),
             };
@@ -99,7 +113,9 @@ impl Injector {
             self.inject(member, FaultKind::Repeated, since, None);
         }
         let chaos = self.chaos.as_ref().and_then(ChaosSchedule::next_due);
-        let planned = [self.kills.next_due(), chaos].into_iter().flatten();
+        let planned = [self.kills.first().map(|it| it.at), chaos]
+            .into_iter()
+            .flatten();
         let resume = self.stopped.and_then(|it| it.1);
         let later = self.repeats.iter().map(|it| it.0).chain(resume);
         let next = planned.map(|it| set_up + it).chain(later).min();
@@ -144,13 +160,20 @@ impl Injector {
         };
         target.is_alive = fault == Fault::Suspend;
         self.due.push((target.pid, fault));
-        let (at_s, victim) = (since.as_secs_f64(), (member, target.pid));
-        let record = FaultRecord::new(Instant::now(), at_s, victim, kind, state, self.term);
-        self.log.push(record);
+        self.log.push(FaultRecord {
+            at_s: since.as_secs_f64(),
+            kind,
+            member,
+            pid: target.pid,
+            state,
+            term_before: self.term,
+            recovery: Recovery::default(),
+            injected_at: Instant::now(),
+        });
     }
 
     /// Returns the chaos report, or `None` without `--chaos`.
     pub(super) fn chaos_report(&self) -> Option<ChaosReport> {
-        Some(ChaosReport::new(self.chaos.as_ref()?, self.log.all()))
+        Some(ChaosReport::new(self.chaos.as_ref()?, &self.log.records))
     }
 }

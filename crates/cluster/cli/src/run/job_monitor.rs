@@ -1,4 +1,4 @@
-//! Follows a user's job in the cluster's status, tells the user whether it is protected, and
+//! Follows a user's job in the cluster's status, reports whether it is protected, and
 //! publishes its [record](crate::control).
 
 use std::collections::BTreeMap;

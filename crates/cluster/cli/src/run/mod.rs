@@ -15,7 +15,6 @@ mod recovery_times;
 mod requeue;
 mod stats;
 mod summary;
-mod timeline_recorder;
 mod workload;
 
 use clap::ArgMatches;
@@ -34,7 +33,7 @@ pub(crate) fn run(
     matches: &ArgMatches,
 ) -> anyhow::Result<Exit> {
     options.forwarded = options::ForwardedArgs::from_matches(matches);
-    options.app_name = app.name();
+    let program = app.name();
     options.verbose |= app.executable().is_none();
     let has_summary = options.verbose || options.chaos.chaos.is_some();
     let json = options.json;
@@ -44,16 +43,16 @@ pub(crate) fn run(
     let config = config::resolve(app, &mut options, matches)?;
     let cluster = config.cluster;
     options.timeline.iter().try_for_each(|file| file.check())?;
-    let mut monitor = Monitor::new(&options, config.chaos);
+    let mut monitor = Monitor::new(&options, program, config.chaos);
     job.iter_mut().for_each(|it| it.configure(&cluster));
     (monitor.job, monitor.hides_members) = (job, cluster.is_native && !options.verbose);
     let outcome = plurix_launcher::run(cluster, config.app, &mut monitor);
     let job = monitor.job.take();
     let ending = job.map(|it| it.finish(&outcome, &monitor.view));
-    let backup_error = monitor.stats.backup_error.take();
+    let backup_error = monitor.backup_error.take();
     let backup_error = backup_error.map(|it| format!("error: {it}"));
     let Ok(Outcome::Finished(report)) = outcome else {
-        monitor.abort(&options);
+        monitor.abort();
         backup_error.iter().for_each(output::eprint_line);
         let exit = match outcome {
             Err(Error::App(error)) => return Err(error.into()),
@@ -79,7 +78,7 @@ pub(crate) fn run(
         }
         return Ok(exit);
     };
-    let summary = monitor.finish(&options, report);
+    let (exit_code, summary) = (report.exit_code, monitor.finish(report));
     if json {
         output::print_line(serde_json::to_string_pretty(&summary)?);
     } else if has_summary {
@@ -92,7 +91,7 @@ pub(crate) fn run(
         ));
     }
     backup_error.iter().for_each(output::eprint_line);
-    Ok(match summary.exit_code {
+    Ok(match exit_code {
         Some(code) if code != 0 => Exit::Code(code as u8),
         _ if summary.verified == Some(false) => {
             output::eprint_line("error: the program's result failed verification");

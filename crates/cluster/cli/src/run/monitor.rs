@@ -3,57 +3,67 @@
 use std::time::Instant;
 
 use plurix_jobs::app::{self, Progress};
-use plurix_launcher::{Event, Injection, MemberId, Observer, Report, UserRequest};
+use plurix_launcher::{Event, ExitCause, Injection, MemberId, Observer, Report, UserRequest};
+use serde_json::json;
 
 use super::chaos::ChaosSchedule;
 use super::fault_injection::Injector;
 use super::job_monitor::JobMonitor;
-use super::kill_spec::KillSchedule;
 use super::options::Options;
 use super::progress::ProgressView;
-use super::stats::{Failure, RunStats};
-use super::summary::{Restarts, Summary};
-use super::timeline_recorder::TimelineRecorder;
+use super::stats::{Failure, RecoveryStages, TimePercentiles};
+use super::summary::Summary;
 use crate::output;
-use crate::reporter::events::{MemberEvent, MemberLine};
+use crate::reporter::events::{MemberEvent, MemberLine, Operation};
 use crate::reporter::ready::Ready;
-use crate::units::format_duration;
+use crate::timeline::{Kind, Lane, Timeline, Track};
+use crate::timestamp::Timestamp;
+use crate::units::{format_duration, millis};
 
-pub(super) struct Monitor {
+pub(super) struct Monitor<'a> {
+    options: &'a Options,
     pub(super) view: ProgressView,
-    pub(super) stats: RunStats,
-    recorder: TimelineRecorder,
+    summary: Summary,
+    /// Frequent events are recorded only with `--timeline`.
+    timeline: Timeline,
     injector: Injector,
     /// Set for a user's executable.
     pub(super) job: Option<JobMonitor>,
     /// Set if the user need not know about stations and page servers.
     pub(super) hides_members: bool,
+    pub(super) backup_error: Option<plurix_launcher::Failure>,
     progress: Option<Progress>,
     started_at: Instant,
+    /// When the run completed each of its stages.
+    set_up: Option<Instant>,
+    work_done: Option<Instant>,
+    ended: Option<Instant>,
+    /// The latest commit at the end of the setup, and now.
+    first_commit: u64,
+    commit: u64,
 }
 
-impl Observer for Monitor {
+impl Observer for Monitor<'_> {
     fn on_event(&mut self, at: Instant, event: Event) {
         if let Some(job) = &mut self.job {
             job.on_event(&event, &self.view);
         }
-        let stats = &mut self.stats;
         match event {
             Event::Message(level, text) => self.view.print(level, text),
             Event::Member(member, host, report) => self.on_report(at, member, host, report),
             Event::HostExcluded(host, reason) => {
                 let text = format_args!("warning: continuing without host {host}: {reason}");
                 self.view.announce(text);
-                stats.excluded_hosts.insert(host);
+                self.summary.excluded_hosts.insert(host);
             }
             Event::Status(requested_at, status) => {
-                stats.status(&status);
+                self.summary.on_status(&status);
                 self.injector.log.status(requested_at, at, &status);
                 self.on_commit(at, status.commit);
             }
             Event::SetUp(commit) => {
-                (stats.set_up, stats.first_commit, stats.commit) = (Some(at), commit, commit);
-                self.recorder.begin_stage("work", at);
+                (self.set_up, self.first_commit, self.commit) = (Some(at), commit, commit);
+                self.begin_stage("work", at);
                 if let Some(chaos) = &self.injector.chaos {
                     self.view.info(format_args!("chaos seed {}", chaos.seed));
                 }
@@ -64,31 +74,38 @@ impl Observer for Monitor {
             }
             Event::Checkpointed(..) => {}
             Event::WorkDone => {
-                stats.work_done = Some(at);
-                self.recorder.begin_stage("finish", at);
+                self.work_done = Some(at);
+                self.begin_stage("finish", at);
             }
             Event::Stopping => {
-                stats.ended = Some(at);
+                self.ended = Some(at);
                 self.view.clear();
             }
-            Event::Memory(member, bytes) => stats.memory.record(member, bytes),
-            Event::BackupFailed(failure) => _ = stats.backup_error.get_or_insert(failure),
+            Event::Memory(member, bytes) => self.summary.memory.record(member, bytes),
+            Event::BackupFailed(failure) => _ = self.backup_error.get_or_insert(failure),
         }
     }
 
     fn poll(&mut self) -> Injection {
-        let Some(set_up) = self.stats.set_up else {
+        let Some(set_up) = self.set_up else {
             return Injection::default();
         };
         if let Some(progress) = &self.progress {
-            let (commit, restarts) = (self.stats.commit, self.stats.restarts(|_| true));
-            self.view
-                .update(progress, commit, restarts, set_up.elapsed());
+            let restarts = self.summary.restarts.total();
+            (self.view).update(progress, self.commit, restarts, set_up.elapsed());
         }
-        let recorded = self.injector.log.all().len();
+        let recorded = self.injector.log.records.len();
         let injection = self.injector.poll(set_up);
-        for fault in &self.injector.log.all()[recorded..] {
-            self.recorder.fault_injected(fault);
+        for fault in &self.injector.log.records[recorded..] {
+            let signal = if fault.kind.uses_sigstop() {
+                "STOP"
+            } else {
+                "9"
+            };
+            let name = format!("kill -{signal} ({})", fault.kind.name());
+            let details = json!({"pid": fault.pid, "state": fault.state});
+            let track = self.timeline.track(Lane::Member(fault.member));
+            track.mark(Kind::Kill, &name, Timestamp::now(), details);
         }
         injection
     }
@@ -98,29 +115,44 @@ impl Observer for Monitor {
     }
 }
 
-impl Monitor {
-    pub(super) fn new(options: &Options, chaos: Option<ChaosSchedule>) -> Self {
-        let (mut stats, mut injector) = (RunStats::default(), Injector::default());
-        stats.loses_commits = options.settings.loses_commits();
-        injector.kills = KillSchedule::new(options.kill.clone());
-        (injector.chaos, injector.servers) = (chaos, options.page_servers);
-        injector.failure_timeout = options.settings.failure_timeout;
-        Self {
+impl<'a> Monitor<'a> {
+    pub(super) fn new(options: &'a Options, program: String, chaos: Option<ChaosSchedule>) -> Self {
+        let mut monitor = Self {
+            options,
             view: ProgressView::new(options.verbosity()),
-            recorder: TimelineRecorder::new(options.timeline.clone()),
+            summary: Summary::new(program, options.stations),
+            timeline: Timeline::new(Timestamp::now()),
+            injector: Injector::new(options, chaos),
             job: None,
             hides_members: false,
+            backup_error: None,
             progress: None,
             started_at: Instant::now(),
-            stats,
-            injector,
-        }
+            set_up: None,
+            work_done: None,
+            ended: None,
+            first_commit: 0,
+            commit: 0,
+        };
+        monitor.begin_stage("setup", monitor.started_at);
+        monitor
+    }
+
+    fn track(&mut self, member: MemberId) -> &mut Track {
+        self.timeline.track(Lane::Member(member))
+    }
+
+    fn begin_stage(&mut self, name: &str, at: Instant) {
+        let track = self.timeline.track(Lane::Program);
+        track.switch(Kind::Stage, name, at.into(), json!({}));
     }
 
     /// Keeps the maximum, because the coordinator's snapshot may be older than the leader's.
     fn on_commit(&mut self, at: Instant, commit: u64) {
-        self.stats.commit = self.stats.commit.max(commit);
-        self.recorder.commit(at, self.stats.commit);
+        self.commit = self.commit.max(commit);
+        if self.options.timeline.is_some() {
+            self.timeline.commit(at.into(), self.commit);
+        }
     }
 
     fn on_report(&mut self, at: Instant, member: MemberId, host: Option<String>, report: Report) {
@@ -128,163 +160,178 @@ impl Monitor {
             Report::Started(pid) => {
                 self.injector.on_start(member, pid, at);
                 if self.injector.target(member).starts == 1 {
-                    self.recorder.started(member, pid, at);
+                    let track = self.track(member);
+                    track.switch(Kind::Start, "start", at.into(), json!({"pid": pid}));
                 }
             }
-            Report::Line(line) => self.on_line(at, member, host.is_none(), &line),
-            Report::Failed(cause) if self.stats.ended.is_none() => {
-                let pid = self.injector.on_exit(member);
-                self.recorder.failed(member, pid, &cause, at);
-                let cause = host.map_or(cause.to_string(), |it| format!("{cause} on host {it}"));
-                self.on_failure(at, member, &cause);
-                if let Some(injected_at) = self.injector.log.injected_at(pid) {
-                    self.stats.on_detected(member, injected_at);
-                }
-            }
-            Report::Failed(_) | Report::Stopped => self.recorder.exited(member),
-        }
-    }
-
-    fn on_line(&mut self, at: Instant, member: MemberId, is_local: bool, line: &str) {
-        let is_running = self.stats.ended.is_none();
-        match serde_json::from_str(line) {
-            Ok(MemberLine::Event(event)) => {
-                self.recorder.on_event(member, &event);
-                self.stats.on_event(member, &event, is_local);
-                if event.is_leadership_start() {
-                    self.injector.leader = Some(member);
-                }
-                if let MemberEvent::Notice {
-                    text, is_warning, ..
-                } = event
-                {
-                    // The final checkpoint can still fail. Hosts that stop at different times warn
-                    // about each other.
-                    if is_warning && (is_running || is_local) {
-                        self.view.announce(format_args!("{member}: {text}"));
-                    } else if is_running {
-                        self.view.info(format_args!("{member}: {text}"));
-                    }
-                }
-            }
-            _ if !is_running => {}
-            Ok(MemberLine::Ready(ready)) => self.on_ready(at, member, &ready),
-            Err(_) => match serde_json::from_str(line) {
-                Ok(record) => self.view.forward_log(member, record),
-                Err(_) => self.view.announce(format_args!("{member}: {line}")),
+            Report::Line(line) => match serde_json::from_str(&line) {
+                Ok(MemberLine::Event(event)) => self.on_member_event(member, host.is_none(), event),
+                _ if self.ended.is_some() => {}
+                Ok(MemberLine::Ready(ready)) => self.on_ready(at, member, &ready),
+                Err(_) => self.view.forward(member, &line),
             },
+            Report::Failed(cause) if self.ended.is_none() => {
+                self.on_failure(at, member, host, &cause);
+            }
+            Report::Failed(_) | Report::Stopped => self.track(member).close(Timestamp::now()),
         }
     }
 
-    fn on_failure(&mut self, at: Instant, member: MemberId, cause: &str) {
-        let since = self.stats.set_up.map(|it| at - it);
-        // If the member fails again before it is ready, its downtime counts from the first failure.
-        if self.stats.open_failure(member).is_none() {
-            let failure = Failure::new(member, at, since, cause);
-            self.stats.failures.push(failure);
+    /// `is_local` is set if the member uses this host's clock.
+    fn on_member_event(&mut self, member: MemberId, is_local: bool, event: MemberEvent) {
+        if self.options.timeline.is_some() {
+            event.record(self.track(member));
         }
-        let when = since.map_or("before the program was set up".to_owned(), |since| {
-            format!("at {:.2} s", since.as_secs_f64())
-        });
+        self.summary.checkpoints.on_event(&event);
+        let is_running = self.ended.is_none();
+        match event {
+            // The final checkpoint can still fail. Hosts that stop at different times warn about
+            // each other.
+            MemberEvent::Warning(_, text) if is_running || is_local => {
+                self.view.announce(format_args!("{member}: {text}"));
+            }
+            MemberEvent::Notice(_, text) if is_running => {
+                self.view.info(format_args!("{member}: {text}"));
+            }
+            MemberEvent::Begin(_, Operation::Leader, _) => self.injector.leader = Some(member),
+            MemberEvent::Recovered(formed, [restore, recomputation]) => {
+                // Survivors also report, but the replacement has the most to restore. If another
+                // station has failed meanwhile, the recovery belongs to that failure.
+                let latest = self.summary.failures.iter_mut();
+                if let Some(failure) = latest.rev().find(|it| !it.member.is_server())
+                    && failure.member == member
+                    && let stages @ RecoveryStages {
+                        restore_ms: None, ..
+                    } = &mut failure.stages
+                {
+                    let restart = formed.since(failure.noticed_at.into());
+                    stages.restart_ms = is_local.then_some(millis(restart));
+                    stages.restore_ms = Some(millis(restore));
+                    // After a rollback of the heap, the station cannot know how much work was lost.
+                    let is_known = !self.options.settings.loses_commits();
+                    stages.recomputation_ms = is_known.then_some(millis(recomputation));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_failure(
+        &mut self,
+        at: Instant,
+        member: MemberId,
+        host: Option<String>,
+        exit: &ExitCause,
+    ) {
+        let pid = self.injector.on_exit(member);
+        let details = json!({"pid": pid, "cause": exit.to_string()});
+        let (track, name) = (self.track(member), format!("failed, {exit}"));
+        if *exit != ExitCause::Injected {
+            track.mark(Kind::Failure, &name, at.into(), details.clone());
+        }
+        track.switch(Kind::Recovery, "recovery", at.into(), details);
+
+        let cause = host.map_or(exit.to_string(), |it| format!("{exit} on host {it}"));
+        let at_s = self.set_up.map(|it| (at - it).as_secs_f64());
+        let when = at_s.map(|it| format!("at {it:.2} s"));
+        let when = when.as_deref().unwrap_or("before the program was set up");
         let subject = match (self.hides_members, member.is_server()) {
             (false, _) => &member.to_string(),
             (true, false) => "plurix: a process that runs the job",
             (true, true) => "plurix: a process that stores the job",
         };
         self.view.info(format!("{subject} failed ({cause}) {when}"));
+
+        // If the member fails again before it is ready, its downtime counts from the first failure.
+        if self.summary.open_failure(member).is_none() {
+            let injected_at = self.injector.log.last_fault(pid).map(|it| it.injected_at);
+            let detection = injected_at.and_then(|it| at.checked_duration_since(it));
+            self.summary.failures.push(Failure {
+                member,
+                at_s,
+                cause,
+                detection_ms: detection.map(millis),
+                stages: RecoveryStages::default(),
+                noticed_at: at,
+            });
+        }
     }
 
     fn on_ready(&mut self, at: Instant, member: MemberId, ready: &Ready) {
-        let (stats, injector) = (&mut self.stats, &mut self.injector);
+        let injector = &mut self.injector;
         let (incarnation, detail) = match ready {
             Ready::PageServer(server) => {
                 for skipped in &server.skipped {
                     self.view.info(format_args!("{member}: warning: {skipped}"));
                 }
-                if stats.set_up.is_none() {
-                    self.view.print(plurix_launcher::Level::Progress, server);
+                if self.set_up.is_none() {
+                    self.view.print(plurix_launcher::Level::Progress, ready);
                 }
                 if server.rolled_back {
-                    stats.commit = server.commit;
+                    self.commit = server.commit;
                 }
-                stats.cluster.clone_from(&server.cluster);
+                self.summary.cluster.clone_from(&server.cluster);
                 injector.term = server.term;
                 injector.leader = server.is_leader.then_some(member).or(injector.leader);
-                let (term, records) = (server.term, server.records);
-                let replay = format_duration(server.replay_time());
-                let from = server.origin();
-                let text = format!("in term {term}: {from}{records} records replayed in {replay}");
-                (None, text)
+                (
+                    None,
+                    format!("in term {}: {}", server.term, server.replay()),
+                )
             }
-            Ready::Store(_) => (None, "as a store-only server".to_owned()),
-            Ready::Station(it) => (
-                Some(it.incarnation),
-                format!("as incarnation i{}", it.incarnation),
-            ),
+            Ready::Store { .. } => (None, "as a store-only server".to_owned()),
+            Ready::Station { incarnation, .. } => {
+                (Some(*incarnation), format!("as incarnation i{incarnation}"))
+            }
         };
         injector.log.on_ready(member, at, ready, injector.term);
-        let target = injector.target(member);
-        target.is_ready = true;
-        self.recorder.ready(member, target.pid, ready, at);
-        if let Some(failure) = stats.open_failure(member) {
-            let after = at - failure.noticed_at;
-            failure.ready_after_ms = Some(after.as_secs_f64() * 1e3);
-            failure.incarnation = incarnation;
+        injector.target(member).is_ready = true;
+        let pid = injector.target(member).pid.unsigned_abs();
+        ready.record(self.track(member), pid, at.into());
+        if let Some(after) = self.summary.on_restart(member, at, incarnation)
+            && !self.hides_members
+        {
             let after = format_duration(after);
-            if !self.hides_members {
-                (self.view).info(format_args!("{member} recovered after {after} {detail}"));
-            }
+            (self.view).info(format_args!("{member} recovered after {after} {detail}"));
         }
     }
 
     /// Prints the chaos report and writes the timeline of a run that failed or was interrupted.
-    pub(super) fn abort(&mut self, options: &Options) {
-        if self.stats.ended.is_some() {
+    pub(super) fn abort(&mut self) {
+        if self.ended.is_some() {
             let report = self.injector.chaos_report().map(|it| it.to_string());
             report.iter().for_each(output::eprint_line);
-            let (program, stations) = (&options.app_name, options.stations);
-            self.recorder
-                .write(format!("{program}, {stations} stations: aborted"), report);
+            let (program, stations) = (&self.summary.program, self.summary.stations);
+            self.write_timeline(format!("{program}, {stations} stations: aborted"), report);
         }
     }
 
     /// Summarizes a run that has finished, and writes its timeline.
-    pub(super) fn finish(mut self, options: &Options, report: app::Report) -> Summary {
-        let stats = self.stats;
-        let end = stats.ended.unwrap_or(self.started_at);
-        let (set_up, work_done) = (stats.set_up.unwrap_or(end), stats.work_done.unwrap_or(end));
-        let work_s = (work_done - set_up).as_secs_f64();
-        let commits = stats.commit.saturating_sub(stats.first_commit);
-        let restarts = |number| stats.restarts(|it| it == MemberId::Station(number));
-        let summary = Summary {
-            program: options.app_name.clone(),
-            order: report.facts.iter().map(|(name, _)| name.clone()).collect(),
-            facts: report.facts.into_iter().collect(),
-            verified: report.verified,
-            exit_code: report.exit_code,
-            stations: options.stations,
-            wall_s: (end - self.started_at).as_secs_f64(),
-            setup_s: (set_up - self.started_at).as_secs_f64(),
-            work_s,
-            finish_s: (end - work_done).as_secs_f64(),
-            commits,
-            commits_per_s: commits as f64 / work_s.max(f64::EPSILON),
-            conflicts: stats.conflicts(),
-            restarts: Restarts {
-                server: stats.restarts(MemberId::is_server),
-                stations: (1..=options.stations).map(restarts).collect(),
-            },
-            recovery: stats.recovery(),
-            cluster: stats.cluster,
-            checkpoints: stats.checkpoints,
-            memory: stats.memory,
-            failures: stats.failures,
-            excluded_hosts: stats.excluded_hosts,
-            kills_skipped: self.injector.kills.remaining(),
-            chaos: self.injector.chaos_report(),
-        };
-        self.recorder
-            .write(summary.title(), Some(summary.to_string()));
+    pub(super) fn finish(mut self, report: app::Report) -> Summary {
+        let mut summary = std::mem::take(&mut self.summary);
+        let end = self.ended.unwrap_or(self.started_at);
+        let (set_up, work_done) = (self.set_up.unwrap_or(end), self.work_done.unwrap_or(end));
+        (summary.facts, summary.verified) = (report.facts, report.verified);
+        summary.wall_s = (end - self.started_at).as_secs_f64();
+        summary.setup_s = (set_up - self.started_at).as_secs_f64();
+        summary.work_s = (work_done - set_up).as_secs_f64();
+        summary.finish_s = (end - work_done).as_secs_f64();
+        summary.commits = self.commit.saturating_sub(self.first_commit);
+        summary.commits_per_s = summary.commits as f64 / summary.work_s.max(f64::EPSILON);
+        let downtimes = summary.failures.iter().map(|it| it.stages.ready_after_ms);
+        summary.recovery = TimePercentiles::of(downtimes);
+        summary.kills_skipped = Vec::from_iter(self.injector.kills.iter().map(ToString::to_string));
+        summary.chaos = self.injector.chaos_report();
+        self.write_timeline(summary.title(), Some(summary.to_string()));
         summary
+    }
+
+    fn write_timeline(&mut self, title: String, report: Option<String>) {
+        self.timeline.finish(Timestamp::now(), title, report);
+        if let Some(Err(error)) =
+            (self.options.timeline.as_ref()).map(|it| it.write(&self.timeline))
+        {
+            // The program's result is still reported.
+            output::defer_failure(error);
+        }
     }
 }

@@ -25,9 +25,6 @@ use crate::units::{parse_bytes, parse_duration};
 #[command(next_help_heading = "Run")]
 #[group(skip)]
 pub(crate) struct Options {
-    /// Name of the program.
-    #[arg(skip)]
-    pub(super) app_name: String,
     #[arg(skip)]
     pub(super) forwarded: ForwardedArgs,
     /// Number of stations. With several hosts, the default is one per host. An unmodified
@@ -45,7 +42,8 @@ pub(crate) struct Options {
     )]
     pub(super) page_servers: u32,
     /// Kill a process at TIME after the program's setup. The target is a station number, `server`,
-    /// or with several page servers `leader` or `server2`. May be repeated.
+    /// or with several page servers `leader` or `server2`. May be repeated. Refused with several
+    /// hosts.
     #[arg(long, global = true, value_name = "STATION@TIME")]
     pub(crate) kill: Vec<KillSpec>,
     /// How to recover from the failure of a station.

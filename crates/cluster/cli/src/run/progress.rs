@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use plurix_jobs::app::Progress;
 use plurix_launcher::{Level, MemberId};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::checkpoint::terminal_bar;
 use crate::output;
@@ -43,10 +43,13 @@ impl ProgressView {
         }
     }
 
-    /// Prints a member's JSON log record with the member's name added, even with `--quiet`.
-    pub(super) fn forward_log(&self, member: MemberId, mut line: Map<String, Value>) {
-        line.insert("member".to_owned(), member.to_string().into());
-        self.announce(Value::Object(line));
+    /// Prints a member's text or JSON log record with the member's name, even with `--quiet`.
+    pub(super) fn forward(&self, member: MemberId, line: &str) {
+        let Ok(Value::Object(mut record)) = serde_json::from_str(line) else {
+            return self.announce(format_args!("{member}: {line}"));
+        };
+        record.insert("member".to_owned(), member.to_string().into());
+        self.announce(Value::Object(record));
     }
 
     /// Prints a line if its level is enabled.

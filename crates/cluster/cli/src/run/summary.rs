@@ -1,31 +1,28 @@
 //! The summary that `plurix run` prints at the end, as text or JSON.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
+use std::time::{Duration, Instant};
 
+use plurix::Status;
 use plurix_launcher::MemberId;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::chaos_report::ChaosReport;
 use super::stats::{CheckpointTotals, Failure, TimePercentiles};
-use crate::units::{format_count, format_seconds};
+use crate::units::{format_count, format_seconds, millis};
 
 /// The result of a run. Field names end in their unit: `_s` for seconds, `_ms` for milliseconds.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct Summary {
     pub(super) program: String,
-    /// Named results reported by the program, with keys in snake case.
-    pub(super) facts: BTreeMap<String, Value>,
-    /// The keys of `facts`, in display order.
-    #[serde(skip)]
-    pub(super) order: Vec<String>,
+    /// Named results reported by the program, in display order.
+    #[serde(serialize_with = "as_map")]
+    pub(super) facts: Vec<(String, Value)>,
     /// Whether the check of the result succeeded; absent if no check ran.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) verified: Option<bool>,
-    /// Exit code of the user's executable. `None` for a built-in app.
-    #[serde(skip)]
-    pub(crate) exit_code: Option<i32>,
     pub(super) stations: u32,
     pub(super) cluster: String,
     /// Total wall-clock time of the command.
@@ -41,6 +38,9 @@ pub(crate) struct Summary {
     pub(super) commits_per_s: f64,
     /// Number of conflicts. Misses those that a failed leader counted after its last status reply.
     pub(super) conflicts: u64,
+    /// The current term, and the conflicts of all earlier ones.
+    #[serde(skip)]
+    term: (u64, u64),
     pub(super) checkpoints: CheckpointTotals,
     pub(super) memory: PeakMemory,
     pub(super) restarts: Restarts,
@@ -54,6 +54,10 @@ pub(crate) struct Summary {
     pub(super) kills_skipped: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) chaos: Option<ChaosReport>,
+}
+
+fn as_map<S: Serializer>(facts: &[(String, Value)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(facts.iter().cloned())
 }
 
 /// Largest peak resident memory among the stations and among the page servers that were running at
@@ -73,14 +77,63 @@ impl PeakMemory {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct Restarts {
     pub(super) server: usize,
     /// Restarts per station, starting with station 1.
     pub(super) stations: Vec<usize>,
 }
 
+impl Restarts {
+    pub(super) fn total(&self) -> usize {
+        self.server + self.stations.iter().sum::<usize>()
+    }
+}
+
 impl Summary {
+    pub(super) fn new(program: String, stations: u32) -> Self {
+        let mut summary = Self::default();
+        (summary.program, summary.stations) = (program, stations);
+        summary.restarts.stations = vec![0; stations as usize];
+        summary
+    }
+
+    /// Updates the conflict count. A leader's counter restarts at zero in each term.
+    pub(super) fn on_status(&mut self, status: &Status) {
+        self.cluster.clone_from(&status.cluster);
+        if status.term != self.term.0 {
+            self.term = (status.term, self.conflicts);
+        }
+        self.conflicts = self.term.1 + status.conflicts;
+    }
+
+    /// Returns the failure that `member` has not yet recovered from.
+    pub(super) fn open_failure(&mut self, member: MemberId) -> Option<&mut Failure> {
+        let latest = self.failures.iter_mut().rfind(|it| it.member == member);
+        latest.filter(|it| it.stages.ready_after_ms.is_none())
+    }
+
+    /// Records that a process of `member` is ready. Returns the downtime if it is a replacement.
+    pub(super) fn on_restart(
+        &mut self,
+        member: MemberId,
+        at: Instant,
+        incarnation: Option<u64>,
+    ) -> Option<Duration> {
+        let failure = self.open_failure(member)?;
+        let downtime = at - failure.noticed_at;
+        failure.stages.ready_after_ms = Some(millis(downtime));
+        failure.stages.incarnation = incarnation;
+        match member {
+            MemberId::Server(_) => self.restarts.server += 1,
+            MemberId::Station(number) => {
+                let count = self.restarts.stations.get_mut(number as usize - 1);
+                count.into_iter().for_each(|count| *count += 1);
+            }
+        }
+        Some(downtime)
+    }
+
     /// Returns a one-line summary, used as the timeline's title.
     pub(super) fn title(&self) -> String {
         let (program, stations, commits) = (&self.program, self.stations, self.commits);
@@ -101,7 +154,7 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut rows = vec![("program", self.program.clone())];
-        rows.extend(self.order.iter().map(|name| match &self.facts[name] {
+        rows.extend(self.facts.iter().map(|(name, value)| match value {
             Value::String(text) => (name.as_str(), text.clone()),
             other => (name.as_str(), other.to_string()),
         }));
@@ -115,7 +168,7 @@ impl fmt::Display for Summary {
         let rate = format_count(self.commits_per_s);
         let commits = format!("{commits} ({rate} per second), {conflicts} conflicts");
         rows.extend([("time", time), ("commits", commits)]);
-        if !self.checkpoints.is_empty() {
+        if self.checkpoints.taken + self.checkpoints.failed > 0 {
             rows.push(("heap checkpoints", self.checkpoints.to_string()));
         }
         rows.push(("restarts", self.restarts.to_string()));
@@ -152,4 +205,14 @@ impl fmt::Display for Restarts {
         }
         f.write_str(&parts.join(", "))
     }
+}
+
+#[test]
+fn conflicts_of_all_terms_are_added_up() {
+    let (mut summary, mut status) = (Summary::default(), Status::default());
+    for sample in [(1, 5), (1, 7), (2, 0), (2, 3)] {
+        (status.term, status.conflicts) = sample;
+        summary.on_status(&status);
+    }
+    assert_eq!(summary.conflicts, 10);
 }

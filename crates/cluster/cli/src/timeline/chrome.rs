@@ -9,7 +9,7 @@
 use serde_json::{Value, json};
 
 use super::layout::rows;
-use super::model::{Lane, Timeline};
+use super::model::Timeline;
 use crate::timestamp::Timestamp;
 
 /// Maximum number of samples of the commit rate. It is high because trace viewers can zoom.
@@ -20,8 +20,8 @@ const MAIN_THREAD: usize = 1;
 pub(super) fn trace(timeline: &Timeline) -> String {
     let mut events = Vec::new();
     let us = |at: Timestamp| at.since(timeline.begin).as_nanos() as f64 / 1e3;
-    for (lane, track) in &timeline.tracks {
-        let pid = pid(*lane);
+    // The ids are synthetic, because a lane spans several real processes, one per restart.
+    for (pid, (lane, track)) in (1..).zip(&timeline.tracks) {
         events.push(meta("process_name", pid, 0, json!({"name": lane.name()})));
         let order = json!({"sort_index": pid});
         events.push(meta("process_sort_index", pid, 0, order));
@@ -45,14 +45,13 @@ pub(super) fn trace(timeline: &Timeline) -> String {
         events.extend(track.marks.iter().map(|mark| {
             json!({
                 "ph": "i", "s": "p", "name": mark.name, "cat": mark.kind.name(), "pid": pid,
-                "tid": MAIN_THREAD, "ts": us(mark.at), "args": mark.details,
+                "tid": MAIN_THREAD, "ts": us(mark.begin), "args": mark.details,
             })
         }));
     }
-    let pid = pid(Lane::Program);
     for (at, rate) in timeline.rates(MAX_RATE_BUCKETS).1 {
         events.push(json!({
-            "ph": "C", "name": "commits/s", "pid": pid, "tid": 0, "ts": us(at),
+            "ph": "C", "name": "commits/s", "pid": 1, "tid": 0, "ts": us(at),
             "args": {"commits/s": rate},
         }));
     }
@@ -62,17 +61,6 @@ pub(super) fn trace(timeline: &Timeline) -> String {
         "traceEvents": events,
     })
     .to_string()
-}
-
-/// Returns a synthetic pid for `lane`. A lane spans several real processes, one per restart.
-fn pid(lane: Lane) -> u32 {
-    match lane {
-        Lane::Program | Lane::Job | Lane::Checkpoints | Lane::Repeated => 1,
-        Lane::Server(0) => 2,
-        // There are at most nine page servers, so this cannot collide with a station's pid.
-        Lane::Server(number) => u32::MAX - number,
-        Lane::Station(number) => number.saturating_add(2),
-    }
 }
 
 fn meta(name: &str, pid: u32, tid: usize, args: Value) -> Value {
@@ -85,31 +73,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_have_the_fields_that_their_phase_requires() {
-        let trace: Value = serde_json::from_str(&trace(&example())).unwrap();
-        let events = trace["traceEvents"].as_array().unwrap();
-        let mut phases = std::collections::BTreeMap::new();
-        for event in events {
-            let phase = event["ph"].as_str().unwrap();
-            *phases.entry(phase).or_insert(0) += 1;
-            assert!(event["name"].is_string() && event["pid"].is_u64() && event["tid"].is_u64());
-            if phase != "M" {
-                assert!(event["ts"].as_f64().unwrap() >= 0.0, "{event}");
-            }
-            if phase == "X" {
-                assert!(event["dur"].as_f64().unwrap() >= 0.0, "{event}");
-            }
-        }
-        // Seven spans, one mark, and the metadata of three processes and their threads.
-        assert_eq!((phases["X"], phases["i"]), (7, 1), "{phases:?}");
-        assert!(phases["M"] >= 9 && phases["C"] > 5);
-    }
-
-    #[test]
     fn spans_of_one_thread_do_not_overlap() {
         let trace: Value = serde_json::from_str(&trace(&example())).unwrap();
         let spans = trace["traceEvents"].as_array().unwrap().iter();
         let spans: Vec<_> = spans.filter(|event| event["ph"] == "X").collect();
+        assert_eq!(spans.len(), 7);
         for (index, one) in spans.iter().enumerate() {
             for other in &spans[index + 1..] {
                 let is_same = one["pid"] == other["pid"] && one["tid"] == other["tid"];

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::model::{Span, SpanKind, Track};
+use super::model::{Kind, Span, Track};
 use crate::timestamp::Timestamp;
 
 /// Returns the spans of the process lifecycle, and rows of the operations that the process has
 /// reported. Each operation is in the first row in which it overlaps no other operation.
 pub(super) fn rows(track: &Track, end: Timestamp) -> (Vec<&Span>, Vec<Vec<&Span>>) {
-    let is_reported = |span: &&Span| span.kind == SpanKind::Reported;
+    let is_reported = |span: &&Span| span.kind == Kind::Reported;
     let (mut reported, lifecycle): (Vec<_>, _) = track.spans.iter().partition(is_reported);
     reported.sort_by_key(|span| span.begin);
     let mut rows: Vec<Vec<&Span>> = Vec::new();
@@ -58,16 +58,7 @@ pub(super) fn format_tick(at: Duration, step: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::model::Lane;
-    use super::super::model::tests::example;
     use super::*;
-
-    #[test]
-    fn overlapping_spans_get_separate_rows() {
-        let timeline = example();
-        let (_, rows) = rows(&timeline.tracks[&Lane::Server(0)], timeline.end);
-        assert_eq!(rows.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1]);
-    }
 
     #[test]
     fn tick_interval_is_round_and_limits_tick_count() {

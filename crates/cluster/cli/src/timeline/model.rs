@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use serde_json::Value;
+use plurix_launcher::MemberId;
+use serde_json::{Value, json};
 
 use crate::timestamp::Timestamp;
-
-/// Attributes of an event. Keys end in their unit, such as `_ms`.
-pub(crate) type Details = BTreeMap<String, Value>;
 
 /// Minimum bucket length for the commit rate. The commit number is sampled every 20 ms.
 const BUCKET_MIN: Duration = Duration::from_millis(60);
@@ -20,10 +18,8 @@ const BUCKET_MIN: Duration = Duration::from_millis(60);
 pub(crate) enum Lane {
     /// The stages of the whole program, as the supervisor observes them.
     Program,
-    /// A page server, by number. A standalone server is 0.
-    Server(u32),
-    /// A station, by number. 0 if the number is unknown.
-    Station(u32),
+    /// A page server or a station. A station whose number is unknown has the number 0.
+    Member(MemberId),
     /// The runs of a job, with its processes below.
     Job,
     Checkpoints,
@@ -35,10 +31,8 @@ impl Lane {
     pub(crate) fn name(self) -> String {
         match self {
             Self::Program => "program".to_owned(),
-            Self::Server(0) => "page server".to_owned(),
-            Self::Server(number) => format!("page server {number}"),
-            Self::Station(0) => "station".to_owned(),
-            Self::Station(number) => format!("station {number}"),
+            Self::Member(MemberId::Station(0)) => "station".to_owned(),
+            Self::Member(member) => member.to_string(),
             Self::Job => "job".to_owned(),
             Self::Checkpoints => "checkpoints".to_owned(),
             Self::Repeated => "repeated work".to_owned(),
@@ -47,7 +41,7 @@ impl Lane {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SpanKind {
+pub(crate) enum Kind {
     /// A stage of the program: setup, work or finish.
     Stage,
     /// From the start of a process until it reports that it is ready.
@@ -59,9 +53,17 @@ pub(crate) enum SpanKind {
     /// An operation that the process has reported, such as a log replay or a checkpoint. These
     /// spans may overlap.
     Reported,
+    /// The mark of an injected fault.
+    Kill,
+    /// The mark of an unexpected exit.
+    Failure,
+    /// The mark of a new generation, which has lost commits.
+    Rollback,
+    /// The mark of a message from the process.
+    Notice,
 }
 
-impl SpanKind {
+impl Kind {
     /// Returns the CSS class and trace category of this kind.
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -70,36 +72,6 @@ impl SpanKind {
             Self::Running => "running",
             Self::Recovery => "recovery",
             Self::Reported => "operation",
-        }
-    }
-}
-
-/// An event with a duration, drawn as a bar.
-#[derive(Debug)]
-pub(super) struct Span {
-    pub(super) kind: SpanKind,
-    pub(super) name: String,
-    pub(super) begin: Timestamp,
-    /// `None` while the span is open.
-    pub(super) end: Option<Timestamp>,
-    pub(super) details: Details,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum MarkKind {
-    /// A fault was injected.
-    Kill,
-    /// The process exited unexpectedly.
-    Failure,
-    /// Commits were lost, and a new generation began.
-    Rollback,
-    /// The process reported a message.
-    Notice,
-}
-
-impl MarkKind {
-    pub(super) fn name(self) -> &'static str {
-        match self {
             Self::Kill => "kill",
             Self::Failure => "failure",
             Self::Rollback => "rollback",
@@ -108,46 +80,51 @@ impl MarkKind {
     }
 }
 
-/// An instantaneous event.
+/// A span, which is drawn as a bar, or an instantaneous mark.
 #[derive(Debug)]
-pub(super) struct Mark {
-    pub(super) kind: MarkKind,
+pub(super) struct Span {
+    pub(super) kind: Kind,
     pub(super) name: String,
-    pub(super) at: Timestamp,
-    pub(super) details: Details,
+    pub(super) begin: Timestamp,
+    /// `None` while the span is open.
+    pub(super) end: Option<Timestamp>,
+    /// An object of attributes. Keys end in their unit, such as `_ms`.
+    pub(super) details: Value,
 }
 
 /// The events of one lane.
 #[derive(Debug, Default)]
 pub(crate) struct Track {
     pub(super) spans: Vec<Span>,
-    pub(super) marks: Vec<Mark>,
+    pub(super) marks: Vec<Span>,
+}
+
+impl Span {
+    fn new(kind: Kind, name: &str, begin: Timestamp, details: Value) -> Self {
+        Self {
+            kind,
+            name: name.to_owned(),
+            begin,
+            end: None,
+            details,
+        }
+    }
 }
 
 impl Track {
-    pub(crate) fn open(&mut self, kind: SpanKind, name: &str, at: Timestamp, details: Details) {
-        self.spans.push(Span {
-            kind,
-            name: name.to_owned(),
-            begin: at,
-            end: None,
-            details,
-        });
+    pub(crate) fn open(&mut self, kind: Kind, name: &str, at: Timestamp, details: Value) {
+        self.spans.push(Span::new(kind, name, at, details));
     }
 
     /// Adds a span that has ended.
-    pub(crate) fn span(&mut self, kind: SpanKind, name: &str, time: Range<Timestamp>) {
-        self.spans.push(Span {
-            kind,
-            name: name.to_owned(),
-            begin: time.start,
-            end: Some(time.end.max(time.start)),
-            details: Details::new(),
-        });
+    pub(crate) fn span(&mut self, kind: Kind, name: &str, time: Range<Timestamp>) {
+        let mut span = Span::new(kind, name, time.start, json!({}));
+        span.end = Some(time.end.max(time.start));
+        self.spans.push(span);
     }
 
     /// Closes all open spans, and opens the next one.
-    pub(crate) fn switch(&mut self, kind: SpanKind, name: &str, at: Timestamp, details: Details) {
+    pub(crate) fn switch(&mut self, kind: Kind, name: &str, at: Timestamp, details: Value) {
         self.close(at);
         self.open(kind, name, at, details);
     }
@@ -159,25 +136,22 @@ impl Track {
         }
     }
 
-    /// Closes the latest open [`SpanKind::Reported`] span with this name, and adds `details` to it.
-    pub(crate) fn close_reported(&mut self, name: &str, at: Timestamp, details: Details) {
+    /// Closes the latest open [`Kind::Reported`] span with this name, and adds `details` to it.
+    pub(crate) fn close_reported(&mut self, name: &str, at: Timestamp, details: Value) {
         let is_match = |span: &&mut Span| {
-            span.kind == SpanKind::Reported && span.end.is_none() && span.name == name
+            span.kind == Kind::Reported && span.end.is_none() && span.name == name
         };
         // Ignore an end event whose begin event was not recorded.
         if let Some(span) = self.spans.iter_mut().rfind(is_match) {
             span.end = Some(at.max(span.begin));
-            span.details.extend(details);
+            for (name, value) in details.as_object().into_iter().flatten() {
+                span.details[name] = value.clone();
+            }
         }
     }
 
-    pub(crate) fn mark(&mut self, kind: MarkKind, name: &str, at: Timestamp, details: Details) {
-        self.marks.push(Mark {
-            kind,
-            name: name.to_owned(),
-            at,
-            details,
-        });
+    pub(crate) fn mark(&mut self, kind: Kind, name: &str, at: Timestamp, details: Value) {
+        self.marks.push(Span::new(kind, name, at, details));
     }
 }
 
@@ -253,10 +227,6 @@ impl Timeline {
     }
 }
 
-pub(crate) fn details<const N: usize>(pairs: [(&str, Value); N]) -> Details {
-    Details::from(pairs.map(|(name, value)| (name.to_owned(), value)))
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -267,21 +237,21 @@ pub(super) mod tests {
         let begin = Timestamp::now();
         let at = |ms| begin.after(Duration::from_millis(ms));
         let mut timeline = Timeline::new(begin);
-        let (server, station) = (Lane::Server(0), Lane::Station(1));
+        let [server, station] = [MemberId::Server(0), MemberId::Station(1)].map(Lane::Member);
         let mut open =
-            |lane, kind, name, ms| timeline.track(lane).switch(kind, name, at(ms), details([]));
-        open(Lane::Program, SpanKind::Stage, "work", 0);
-        open(server, SpanKind::Running, "term 1", 0);
-        open(station, SpanKind::Running, "i1", 100);
-        open(station, SpanKind::Recovery, "recovery", 500);
-        open(station, SpanKind::Running, "i2", 510);
+            |lane, kind, name, ms| timeline.track(lane).switch(kind, name, at(ms), json!({}));
+        open(Lane::Program, Kind::Stage, "work", 0);
+        open(server, Kind::Running, "term 1", 0);
+        open(station, Kind::Running, "i1", 100);
+        open(station, Kind::Recovery, "recovery", 500);
+        open(station, Kind::Running, "i2", 510);
         for (name, from, to) in [("checkpoint", 200, 400), ("collect", 250, 300)] {
-            let (track, pages) = (timeline.track(server), details([("pages", 7.into())]));
-            track.open(SpanKind::Reported, name, at(from), pages);
-            track.close_reported(name, at(to), Details::new());
+            let (track, pages) = (timeline.track(server), json!({"pages": 7}));
+            track.open(Kind::Reported, name, at(from), pages);
+            track.close_reported(name, at(to), json!({}));
         }
-        let (track, pid) = (timeline.track(station), details([("pid", 77.into())]));
-        track.mark(MarkKind::Kill, "kill <1>", at(500), pid);
+        let (track, pid) = (timeline.track(station), json!({"pid": 77}));
+        track.mark(Kind::Kill, "kill <1>", at(500), pid);
         (0..=50).for_each(|n| timeline.commit(at(n * 20), n * 2));
         timeline.finish(at(1000), "a & b".to_owned(), Some("x < y".to_owned()));
         timeline
@@ -302,13 +272,13 @@ pub(super) mod tests {
         let at = |ms| begin.after(Duration::from_millis(ms));
         let mut track = Track::default();
         let mut ends = |ended: Option<&str>| {
-            track.open(SpanKind::Reported, "checkpoint", at(1), details([]));
+            track.open(Kind::Reported, "checkpoint", at(1), json!({}));
             if let Some(name) = ended {
-                track.close_reported(name, at(2), details([("pages", 7.into())]));
+                track.close_reported(name, at(2), json!({"pages": 7}));
             }
             track.close(at(3));
             let span = track.spans.last().unwrap();
-            (span.end.unwrap(), span.details.len())
+            (span.end.unwrap(), span.details.as_object().unwrap().len())
         };
         assert_eq!(ends(Some("checkpoint")), (at(2), 1));
         assert_eq!(ends(Some("other")), (at(3), 0));

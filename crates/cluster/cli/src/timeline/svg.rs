@@ -10,10 +10,11 @@
 //!   station 1   i1    ✕▓ i3
 //! ```
 
+use plurix_launcher::MemberId;
 use serde_json::Value;
 
 use super::layout::{format_tick, rows, tick_interval};
-use super::model::{Details, Lane, Mark, MarkKind, Span, SpanKind, Timeline, Track};
+use super::model::{Kind, Lane, Span, Timeline, Track};
 use crate::timestamp::Timestamp;
 use crate::units::{format_count, format_duration};
 
@@ -153,13 +154,12 @@ impl Renderer<'_> {
         let (from, to) = (self.x(span.begin), self.x(end));
         let bar_width = (to - from).max(MIN_BAR_WIDTH);
         let class = match (span.kind, lane) {
-            (SpanKind::Running, Lane::Server(_) | Lane::Checkpoints) => "leader",
-            (SpanKind::Reported, _) if span.name == "replay" => "replay",
+            (Kind::Running, Lane::Member(MemberId::Server(_)) | Lane::Checkpoints) => "leader",
+            (Kind::Reported, _) if span.name == "replay" => "replay",
             (kind, _) => kind.name(),
         };
         let duration = format_duration(end.since(span.begin));
-        let title = format!("{}: {}, {duration}", lane.name(), span.name);
-        let title = self.tooltip(&title, span.begin, &span.details);
+        let title = self.tooltip(lane, span, &format!(", {duration}"));
         self.bars += &format!(
             "<g><title>{title}</title><rect class=\"{class}\" x=\"{from:.1}\" y=\"{y:.1}\" \
                  width=\"{bar_width:.1}\" height=\"{height}\" rx=\"2\"/>"
@@ -172,12 +172,11 @@ impl Renderer<'_> {
         self.bars.push_str("</g>\n");
     }
 
-    fn mark(&mut self, lane: Lane, mark: &Mark, top: f64) {
-        let title = format!("{}: {}", lane.name(), mark.name);
-        let title = self.tooltip(&title, mark.at, &mark.details);
-        let (x, y) = (self.x(mark.at), top + LANE_HEIGHT / 2.0);
+    fn mark(&mut self, lane: Lane, mark: &Span, top: f64) {
+        let title = self.tooltip(lane, mark, "");
+        let (x, y) = (self.x(mark.begin), top + LANE_HEIGHT / 2.0);
         let shape = match mark.kind {
-            MarkKind::Kill => {
+            Kind::Kill => {
                 // A kill is drawn as a vertical line down to the bottom of the last lane. That
                 // coordinate is not known yet, so use a placeholder.
                 self.bars += &format!(
@@ -185,8 +184,8 @@ impl Renderer<'_> {
                 );
                 cross("x", x, y, 4.5)
             }
-            MarkKind::Failure => cross("failure", x, y, 3.5),
-            MarkKind::Rollback | MarkKind::Notice => {
+            Kind::Failure => cross("failure", x, y, 3.5),
+            _ => {
                 let (class, x, y) = (mark.kind.name(), x - 4.0, top - 1.0);
                 format!("<path class=\"{class}\" d=\"M{x:.1} {y:.1}h8l-4 7z\"/>")
             }
@@ -198,10 +197,12 @@ impl Renderer<'_> {
     }
 
     /// Returns the escaped tooltip text of an event.
-    fn tooltip(&self, text: &str, at: Timestamp, details: &Details) -> String {
-        let at = at.since(self.timeline.begin).as_secs_f64();
-        let mut lines = vec![text.to_owned(), format!("at {at:.4} s")];
-        lines.extend(details.iter().map(|(name, value)| match value {
+    fn tooltip(&self, lane: Lane, span: &Span, suffix: &str) -> String {
+        let at = span.begin.since(self.timeline.begin).as_secs_f64();
+        let title = format!("{}: {}{suffix}", lane.name(), span.name);
+        let mut lines = vec![title, format!("at {at:.4} s")];
+        let details = span.details.as_object().into_iter().flatten();
+        lines.extend(details.map(|(name, value)| match value {
             Value::String(text) => format!("{name}: {text}"),
             other => format!("{name}: {other}"),
         }));
@@ -252,7 +253,8 @@ impl Renderer<'_> {
         let height = bottom + LEGEND_HEIGHT;
         let axis = self.time_axis(bottom - GAP);
         let legend = self.legend(bottom + 16.0);
-        let (title, sub) = split_title(&self.timeline.title);
+        let title = escape(&self.timeline.title);
+        let (title, sub) = title.split_once(": ").unwrap_or((&title, ""));
         let last_lane_end = format!("{:.1}", bottom - GAP);
         let bars = self.bars.replace(BOTTOM_PLACEHOLDER, &last_lane_end);
         let (marks, labels) = (self.marks, self.labels);
@@ -275,12 +277,6 @@ impl Renderer<'_> {
 /// drawn.
 const BOTTOM_PLACEHOLDER: &str = "\u{1}";
 
-/// Splits a title at its first colon into an escaped heading and subheading.
-fn split_title(title: &str) -> (String, String) {
-    let (title, sub) = title.split_once(": ").unwrap_or((title, ""));
-    (escape(title), escape(sub))
-}
-
 fn cross(class: &str, x: f64, y: f64, arm: f64) -> String {
     let (left, right, top, low) = (x - arm, x + arm, y - arm, y + arm);
     format!(
@@ -291,20 +287,11 @@ fn cross(class: &str, x: f64, y: f64, arm: f64) -> String {
 
 /// Escapes text for XML.
 pub(super) fn escape(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '&' => safe.push_str("&amp;"),
-            '<' => safe.push_str("&lt;"),
-            '>' => safe.push_str("&gt;"),
-            '"' => safe.push_str("&quot;"),
-            // These are the only control characters that are kept, because XML forbids most others.
-            '\n' | '\t' => safe.push(character),
-            character if character.is_control() => safe.push('\u{fffd}'),
-            character => safe.push(character),
-        }
-    }
-    safe
+    // XML forbids most control characters.
+    let is_forbidden = |it: char| it.is_control() && !matches!(it, '\n' | '\t');
+    let text = text.replace(is_forbidden, "\u{fffd}").replace('&', "&amp;");
+    let text = text.replace('"', "&quot;");
+    text.replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]

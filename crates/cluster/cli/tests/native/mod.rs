@@ -322,7 +322,7 @@ impl Run<'_> {
 }
 
 impl Drop for Run<'_> {
-    /// Prints the log of a failed test, since a timeout says nothing about its cause.
+    /// Prints the log of a failed test, since a timeout does not show its cause.
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("standard error of the script:\n{}", self.log());

@@ -40,7 +40,7 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer)
-            // Ctrl-C must reach only the launcher, which then shuts the members down in order.
+            // Ctrl-C must reach only the launcher, which then shuts the members down gracefully.
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", command.get_program().display()))?;

@@ -45,7 +45,7 @@ pub(super) struct Stations {
     period: Option<Duration>,
     is_retired: bool,
     checkpoint: Checkpoint,
-    /// When a station was last handed over, until all stations have joined again.
+    /// When a station was last moved, until all stations have joined again.
     moved_at: Option<Duration>,
     is_rebalancing: bool,
     reported: Option<StationList>,

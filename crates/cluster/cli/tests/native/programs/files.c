@@ -113,7 +113,7 @@ static void links(int step) {
     if (step % 50 == 49) CHECK(chmod(numbered("frozen", step / 50), 0444) == 0);
 }
 
-/* Rewrites a file that is large enough to be backed up beside it. */
+/* Rewrites a file that is large enough to be backed up next to it. */
 static void large(int step) {
     static int data[1 << 19];
     if (step % 40 != 0) return;
