@@ -93,7 +93,7 @@ fn run_backs_up_its_checkpoints() {
 #[test]
 fn replica_whose_final_checkpoint_fails_reports_a_failed_backup() {
     let dir = Scratch::new();
-    let mut servers = Servers::start_with(&dir, "--checkpoint-interval 60min");
+    let mut servers = Servers::start(&dir, "--checkpoint-interval 60min");
     servers.members[0] = None;
     let (heap, peers) = (dir.join("0"), servers.addresses());
     let server = Member::start_ready(&format!(

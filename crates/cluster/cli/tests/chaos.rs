@@ -2,7 +2,7 @@
 //! the report lists each kill and its recovery.
 use serde_json::Value;
 
-use crate::common::{concurrently, fails, verified};
+use crate::common::{concurrently, items, verified};
 
 fn kills(summary: &Value) -> &Vec<Value> {
     summary["chaos"]["faults"].as_array().unwrap()
@@ -60,7 +60,7 @@ fn slow_bank_preserves_total_under_chaos() {
             kinds.insert(kill["kind"].to_string());
             servers += u32::from(kill["member"] == "page server");
         }
-        let by_kind = chaos["by_kind"].as_array().unwrap().iter();
+        let by_kind = items(&chaos["by_kind"]);
         let counted: u64 = by_kind.map(|kind| kind["count"].as_u64().unwrap()).sum();
         assert_eq!(counted, kills(&summary).len() as u64);
     }
@@ -111,20 +111,4 @@ fn planned_kills_combine_with_chaos() {
 fn chaos_ends_early_when_job_finishes() {
     let summary = verified("demo bank --transfers 10 --chaos 59min --json --timeout 60s");
     assert_eq!(summary["chaos"]["ended_early"], true);
-}
-
-#[test]
-fn invalid_chaos_options_are_rejected() {
-    for (options, parts) in [
-        ("--chaos 0s", ["--chaos 0.0 ms", "too short"]),
-        ("--chaos 500ms", ["too short", "--chaos-interval"]),
-        (
-            "--chaos 5s --chaos-interval 1ms",
-            ["--chaos-interval", "50.0 ms"],
-        ),
-        ("--chaos-seed 3", ["--chaos-seed", "--chaos TIME"]),
-        ("--chaos 5", ["--chaos", "invalid"]),
-    ] {
-        fails(&format!("demo bank {options}"), 2, &parts);
-    }
 }

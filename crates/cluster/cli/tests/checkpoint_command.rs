@@ -1,14 +1,14 @@
 //! Tests of `plurix cluster checkpoint` and `--restore` with real page servers: taking, inspecting
 //! and restoring checkpoints, and the error messages.
 
-use plurix::{ErrorKind, Ptr, Station};
+use plurix::{ErrorKind, Station};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::namespace::{Kind, Namespace};
 use crate::common::{
-    Member, Scratch, TestPath, assert_contains, assert_fails, fails, files_in, flip_bit, items,
-    join, json, output, server_args, socket_address, text, verified, wait_for,
+    Member, Scratch, TestPath, assert_contains, assert_fails, fails, files_in, flip_bit, increment,
+    items, join, json, output, server_args, socket_address, text, verified, wait_for,
 };
 
 /// Disables automatic checkpoints, and uses small WAL segments to save disk space.
@@ -56,11 +56,10 @@ impl Heap {
 
     /// Runs a subcommand of `plurix cluster checkpoint` on the heap's directory.
     fn inspect(&self, subcommand: &str) -> Value {
-        let line = format!(
-            "cluster checkpoint {subcommand} --json --dir {}",
-            self.dir()
-        );
-        json(&line)
+        let dir = self.dir();
+        json(&format!(
+            "cluster checkpoint {subcommand} --json --dir {dir}"
+        ))
     }
 
     /// Backs up the heap, whose page server must be stopped. Returns the backup location.
@@ -87,26 +86,6 @@ impl Heap {
         heap.kill();
         heap
     }
-}
-
-/// Increments the counter and returns its new value.
-fn increment(station: &mut Station) -> u64 {
-    station.latest().unwrap();
-    let result = station.transaction(|tx| {
-        let counter: Ptr<u64> = match tx.root("counter") {
-            Ok(counter) => counter,
-            Err(error) if matches!(error.kind(), ErrorKind::NoSuchRoot(_)) => {
-                let counter = tx.alloc(0)?;
-                tx.set_root("counter", counter)?;
-                counter
-            }
-            Err(error) => return Err(error),
-        };
-        let value = tx.get_mut(counter)?;
-        *value += 1;
-        Ok(*value)
-    });
-    result.unwrap()
 }
 
 fn ids(rows: &Value) -> Vec<u64> {
@@ -221,8 +200,7 @@ fn backup_moves_a_heap() {
     assert_eq!(ready["rolled_back"], false);
     assert_eq!(increment(&mut join(&socket_address(&copy))), 5);
     server.stop_with(Signal::KILL);
-    let refused = output(&format!("{restore} --dir {dir}"));
-    assert_fails(&refused, 1, &[&dir, "empty"]);
+    fails(&format!("{restore} --dir {dir}"), 1, &[&dir, "empty"]);
     // The original heap is unchanged.
     assert_eq!(increment(&mut heap.start("")), 5);
 }

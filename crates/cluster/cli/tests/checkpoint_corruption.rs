@@ -22,14 +22,11 @@ const VERSION_OFFSET: usize = 8;
 const CHECKSUM_OFFSET: usize = 12;
 
 /// The heap of a killed page server, with several checkpoints and WAL records after the newest.
-struct KilledHeap {
-    dir: Scratch,
-}
+struct KilledHeap(Scratch);
 
 impl KilledHeap {
     fn new() -> Self {
-        let dir = Scratch::new();
-        let heap = dir.join("heap");
+        let heap = Scratch::heap();
         let (server, address) = Member::server(&heap, "--checkpoint-interval 20ms");
         let mut ledger = Ledger::join(&address).unwrap();
         for number in (1..=CHANGES).step_by(10) {
@@ -43,14 +40,14 @@ impl KilledHeap {
         let mut ledger = Ledger::join(&address).unwrap();
         ledger.change_until(CHANGES);
         server.stop_with(Signal::KILL);
-        Self { dir }
+        Self(heap)
     }
 
     /// Like [`new`](Self::new), but the WAL's first segment has been deleted.
     fn with_truncated_wal() -> Self {
         let killed = Self::new();
         let options = "--checkpoint-interval 20ms --segment-bytes 20MiB";
-        let (server, address) = Member::server(&killed.heap(), options);
+        let (server, address) = Member::server(&killed.0, options);
         let mut station = join(&address);
         let values = vec![0u8; 1 << 20];
         let bulk = station.transaction(|tx| tx.alloc_slice_from(&values));
@@ -61,20 +58,16 @@ impl KilledHeap {
             let filled = station.transaction(|tx| tx.get_mut(bulk).map(|it| it.fill(value)));
             filled.unwrap();
             wait_for_checkpoint(&address);
-            let first = killed.heap().join("log/0000000000000001.log");
+            let first = killed.0.join("log/0000000000000001.log");
             (!first.exists()).then_some(())
         });
         server.stop_with(Signal::KILL);
         killed
     }
 
-    fn heap(&self) -> TestPath {
-        self.dir.join("heap")
-    }
-
     /// Returns the checkpoint files, oldest first.
     fn checkpoint_files(&self) -> Vec<PathBuf> {
-        let mut files = files_in(&self.heap().join("images"));
+        let mut files = files_in(&self.0.join("images"));
         files.retain(|file| file.extension().is_some_and(|kind| kind == "image"));
         files
     }
@@ -85,7 +78,7 @@ impl KilledHeap {
 
     /// Returns both manifests, the current one first.
     fn manifests(&self) -> [TestPath; 2] {
-        let mut manifests = ["manifest.0", "manifest.1"].map(|name| self.heap().join(name));
+        let mut manifests = ["manifest.0", "manifest.1"].map(|name| self.0.join(name));
         manifests.sort_by_key(|path| {
             let bytes = fs::read(path).unwrap();
             let sequence = u64::from_le_bytes(bytes[32..40].try_into().unwrap());
@@ -97,14 +90,14 @@ impl KilledHeap {
     /// Starts the page server, verifies the whole heap, and returns the server's standard error.
     #[track_caller]
     fn assert_recovers(&self) -> String {
-        let (server, address) = Member::server(&self.heap(), "--checkpoint-interval 20ms");
+        let (server, address) = Member::server(&self.0, "--checkpoint-interval 20ms");
         let mut ledger = Ledger::join(&address).unwrap();
         assert_eq!(ledger.check().unwrap(), CHANGES);
         // The server keeps working, and its next checkpoint is built from intact files only.
         ledger.change().unwrap();
         wait_for_checkpoint(&address);
         let errors = server.terminate();
-        let (_server, address) = Member::server(&self.heap(), "");
+        let (_server, address) = Member::server(&self.0, "");
         let changes = Ledger::join(&address).unwrap().check().unwrap();
         assert_eq!(changes, CHANGES + 1);
         errors
@@ -112,7 +105,7 @@ impl KilledHeap {
 
     #[track_caller]
     fn assert_startup_fails(&self, parts: &[&str]) {
-        fails(&server_args(&self.heap()), 1, parts);
+        fails(&server_args(&self.0), 1, parts);
     }
 }
 
@@ -168,7 +161,7 @@ fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
     let killed = KilledHeap::new();
     let file = killed.newest_checkpoint_file();
     let options = "--checkpoint-interval 20ms --cache-bytes 64KiB";
-    let (server, address) = Member::server(&killed.heap(), options);
+    let (server, address) = Member::server(&killed.0, options);
     // While the server runs, corrupt all page data in the file that it reads on demand.
     modify_file(&file, |bytes| {
         let pages = BLOCK_BYTES..footer_field(bytes, INDEX_OFFSET);
@@ -195,7 +188,7 @@ fn recovers_from_complete_wal_without_valid_checkpoint() {
 fn slow_missing_base_file_is_reported_if_wal_is_truncated() {
     let killed = KilledHeap::with_truncated_wal();
     let oldest = killed.checkpoint_files().remove(0);
-    let moved = killed.dir.join("away");
+    let moved = killed.0.with_file_name("away");
     fs::rename(&oldest, &moved).unwrap();
     killed.assert_startup_fails(&["no checkpoint", &name(&oldest), "restore"]);
     flip_bit(&moved, |bytes| footer_field(bytes, INDEX_OFFSET) + 2);
@@ -270,7 +263,7 @@ fn newer_format_version_is_rejected_unmodified() {
 
 /// Copies the heap to a new temporary directory.
 fn copy_of(killed: &KilledHeap) -> KilledHeap {
-    let dir = Scratch::new();
-    copy_dir(&killed.heap(), &dir.join("heap"));
-    KilledHeap { dir }
+    let copy = KilledHeap(Scratch::heap());
+    copy_dir(&killed.0, &copy.0);
+    copy
 }

@@ -24,8 +24,7 @@ const MIN_CHANGES: u64 = 10;
 #[test]
 fn acked_commits_survive_kills_at_any_time() {
     for (seed, strategy) in (0..).zip(STRATEGIES) {
-        let dir = Scratch::new();
-        let heap = dir.join("heap");
+        let heap = Scratch::heap();
         let line = format!("{FREQUENT_CHECKPOINTS} --checkpoint {strategy}");
         let (begin, mut kills, mut acked) = (Instant::now(), 0, 0);
         while begin.elapsed() < MIN_DURATION / 3 || acked < MIN_CHANGES {
@@ -88,8 +87,7 @@ fn slow_results_are_correct_despite_kills_during_checkpoints() {
 #[test]
 #[ignore = "slow"]
 fn slow_cluster_recovers_from_disk_after_all_processes_are_killed() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let line = format!(
         "demo bank --stations 2 --transfers 8000 --dir {heap} --json {FREQUENT_CHECKPOINTS}"
     );
@@ -120,8 +118,7 @@ fn slow_cluster_recovers_from_disk_after_all_processes_are_killed() {
 #[test]
 fn clean_shutdown_leaves_nothing_to_replay() {
     for strategy in STRATEGIES {
-        let dir = Scratch::new();
-        let heap = dir.join("heap");
+        let heap = Scratch::heap();
         // With this interval, only the shutdown takes a checkpoint.
         let line = format!("--checkpoint-interval 60min --checkpoint {strategy}");
         let (server, address) = Member::server(&heap, &line);
@@ -211,8 +208,7 @@ fn slow_results_are_correct_with_small_page_cache() {
 #[test]
 fn page_cache_stays_within_limit() {
     const CACHE_PAGES: u64 = 16;
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let options = format!("{FREQUENT_CHECKPOINTS} --cache-bytes 64KiB");
     let (server, address) = Member::server(&heap, &options);
     let mut ledger = Ledger::join(&address).unwrap();
@@ -237,8 +233,7 @@ fn page_cache_stays_within_limit() {
 
 #[test]
 fn preload_reads_all_pages_at_startup() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let (server, address) = Member::server(&heap, "");
     Ledger::join(&address).unwrap().change_until(100);
     server.stop_with(Signal::TERM);

@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use crate::common::ledger::{is_checkpointed, wait_for_checkpoint};
 use crate::common::namespace::{Kind, Namespace};
 use crate::common::{
-    Member, Scratch, assert_contains, assert_fails, files_in, join, json, json_of, output,
-    wait_for, wait_until,
+    Logged, Member, Scratch, assert_contains, assert_fails, files_in, items, join, json_of,
+    status_json, wait_for, wait_for_three_voters, wait_until,
 };
 use crate::shards::Team;
 
@@ -159,11 +159,7 @@ fn leader_with_full_disk_exits_and_fails_over() {
     };
     let leader = Member::spawn(disk.namespace.plurix(&line(0, &disk.heap())));
     let _others = [1, 2].map(|index| Member::start(&line(index, &path(&format!("heap-{index}")))));
-    wait_until("three page servers", || {
-        let list = output(&format!("cluster members list --join {peers}")).stdout;
-        let list = String::from_utf8_lossy(&list).into_owned();
-        list.matches("voter").count() == 2 && list.contains("leader")
-    });
+    wait_for_three_voters(&peers);
     let mut station = join(&peers);
     let bytes = station.transaction(|tx| tx.alloc_slice::<u8>(COMMIT_BYTES));
     let bytes = bytes.unwrap();
@@ -186,7 +182,7 @@ fn full_disk_rejects_commits_until_space_is_freed() {
     let counter = Counter::open(&mut station);
     let mut acked = counter.increment_until_full(&mut station);
     assert!(acked > 30, "{acked} commits in 40 MiB");
-    let status = json(&format!("cluster status --json --join {}", disk.address()));
+    let status = status_json(&disk.address());
     assert!(status["log_full"].as_u64().unwrap() > 0, "{status}");
     // Stations can still join and read.
     assert_eq!(Counter::value(&mut disk.station()), acked);
@@ -301,7 +297,7 @@ fn run_waits_for_disk_space() {
     // Less than 1 MiB of WAL space is left. The `bank` app needs several times that, so it will
     // fill the WAL.
     let (heap, address) = (disk.heap(), disk.address());
-    let run = Member::spawn(disk.namespace.plurix(&format!(
+    let mut run = Logged::spawn(disk.namespace.plurix(&format!(
         "demo bank --transfers 5000 --dir {heap} --listen {address} {NO_CHECKPOINTS} --json"
     )));
     wait_for("a commit to be refused", || {
@@ -309,11 +305,8 @@ fn run_waits_for_disk_space() {
         (status.log_full > 0).then_some(())
     });
     disk.remove_ballast();
-    let (summary, errors) = run.wait_with_output();
-    let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
-    assert_eq!(summary["verified"], true, "{errors}");
-    assert_eq!(summary["failures"].as_array().unwrap().len(), 0, "{errors}");
-    assert_contains(&errors, "heap/log");
+    assert_eq!(items(&run.summary()["failures"]).count(), 0);
+    assert_contains(&run.log(), "heap/log");
 }
 
 #[test]

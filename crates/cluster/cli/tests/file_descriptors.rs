@@ -9,7 +9,8 @@ use rustix::process::{Resource, Rlimit, Signal, prlimit};
 use crate::common::http::get;
 use crate::common::ledger::Ledger;
 use crate::common::{
-    Member, Scratch, after_shell_setup, page_servers, port, proc_status, text, wait_for, wait_until,
+    Member, Scratch, after_shell_setup, port, proc_status, text, wait_for, wait_for_three_voters,
+    wait_until,
 };
 
 const IDLE_CONNECTIONS: usize = 60;
@@ -26,8 +27,7 @@ fn open_idle_connections<T>(connect: impl Fn() -> std::io::Result<T>) -> Vec<T> 
 
 #[test]
 fn idle_connections_block_neither_clients_nor_checkpoints() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let line = format!("page-server --dir {heap} --listen 127.0.0.1:0 --metrics 127.0.0.1:0");
     let (server, ready) = Member::spawn_ready(with_fd_limit(&line));
     let address = format!("127.0.0.1:{}", port(&ready));
@@ -45,8 +45,7 @@ fn idle_connections_block_neither_clients_nor_checkpoints() {
 
 #[test]
 fn server_without_free_descriptors_backs_off_and_recovers() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let (server, address) = Member::server(&heap, "");
     let limit = |current| {
         let (current, maximum) = (Some(current), Some(64));
@@ -82,9 +81,5 @@ fn cluster_forms_despite_idle_connections() {
     // Flood each member with idle connections while it waits for its peers. Server `a`, which
     // creates the cluster, starts last.
     let _members = ["c", "b", "a"].map(start_flooded);
-    wait_until("all members", || {
-        let list = page_servers(&peers);
-        let count = |role: &str| list.iter().filter(|it| it["role"] == role).count();
-        (count("leader"), count("voter")) == (1, 2)
-    });
+    wait_for_three_voters(&peers);
 }

@@ -123,8 +123,7 @@ fn false_sharing_is_reported_with_its_root() {
 
 #[test]
 fn metrics_are_served_on_loopback_unless_public() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let line = server_args(&heap);
     let refused = output(&format!("{line} --metrics 0.0.0.0:0"));
     assert_fails(&refused, 2, &["--metrics-public"]);
@@ -158,8 +157,7 @@ fn metrics_are_served_on_loopback_unless_public() {
 /// The server runs as PID 1, as in a container, where signals without a handler are ignored.
 #[test]
 fn starting_page_server_is_live_and_exits_on_sigterm() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     std::fs::create_dir(&heap).unwrap();
     // Reading the FIFO blocks, which keeps the server in its startup phase.
     let created = Command::new("mkfifo").arg(heap.join("cluster")).status();

@@ -180,7 +180,7 @@ fn slow_job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
 fn slow_clients_continue_when_the_leader_fails() {
     let program = program();
     let dir = Scratch::new();
-    let mut servers = Servers::start(&dir);
+    let mut servers = Servers::start(&dir, "");
     let address = servers.addresses();
     let _station = Member::station(&address);
     let stop = dir.join("stop");
@@ -317,8 +317,7 @@ fn disk_bytes(path: &Path) -> u64 {
 /// Runs batches of jobs in sequence that each fill `kib` KiB, and measures after each batch.
 fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [ResourceUsage; N] {
     let program = program();
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let (server, address) = Member::server(&heap, options);
     let station = Member::station(&address);
     let mut observer = join(&address);

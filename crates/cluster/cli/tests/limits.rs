@@ -48,8 +48,7 @@ fn without_locks(arguments: &str) -> Option<Output> {
 
 #[test]
 fn file_system_without_flock_is_rejected() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let line = format!("page-server --dir {heap} --listen unix:s");
     if let Some(output) = without_locks(&line) {
         let parts = ["does not support file locks", "flock", " at /"];

@@ -35,7 +35,6 @@ mod option_compatibility;
 mod outbox;
 mod replica_checkpoints;
 mod replication;
-mod replication_links;
 mod resume;
 mod run;
 mod shards;

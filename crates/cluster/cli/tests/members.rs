@@ -11,8 +11,7 @@ use crate::common::{
 
 #[test]
 fn cluster_starts_reports_status_and_shuts_down() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let (server, address) = Member::server(&heap, "--heap-bytes 1GiB");
     let (station, ready) = Member::start_ready(&format!("station --join {address} --station 7"));
     assert_eq!(ready["station"], 7);
@@ -49,8 +48,7 @@ fn missing_page_server_is_reported() {
 
 #[test]
 fn station_waits_for_page_server() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let address = socket_address(&heap);
     let station = Member::start(&format!("station --join {address}"));
     let (server, address) = Member::server(&heap, "");

@@ -2,7 +2,6 @@
 //! that can be disconnected.
 //!
 //! The page server runs on host 0, and station N on host N.
-use std::process::Output;
 
 use plurix_apps::team::Placement;
 use rustix::process::Signal;
@@ -10,8 +9,8 @@ use rustix::process::Signal;
 use crate::common::network::Network;
 use crate::common::workload::{Workload, parse_app};
 use crate::common::{
-    Member, TestPath, assert_fails, issue_machine_keys, json, stations_with, stderr_text, wait_for,
-    wait_until, write_file,
+    Member, TestPath, assert_fails, assert_succeeds, concurrently, issue_machine_keys, json,
+    stations_with, wait_for, wait_until, write_file,
 };
 
 const PORT: u16 = 7700;
@@ -83,20 +82,19 @@ impl Hosts {
         format!("unix:{}/socket", self.network.dir().display())
     }
 
-    /// Runs `plurix` on the first station's host.
-    fn output(&self, arguments: &str) -> Output {
-        self.network.host(1).plurix(arguments).output().unwrap()
+    /// Asserts that the server refuses all commands of host 1 with these `credentials`.
+    fn assert_refuses(&self, credentials: &str, reason: &str) {
+        for command in ["station", "status", "shutdown"] {
+            let line = format!("cluster {command} --join {SERVER_IP}:{PORT} {credentials}");
+            let output = self.network.host(1).plurix(&line).output().unwrap();
+            assert_fails(&output, 1, &[SERVER_IP, reason]);
+        }
     }
 }
 
 #[test]
-fn bank_survives_kills_and_partition_with_secret() {
-    check_kills_and_partition(Auth::Secret);
-}
-
-#[test]
-fn bank_survives_kills_and_partition_with_keys() {
-    check_kills_and_partition(Auth::Keys);
+fn bank_survives_kills_and_partition_with_secret_or_keys() {
+    concurrently([Auth::Secret, Auth::Keys], check_kills_and_partition);
 }
 
 fn check_kills_and_partition(auth: Auth) {
@@ -167,13 +165,8 @@ fn remote_host_without_secret_is_rejected() {
     };
     let _server = hosts.start_server();
     let wrong = write_file(hosts.network.dir(), "wrong", b"another secret of 16 bytes");
-    for secret in [String::new(), format!("--secret-file {wrong}")] {
-        for command in ["station", "status", "shutdown"] {
-            let line =
-                format!("cluster {command} --insecure-plain --join {SERVER_IP}:{PORT} {secret}");
-            assert_fails(&hosts.output(&line), 1, &[SERVER_IP, "secret"]);
-        }
-    }
+    hosts.assert_refuses("--insecure-plain", "secret");
+    hosts.assert_refuses(&format!("--insecure-plain --secret-file {wrong}"), "secret");
 }
 
 #[test]
@@ -185,20 +178,12 @@ fn only_keys_from_same_authority_are_accepted() {
     let elsewhere = hosts.network.dir().join("elsewhere");
     json(&format!("cluster keys init {elsewhere} --json"));
     let foreign_keys = issue_machine_keys(&elsewhere, "node-1", "--host 10.78.0.2");
-    let secret = hosts.secret.display();
-    for (credentials, expected) in [
-        (String::new(), "--insecure-plain"),
-        (format!("--insecure-plain --secret-file {secret}"), "--keys"),
-        (format!("--keys {foreign_keys}"), "authority"),
-    ] {
-        for command in ["station", "status", "shutdown"] {
-            let line = format!("cluster {command} --join {SERVER_IP}:{PORT} {credentials}");
-            assert_fails(&hosts.output(&line), 1, &[SERVER_IP, expected]);
-        }
-    }
+    let plain = format!("--insecure-plain --secret-file {}", hosts.secret);
+    hosts.assert_refuses("", "--insecure-plain");
+    hosts.assert_refuses(&plain, "--keys");
+    hosts.assert_refuses(&format!("--keys {foreign_keys}"), "authority");
     let keys = hosts.auth_args(1);
     let line = format!("cluster shutdown --join {SERVER_IP}:{PORT} {keys}");
-    let ended = hosts.output(&line);
-    assert!(ended.status.success(), "{}", stderr_text(&ended));
+    assert_succeeds(&mut hosts.network.host(1).plurix(&line));
     assert_eq!(server.wait().0, Some(0));
 }

@@ -49,13 +49,49 @@ demo bank --coherence invalidate --page-servers 3: --coherence --page-servers
 demo bank --page-servers 3 --checkpoint blocking: --page-servers --checkpoint
 demo bank --page-servers 3 --listen unix:x: --page-servers --listen
 demo bank --election-timeout 1s: --election-timeout --page-servers
-demo bank --backup-keep 2: --backup-keep --backup-to";
+demo bank --backup-keep 2: --backup-keep --backup-to
+demo bank --chaos 0s: --chaos 0.0 short
+demo bank --chaos 500ms: short --chaos-interval
+demo bank --chaos 900ms --chaos-interval 1s: short --chaos-interval
+demo bank --chaos 5s --chaos-interval 1ms: --chaos-interval 50.0
+demo bank --chaos-interval 500ms: --chaos-interval TIME
+demo bank --chaos-seed 3: --chaos-seed TIME
+demo bank --chaos 5: --chaos invalid
+demo bank --wings 2: --wings
+demo bank --stations 0: stations
+demo jacobi --threads 0: --threads
+demo bank --kill 3@1s --stations 2: --kill station 3 1 2
+demo bank --page-servers 3 --kill server4@1s: server 4 server3
+demo bank --kill soon: soon 2@1s
+demo bank --timeline run.png: run.png .html .svg .json
+page-server --dir x --timeline run.png: run.png .html .svg .json
+station --join unix:x --timeline run.png: run.png .html .svg .json
+page-server --dir x --snoop multicast=10.0.0.1:7000: --snoop
+page-server --dir x --snoop capture=: --snoop
+page-server --dir x --snoop loudly: --snoop
+page-server --dir x --durability replicated: --durability --peers
+page-server --dir x --listen unix:a --peers unix:a,unix:b,unix:c --checkpoint none: --checkpoint one server
+page-server --dir x --listen unix:a --peers unix:a,unix:b,unix:c --restore 1: --restore --peers
+demo jacobi --hosts a,b --kill 1@1s: --kill
+demo jacobi --hosts a,b --chaos 1s: --chaos
+demo jacobi --hosts a,b --on-failure shrink: --on-failure shrink
+demo jacobi --hosts a,b --keys k: --keys
+demo jacobi --hosts a,b --page-servers 3: --page-servers
+demo jacobi --hosts a,b,c --checkpoint none: --checkpoint
+demo jacobi --hosts a,b,c --shard-servers 1: --page-servers (3)
+demo jacobi --shard-servers 1: --hosts
+demo jacobi --hosts a,,b: invalid host
+demo jacobi --hostfile /no/such/file: /no/such/file
+demo jacobi --ssh rsh: --hosts";
 
 #[test]
 fn unsupported_combinations_are_usage_errors_that_name_both_options() {
     for row in REJECTED.lines() {
         let (line, words) = row.rsplit_once(": ").unwrap();
         fails(line, 2, &words.split(' ').collect::<Vec<_>>());
+    }
+    for target in ["", "2", "2@", "@1s", "two@1s", "2@1", "-1@1s", "serverx@1s"] {
+        fails(&format!("demo bank --kill={target}"), 2, &["--kill"]);
     }
 }
 

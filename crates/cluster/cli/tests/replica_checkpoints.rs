@@ -3,7 +3,7 @@
 
 use plurix::{Ptr, Station, Transaction};
 
-use crate::common::{Scratch, join, json, wait_for};
+use crate::common::{Scratch, join, status_json, wait_for};
 use crate::replication::Servers;
 
 /// Number of values in the heap. They take 8 MiB, of which a page server caches 1 MiB.
@@ -29,12 +29,12 @@ fn write(station: &mut Station) -> Ptr<[u64]> {
 fn replicas_report_checkpoints_and_serve_evicted_pages() {
     let dir = Scratch::new();
     let options = "--checkpoint log --checkpoint-interval 50ms --cache-bytes 1MiB";
-    let servers = Servers::start_with(&dir, options);
+    let servers = Servers::start(&dir, options);
     let address = servers.addresses();
     let numbers = write(&mut join(&address));
 
     let summary = wait_for("current checkpoints on all servers", || {
-        let summary = json(&format!("cluster status --join {address} --json"));
+        let summary = status_json(&address);
         let all = summary["servers"].as_array()?;
         let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "log";
         let has_latest = |it: &serde_json::Value| it["checkpoint"]["commit"] == summary["commit"];

@@ -9,7 +9,8 @@ use serde_json::Value;
 use crate::common::workload::Workload;
 use crate::common::{
     Member, Scratch, TestPath, assert_contains, assert_fails, copy_dir, fails, files_in, flip_bit,
-    join, json, output, page_servers, status_json, succeeds, text, verified, wait_for, wait_until,
+    join, json, json_or_null, output, page_servers, plurix, status_json, succeeds, text, verified,
+    wait_for, wait_until,
 };
 
 /// Three replicated page servers, each with its own directory.
@@ -21,27 +22,14 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// Starts all servers and waits until they have caught up.
-    pub(crate) fn start(dir: &Path) -> Self {
-        Self::new(dir, "")
-    }
-
-    fn new(dir: &Path, options: &str) -> Self {
+    /// Starts all servers with `options`, and waits until they have caught up.
+    pub(crate) fn start(dir: &Path, options: &str) -> Self {
         let mut servers = Self {
             dir: TestPath(dir.to_owned()),
-            options: options.to_owned(),
+            options: format!("{options} --json"),
             members: Default::default(),
         };
         servers.start_all();
-        servers
-    }
-
-    /// Starts all servers with `options`, and waits until they are ready.
-    pub(crate) fn start_with(dir: &Path, options: &str) -> Self {
-        let mut servers = Self::new(dir, &format!("{options} --json"));
-        for member in servers.members.iter_mut().flatten() {
-            member.next_json();
-        }
         servers
     }
 
@@ -67,6 +55,10 @@ impl Servers {
     fn start_all(&mut self) {
         (0..3).for_each(|index| self.launch(index));
         self.wait_for_catch_up();
+        self.members
+            .iter_mut()
+            .flatten()
+            .for_each(|it| _ = it.next_json());
     }
 
     /// Returns the leader's member list, which is empty if there is no leader.
@@ -100,7 +92,7 @@ impl Servers {
 #[test]
 fn workload_survives_page_server_failures() {
     let dir = Scratch::new();
-    let mut servers = Servers::start(&dir);
+    let mut servers = Servers::start(&dir, "");
     let address = servers.addresses();
     let stations = [Member::station(&address), Member::station(&address)];
     let mut bank = Workload::bank(&address, None);
@@ -145,7 +137,7 @@ fn workload_survives_page_server_failures() {
 #[test]
 fn page_server_is_replaced_while_workload_runs() {
     let dir = Scratch::new();
-    let servers = Servers::start(&dir);
+    let servers = Servers::start(&dir, "");
     let address = servers.addresses();
     let station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);
@@ -176,7 +168,7 @@ fn page_server_is_replaced_while_workload_runs() {
 #[test]
 fn removal_that_would_lose_quorum_is_rejected() {
     let dir = Scratch::new();
-    let mut servers = Servers::start(&dir);
+    let mut servers = Servers::start(&dir, "");
     let all = servers.addresses();
     let members = |change: &str, server: &str| {
         output(&format!("cluster members {change} {server} --join {all}"))
@@ -203,7 +195,7 @@ fn removal_that_would_lose_quorum_is_rejected() {
 #[test]
 fn cluster_restarts_at_new_addresses() {
     let dir = Scratch::new();
-    let mut before = Servers::start(&dir);
+    let mut before = Servers::start(&dir, "");
     drop(Workload::bank(&before.addresses(), None));
     text(&format!("cluster shutdown --join {}", before.addresses()));
     // The followers hold their directories until they have exited.
@@ -214,7 +206,7 @@ fn cluster_restarts_at_new_addresses() {
     for index in 0..3 {
         fs::rename(before.heap(index), moved.join(index.to_string())).unwrap();
     }
-    let after = Servers::start(&moved);
+    let after = Servers::start(&moved, "");
     wait_until("the new addresses", || {
         let list = after.list();
         (0..3).all(|index| list.iter().any(|it| it["address"] == after.address(index)))
@@ -226,8 +218,8 @@ fn cluster_restarts_at_new_addresses() {
 #[test]
 fn directory_of_another_member_or_cluster_is_refused() {
     let (dir, other) = (Scratch::new(), Scratch::new());
-    drop(Servers::start(&other));
-    let mut servers = Servers::start(&dir);
+    drop(Servers::start(&other, ""));
+    let mut servers = Servers::start(&dir, "");
     servers.members[1..].fill_with(|| None);
     let copy = dir.join("copy");
     copy_dir(&servers.heap(1), &copy);
@@ -255,7 +247,7 @@ fn standalone_server_grows_to_three_replicas() {
     drop(Workload::bank(&address, None));
     let before = status_json(&address)["commit"].as_u64();
     standalone.terminate();
-    let mut servers = Servers::start(&dir);
+    let mut servers = Servers::start(&dir, "");
     // Restart each server. Each must rejoin as a replica instead of running standalone, including
     // the two that were initialized from a snapshot.
     for index in [1, 2, 0] {
@@ -270,7 +262,7 @@ fn standalone_server_grows_to_three_replicas() {
 #[test]
 fn last_replica_can_be_forced_to_run_standalone() {
     let dir = Scratch::new();
-    let mut servers = Servers::start(&dir);
+    let mut servers = Servers::start(&dir, "");
     drop(Workload::bank(&servers.addresses(), None));
     let before = status_json(&servers.addresses());
     servers.members.iter_mut().for_each(|it| drop(it.take()));
@@ -324,7 +316,7 @@ fn slow_run_with_three_page_servers_survives_leader_kills() {
 fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
     let dir = Scratch::new();
     // Recovery does not read the records that a checkpoint covers.
-    let mut servers = Servers::new(&dir, "--checkpoint-interval 1h");
+    let mut servers = Servers::start(&dir, "--checkpoint-interval 1h");
     let address = servers.addresses();
     let _station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);
@@ -348,22 +340,8 @@ fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
 fn invalid_replication_options_are_reported() {
     let dir = Scratch::new();
     let server = format!("page-server --dir {dir}/heap --listen unix:{dir}/a");
-    let others = format!("--peers unix:{dir}/b,unix:{dir}/c");
-    let peers = format!("--peers unix:{dir}/a,unix:{dir}/b,unix:{dir}/c");
-    for (peers, options, parts) in [
-        (&*others, "", ["--peers", "listen"]),
-        (
-            &peers,
-            "--checkpoint none",
-            ["--checkpoint", "one page server"],
-        ),
-        (&peers, "--restore 1", ["--restore", "--peers"]),
-        ("", "--durability replicated", ["--durability", "--peers"]),
-    ] {
-        fails(&format!("{server} {peers} {options}"), 2, &parts);
-    }
-    let line = "demo bank --page-servers 3 --kill server4@1s";
-    fails(line, 2, &["page server 4", "server3"]);
+    let line = format!("{server} --peers unix:{dir}/b,unix:{dir}/c");
+    fails(&line, 2, &["--peers", "listen"]);
     let (_server, address) = Member::server(&dir.join("alone"), "");
     let standalone = output(&format!("cluster members list --join {address}"));
     assert_fails(&standalone, 1, &["standalone", "--peers"]);
@@ -372,7 +350,7 @@ fn invalid_replication_options_are_reported() {
 #[test]
 fn leader_without_quorum_steps_down_until_follower_returns() {
     let dir = Scratch::new();
-    let mut servers = Servers::start(&dir);
+    let mut servers = Servers::start(&dir, "");
     let address = servers.addresses();
     let _station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);
@@ -398,22 +376,18 @@ fn slow_fsync_neither_causes_nor_prevents_election() {
     }
     for durability in ["replicated", "replicated-durable"] {
         let dir = Scratch::new();
-        let mut servers = Servers::start_with(&dir, &format!("--durability {durability}"));
+        let mut servers = Servers::start(&dir, &format!("--durability {durability}"));
         let address = servers.addresses();
-        let status = || -> Value {
-            let status = format!("cluster status --join {address} --json");
-            wait_for("a leader", || {
-                serde_json::from_slice(&output(&status).stdout).ok()
-            })
-        };
+        let line = format!("cluster status --join {address} --json");
+        let term = || wait_for("a leader", || json_or_null(plurix(&line))["term"].as_u64());
         let mut station = join(&address);
-        let (leader, term) = (servers.leader(), status()["term"].clone());
+        let (leader, first_term) = (servers.leader(), term());
         let members = servers.members.iter().flatten();
         let _tracers: Vec<_> = members.map(Member::delay_fsync).collect();
         station.transaction(|tx| tx.alloc(7u64)).unwrap();
         text(&format!("cluster checkpoint now --join {address}"));
-        assert_eq!(status()["term"], term, "{durability}");
+        assert_eq!(term(), first_term, "{durability}");
         servers.members[leader] = None;
-        assert_ne!(status()["term"], term, "{durability}");
+        assert_ne!(term(), first_term, "{durability}");
     }
 }

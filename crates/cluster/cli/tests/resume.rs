@@ -42,8 +42,7 @@ fn run_in_stages(line: &str) -> Option<Value> {
             let is_up = || succeeds(&format!("cluster status --join {address}"));
             run.has_exited() || (is_up() && phases(&address, stations) > 0)
         });
-        let pid = run.pid();
-        let members = members_of(pid);
+        let members = members_of(run.pid());
         if !run.has_exited() {
             run.signal(signal);
         }

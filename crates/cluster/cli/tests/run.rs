@@ -7,9 +7,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, fails, find_member,
-    items, json, members_of, output, plurix, stderr_text, verified, wait_for_members, wait_until,
-    write_file,
+    Member, Scratch, TestPath, assert_contains, assert_succeeds, fails, find_member, items, json,
+    members_of, plurix, stderr_text, verified, wait_for_members, wait_until, write_file,
 };
 
 /// Renders an image with enough tiles that a kill always occurs mid-run.
@@ -49,18 +48,15 @@ fn slow_message_logging_spares_survivors_from_recomputing() {
 #[test]
 #[ignore = "slow"]
 fn slow_invalidate_mode_rolls_back_and_finishes_correctly() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let run = |extra_args: &str| {
-        json(&format!(
+        verified(&format!(
             "demo bank --stations 2 --transfers 1000 --coherence invalidate --checkpoint-interval 50ms \
              --json --timeout 60s {extra_args}"
         ))
     };
-    let independent = run("--station-checkpoints independent --kill 1@100ms");
-    assert_eq!(independent["verified"], true);
+    run("--station-checkpoints independent --kill 1@100ms");
     let summary = run(&format!("--kill 1@100ms --kill server@300ms --dir {heap}"));
-    assert_eq!(summary["verified"], true);
     assert!(failure_count(&summary) >= 1, "{summary}");
     // The shutdown was clean, so no commit is lost.
     let checkpoints = json(&format!("cluster checkpoint list --json --dir {heap}"));
@@ -126,28 +122,34 @@ fn kill_scheduled_after_end_is_reported_as_skipped() {
 }
 
 #[test]
-fn usage_errors_are_reported() {
+fn invalid_inputs_are_reported_before_any_work() {
+    let dir = Scratch::new();
+    let file = write_file(&dir, "file", b"no directory");
+    let raytrace = format!("demo raytrace --size 1 --dir {dir}/heap --out {dir}/missing/a.png");
+    fails(&raytrace, 1, &["missing/a.png", "No such file"]);
+    assert!(!dir.join("heap").exists(), "the run was started");
+    fails(&format!("demo bank --dir {file}"), 1, &["not a directory"]);
     fails("demo fly", 2, &["fly"]);
     fails("run jacobi", 1, &["jacobi"]);
-    fails("demo bank --wings 2", 2, &["--wings"]);
-    fails("demo bank --stations 0", 2, &["stations"]);
-    let refused = output("demo bank --kill 3@1s --stations 2");
-    assert_fails(&refused, 2, &["station 3", "1 to 2"]);
-    fails("demo bank --kill soon", 2, &["soon", "2@1s"]);
+    fails("demo jacobi --side 2", 1, &["2 for --side", "3 to"]);
     fails("demo wordcount /nonexistent", 1, &["/nonexistent"]);
+    fails("demo bank --timeline /no/a.json", 1, &["/no/a.json"]);
 }
 
 #[test]
-fn run_fails_after_timeout() {
-    let timed_out = output("demo bank --transfers 1000000000 --timeout 300ms");
-    assert_fails(&timed_out, 1, &["300.0 ms"]);
-}
-
-#[test]
-fn page_server_startup_failure_ends_run() {
-    let dir = Scratch::new();
-    let dir = write_file(&dir, "file", b"no directory");
-    fails(&format!("demo bank --dir {dir}"), 1, &["not a directory"]);
+fn interrupted_or_killed_run_leaves_no_processes_and_can_resume() {
+    for (signal, code) in [(Signal::INT, Some(130)), (Signal::KILL, None)] {
+        let heap = Scratch::heap();
+        let line = format!("demo bank --transfers 3000 --json --dir {heap}");
+        let run = Member::start(&line);
+        let pid = run.pid();
+        wait_for_members(pid, 3);
+        assert_eq!(run.stop_with(signal).0, code);
+        assert!(signal == Signal::KILL || members_of(pid).is_empty());
+        wait_for_members(pid, 0);
+        let (first, again) = (verified(&line), verified(&line));
+        assert_eq!(first["facts"]["transfers"], again["facts"]["transfers"]);
+    }
 }
 
 #[test]
@@ -167,33 +169,6 @@ fn repeatedly_failing_station_ends_run() {
     let last = errors.lines().last().unwrap();
     assert_contains(last, "station ");
     assert_contains(last, "secret");
-}
-
-#[test]
-fn interrupted_run_leaves_no_processes_and_can_resume() {
-    let temporary = Scratch::new();
-    let heap = temporary.join("heap");
-    let line = format!("demo bank --transfers 3000 --dir {heap}");
-    let run = Member::start(&line);
-    wait_for_members(run.pid(), 3);
-    let pid = run.pid();
-    run.assert_stops(Signal::INT, 130);
-    assert_eq!(members_of(pid), []);
-    let first = verified(&format!("{line} --json"));
-    let again = verified(&format!("{line} --json"));
-    assert_eq!(first["facts"]["transfers"], again["facts"]["transfers"]);
-}
-
-#[test]
-fn interrupted_run_removes_temporary_directory() {
-    let temporary = Scratch::new();
-    let mut command = plurix("demo bank --transfers 1000000000 --quiet");
-    let mut run = command.env("TMPDIR", &*temporary).spawn().unwrap();
-    let pid = rustix::process::Pid::from_child(&run);
-    wait_for_members(pid, 3);
-    rustix::process::kill_process(pid, Signal::INT).unwrap();
-    assert_eq!(run.wait().unwrap().code(), Some(130));
-    assert_eq!(fs::read_dir(&*temporary).unwrap().count(), 0);
 }
 
 #[test]
@@ -225,18 +200,6 @@ fn next_run_removes_only_stale_temporary_directories() {
 }
 
 #[test]
-fn members_exit_when_supervisor_is_killed() {
-    let temporary = Scratch::new();
-    let heap = temporary.join("heap");
-    let run = Member::start(&format!("demo bank --transfers 3000 --dir {heap}"));
-    wait_for_members(run.pid(), 3);
-    let pid = run.pid();
-    run.stop_with(Signal::KILL);
-    wait_for_members(pid, 0);
-    verified(&format!("demo bank --transfers 3000 --dir {heap} --json"));
-}
-
-#[test]
 fn closed_output_pipes_do_not_fail_run() {
     let mut command = plurix("demo bank --transfers 10 --json");
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -245,14 +208,4 @@ fn closed_output_pipes_do_not_fail_run() {
     assert!(run.wait().unwrap().success());
     let help = plurix("run --help").output().unwrap();
     assert!(help.status.success() && stderr_text(&help).is_empty());
-}
-
-#[test]
-fn unwritable_output_is_rejected_before_rendering() {
-    let dir = Scratch::new();
-    let out = dir.join("missing/picture.png");
-    let heap = dir.join("heap");
-    let refused = output(&format!("demo raytrace --size 1 --dir {heap} --out {out}"));
-    assert_fails(&refused, 1, &["missing/picture.png", "No such file"]);
-    assert!(!heap.exists(), "the run was started");
 }

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use crate::common::job::stencil;
 use crate::common::{
     Member, Scratch, assert_contains, concurrently, fails, files_in, flip_bit, join, server_args,
-    socket_address, wait_until, write_file,
+    socket_address, text, wait_until, write_file,
 };
 use crate::team_checkpoints::wait_for_timing;
 
@@ -133,7 +133,7 @@ impl Program for Run<'_> {
     }
 }
 
-fn shard_status(address: &str) -> ShardStatus {
+pub(crate) fn shard_status(address: &str) -> ShardStatus {
     let status = plurix::status(&address.parse().unwrap(), None);
     status.map(|it| it.shards).unwrap_or_default()
 }
@@ -182,8 +182,7 @@ fn slow_team_resumes_from_the_previous_checkpoint_or_fails_if_shards_are_lost() 
     let all = usize::MAX;
     let cases = [(true, 1), (false, 1), (true, all), (false, all)];
     concurrently(cases, |(is_deleted, count)| {
-        let dir = Scratch::new();
-        let heap = dir.join("heap");
+        let heap = Scratch::heap();
         let (server, address) = Member::server(&heap, "");
         let team = Team::new(&address, 2, 5);
         team.run_until(|phase| phase == 3);
@@ -215,7 +214,7 @@ fn slow_run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() 
             true => ("run", stencil(&dir, 1500, 50)),
             false => ("demo jacobi", "--side 200 --iterations 100000000".into()),
         };
-        write_file(&dir, "slow", b"");
+        let slow = write_file(&dir, "slow", b"");
         let (heap, address) = (dir.join("heap"), format!("unix:{dir}/heap/socket"));
         let line =
             format!("{command} --dir {heap} --checkpoint-interval 60min --timeout 60s {arguments}");
@@ -228,9 +227,17 @@ fn slow_run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() 
         write_file(&dir, "checkpointed", b"");
         let (shards, elsewhere) = (heap.join("shards"), dir.join("elsewhere"));
         fs::rename(&shards, &elsewhere).unwrap();
-        fails(&line, 1, &["cannot resume", "intact copy of shard"]);
+        fails(
+            &line,
+            1,
+            &["cannot resume the team", "intact copy of shard"],
+        );
         fs::rename(&elsewhere, &shards).unwrap();
         preempt();
+        if is_executable {
+            fs::remove_file(slow).unwrap();
+            text(&line);
+        }
     });
 }
 

@@ -50,11 +50,11 @@ fn insecure_or_invalid_snoop_options_are_rejected() {
     let secret = format!("--secret-file {secret}");
     let refused = output(&format!("{server} --snoop multicast {secret}"));
     assert_fails(&refused, 2, &["--snoop", "secret", "--insecure-plain"]);
-    for mode in ["multicast=10.0.0.1:7000", "capture=", "loudly"] {
-        fails(&format!("{server} --snoop {mode}"), 2, &["--snoop"]);
-    }
-    let unknown_device = output(&format!("{server} --snoop capture=nowhere0"));
-    assert_fails(&unknown_device, 1, &["nowhere0"]);
+    fails(
+        &format!("{server} --snoop capture=nowhere0"),
+        1,
+        &["nowhere0"],
+    );
 }
 
 #[test]

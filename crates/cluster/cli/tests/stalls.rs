@@ -7,30 +7,35 @@ use rustix::process::Signal;
 
 use crate::common::workload::Workload;
 use crate::common::{
-    Member, Scratch, find_member, members_of, plurix, stations, status_json, wait_for,
+    Logged, Member, Scratch, find_member, members_of, plurix, stations, status_json, wait_for,
     wait_for_members, wait_until, write_file,
 };
+
+/// Stops station 1 until it is removed and `meanwhile` has returned. The station must then rejoin
+/// as a new incarnation.
+fn assert_rejoins(station: &Member, address: &str, meanwhile: impl FnOnce()) {
+    let incarnation = || stations(address).into_iter().find(|it| it.0 == 1);
+    let old = incarnation().unwrap();
+    station.signal(Signal::STOP);
+    wait_until("the station's removal", || incarnation().is_none());
+    meanwhile();
+    station.signal(Signal::CONT);
+    assert!(wait_for("the station to rejoin", incarnation) > old);
+}
 
 #[test]
 fn station_rejoins_after_exceeding_failure_timeout() {
     let (_server, address) = Member::temporary_server("--failure-timeout 300ms");
-    let (stopped, ready) = Member::start_ready(&format!("station --join {address} --station 1"));
-    let _other = Member::station(&format!("{address} --station 2"));
-    let old = ready["incarnation"].as_u64().unwrap();
-    stopped.signal(Signal::STOP);
-    wait_until("the station's removal", || stations(&address).len() == 1);
-    stopped.signal(Signal::CONT);
-    let rejoined = wait_for("the station to rejoin", || {
-        stations(&address).into_iter().find(|s| s.0 == 1)
+    let [stopped, _other] = [1, 2].map(|it| Member::station(&format!("{address} --station {it}")));
+    assert_rejoins(&stopped, &address, || {
+        assert_eq!(stations(&address).len(), 1)
     });
-    assert!(rejoined.1 > old);
     stopped.terminate();
 }
 
 #[test]
 fn page_server_does_not_block_on_full_stdout() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     // A supervised page server reports every checkpoint on standard output.
     let pid = std::process::id();
     let supervised = format!("--checkpoint-interval 10ms --supervisor {pid}");
@@ -71,21 +76,11 @@ fn slow_station_works_again_after_30_second_stop() {
     let (stopped, others) = (station(1), [station(2), station(3)]);
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(100);
-    let (number, old) = stations(&address)[0];
-    assert_eq!(number, 1);
-
-    stopped.signal(Signal::STOP);
     let stop = Instant::now();
-    wait_until("the station's removal", || {
-        stations(&address).iter().all(|station| station.0 != 1)
+    assert_rejoins(&stopped, &address, || {
+        bank.wait_for_commits(100);
+        std::thread::sleep(Duration::from_secs(30).saturating_sub(stop.elapsed()));
     });
-    bank.wait_for_commits(100);
-    std::thread::sleep(Duration::from_secs(30).saturating_sub(stop.elapsed()));
-    stopped.signal(Signal::CONT);
-    let rejoined = wait_for("the station to rejoin", || {
-        stations(&address).into_iter().find(|s| s.0 == 1)
-    });
-    assert!(rejoined.1 > old);
     bank.finish();
 
     // Stop the other stations, so that the rejoined station must do all further work.
@@ -103,20 +98,17 @@ fn slow_station_works_again_after_30_second_stop() {
 
 #[test]
 fn run_replaces_stopped_station_and_page_server() {
-    let mut command = plurix("demo bank --stations 2 --seconds 60 --failure-timeout 500ms");
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let mut run = command.stderr(log.reopen().unwrap()).spawn().unwrap();
-    let supervisor = rustix::process::Pid::from_child(&run);
-    let has_logged = |text: &str| std::fs::read_to_string(&log).unwrap().contains(text);
-    wait_until("progress", || has_logged("commits/s"));
+    let command = plurix("demo bank --stations 2 --seconds 60 --failure-timeout 500ms");
+    let mut run = Logged::spawn(command);
+    let supervisor = run.pid();
+    run.wait_for_log("commits/s");
     for (argument, name) in [("--station=2", "station 2"), ("page-server", "page server")] {
         let find = || find_member(supervisor, argument);
         let stopped = wait_for(name, find);
         rustix::process::kill_process(stopped, Signal::STOP).unwrap();
         wait_until("a new process", || find().is_some_and(|it| it != stopped));
-        wait_until("the restart", || has_logged(&format!("{name} recovered")));
+        run.wait_for_log(&format!("{name} recovered"));
     }
-    rustix::process::kill_process(supervisor, Signal::TERM).unwrap();
-    assert_eq!(run.wait().unwrap().code(), Some(130));
+    run.assert_stops(Signal::TERM, 130);
     assert_eq!(members_of(supervisor), []);
 }

@@ -1,34 +1,28 @@
-//! Tests of `plurix cluster page-server --store-only`, and of runs whose shards are missing.
+//! Tests of `plurix cluster page-server --store-only`, and of runs that lack a quorum.
 
 use std::fs;
 
 use rustix::process::Signal;
 
-use crate::common::job::stencil;
 use crate::common::{
-    Member, Scratch, assert_contains, fails, files_in, json_or_null, plurix, socket_address,
-    status_json, text, wait_until, write_file,
+    Member, Scratch, assert_contains, fails, files_in, socket_address, status_json, text,
+    wait_until,
 };
+use crate::shards::shard_status;
 
 const JACOBI: &str = "demo jacobi --side 64 --iterations 100000000 --checkpoint-interval 100ms \
                       --failure-timeout 1s";
-
-/// Starts a job whose page server listens on `leader`, and stops it once it has a checkpoint.
-fn preempt(line: &str, leader: &str) {
-    let run = Member::start(line);
-    let status = format!("cluster status --join {leader} --json");
-    wait_until("a checkpoint", || {
-        json_or_null(plurix(&status))["shards"]["min_copies"] == 1
-    });
-    run.assert_stops(Signal::TERM, 85);
-}
 
 #[test]
 fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
     let dir = Scratch::new();
     let (heap, shards) = (dir.join("heap"), dir.join("shards"));
     let (leader, own) = (socket_address(&heap), socket_address(&shards));
-    preempt(&format!("{JACOBI} --dir {heap} --listen {leader}"), &leader);
+    let run = Member::start(&format!("{JACOBI} --dir {heap} --listen {leader}"));
+    wait_until("a checkpoint", || {
+        shard_status(&leader).min_copies == Some(1)
+    });
+    run.assert_stops(Signal::TERM, 85);
     let resized = format!("{JACOBI} --dir {heap} --page-servers 3");
     fails(&resized, 1, &["resume it with --page-servers 1"]);
 
@@ -53,28 +47,6 @@ fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
     assert!(!stored.is_empty() && stored.iter().all(|it| fs::exists(it).unwrap()));
     let wildcard = format!("{} --listen 0.0.0.0:0", store(&leader));
     fails(&wildcard, 1, &["--address"]);
-}
-
-#[test]
-#[ignore = "slow"]
-fn slow_an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
-    let dir = Scratch::new();
-    let (program, heap) = (stencil(&dir, 1500, 50), dir.join("heap"));
-    // The program sleeps in each iteration while the file `slow` exists.
-    let slow = write_file(&dir, "slow", b"");
-    let leader = socket_address(&heap);
-    let line = format!(
-        "demo run --dir {heap} --listen {leader} --checkpoint-interval 100ms --failure-timeout 1s \
-         --timeout 3min {program}"
-    );
-    preempt(&line, &leader);
-    fs::remove_file(&*slow).unwrap();
-    fs::rename(heap.join("shards"), dir.join("away")).unwrap();
-    fails(&line, 1, &["cannot resume the team from its checkpoint"]);
-    fs::rename(dir.join("away"), heap.join("shards")).unwrap();
-    // The program fails if it starts over while this file exists.
-    write_file(&dir, "checkpointed", b"");
-    text(&line);
 }
 
 #[test]

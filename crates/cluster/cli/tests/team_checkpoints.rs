@@ -4,15 +4,15 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    Member, Scratch, assert_resumed, items, json, output, text, verified, wait_for,
+    Member, Scratch, assert_resumed, json, json_or_null, plurix, text, verified, wait_for,
 };
 
 /// Waits until the checkpoint timing of the team at `address` satisfies `condition`.
 pub(crate) fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool) -> Value {
     wait_for("the checkpoint timing of a team", || {
-        let status = output(&format!("cluster status --join {address} --json"));
-        let status: Value = serde_json::from_slice(&status.stdout).ok()?;
-        let mut timings = items(&status["stations"]).map(|it| &it["stats"]["team"]["checkpoints"]);
+        let status = json_or_null(plurix(&format!("cluster status --join {address} --json")));
+        let stations = status["stations"].as_array()?.iter();
+        let mut timings = stations.map(|it| &it["stats"]["team"]["checkpoints"]);
         timings.find(|it| it.is_object() && condition(it)).cloned()
     })
 }

@@ -1,29 +1,43 @@
 //! Tests of `plurix run` with team apps: real processes under weak consistency, with stations
 //! killed mid-run.
-use crate::common::{Scratch, assert_fails, fails, json, output, verified};
+use serde_json::Value;
+
+use crate::common::{Scratch, assert_fails, items, json, output, verified};
+
+/// Runs `app` once with each of the `options`, and compares its result with that on one station.
+/// Returns the summaries.
+fn assert_unchanged<const N: usize>(app: &str, options: [&str; N]) -> [Value; N] {
+    let run = |options: &str| verified(&format!("demo {app} --json --timeout 60s {options}"));
+    let expected = run("--stations 1");
+    options.map(|options| {
+        let run = run(options);
+        assert_eq!(run["facts"]["checksum"], expected["facts"]["checksum"]);
+        run
+    })
+}
 
 #[test]
 #[ignore = "slow"]
-fn slow_jacobi_result_is_unchanged_by_station_failures() {
-    let line = "demo jacobi --side 400 --iterations 3000 --json --timeout 60s";
-    let reference = json(&format!("{line} --stations 1"));
-    let expected = (&reference["verified"], &reference["facts"]["checksum"]);
-    assert_eq!(expected.0, true);
-    let mut restarts = 0;
-    for extra_args in [
+fn slow_results_are_unchanged_by_station_failures() {
+    let kills = [
         "--stations 2 --kill 1@100ms",
         "--stations 2 --kill 2@100ms --kill server@50ms",
         "--stations 2 --threads 2 --kill 1@80ms --kill 2@160ms",
         "--stations 3 --kill 2@50ms --kill 3@100ms",
-    ] {
-        let run = json(&format!("{line} {extra_args}"));
-        let found = (&run["verified"], &run["facts"]["checksum"]);
-        assert_eq!(found, expected, "{extra_args}: {run}");
-        let failures = run["failures"].as_array().map_or(0, Vec::len);
-        assert!(failures >= 1, "{extra_args}: {run}");
-        restarts += run["facts"]["team_restarts"].as_u64().unwrap_or(0);
-    }
-    assert!(restarts >= 1, "no kill hit a running team");
+    ];
+    let runs = assert_unchanged("jacobi --side 400 --iterations 3000", kills);
+    assert!(runs.iter().all(|it| items(&it["failures"]).count() > 0));
+    let has_restarted = |run: &Value| run["facts"]["team_restarts"].as_u64() > Some(0);
+    assert!(runs.iter().any(has_restarted), "no kill hit a running team");
+
+    let kills = [
+        "--stations 2",
+        "--stations 2 --kill 1@20ms --kill 2@60ms",
+        "--stations 2 --threads 2 --kill 2@40ms",
+    ];
+    assert_unchanged("sor --side 300 --iterations 800", kills);
+    assert_unchanged("matmul --side 700", kills);
+    assert_unchanged("tsp --cities 14", kills);
 }
 
 #[test]
@@ -62,9 +76,9 @@ fn slow_jacobi_resumes_from_last_checkpoint() {
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");
         let failures = run["failures"].as_array().unwrap();
         let shrinks = extra_args.ends_with("--on-failure shrink");
-        let is_not_restarted = |failure: &serde_json::Value| failure["ready_after_ms"].is_null();
+        let is_not_restarted = |failure: &Value| failure["ready_after_ms"].is_null();
         // A station is replaced if the others have reported waiting for it to form the team.
-        let was_awaited = |it: &serde_json::Value| it["ready_after_ms"].as_f64() > Some(4000.0);
+        let was_awaited = |it: &Value| it["ready_after_ms"].as_f64() > Some(4000.0);
         let is_consistent =
             !shrinks || failures.iter().all(is_not_restarted) || failures.iter().any(was_awaited);
         assert!(is_consistent, "{extra_args}: {run}");
@@ -115,33 +129,8 @@ fn slow_timed_out_run_resumes_from_last_checkpoint() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn slow_app_results_are_unchanged_by_station_failures() {
-    for app in [
-        "sor --side 300 --iterations 800",
-        "matmul --side 700",
-        "tsp --cities 14",
-    ] {
-        let line = format!("demo {app} --json --timeout 60s");
-        let reference = json(&format!("{line} --stations 1"));
-        let found =
-            |run: &serde_json::Value| (run["verified"].clone(), run["facts"]["checksum"].clone());
-        assert_eq!(reference["verified"], true, "{reference}");
-        for extra_args in [
-            "--stations 2",
-            "--stations 2 --kill 1@20ms --kill 2@60ms",
-            "--stations 2 --threads 2 --kill 2@40ms",
-        ] {
-            let run = json(&format!("{line} {extra_args}"));
-            assert_eq!(found(&run), found(&reference), "{app} {extra_args}: {run}");
-        }
-    }
-}
-
-#[test]
 fn rerun_of_finished_job_reports_stored_result() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let line = format!("demo radix --count 10000 --no-verify --dir {heap} --stations 2 --json");
     let (first, again) = (json(&line), json(&line));
     assert_eq!(first["verified"], true);
@@ -150,10 +139,4 @@ fn rerun_of_finished_job_reports_stored_result() {
     assert_eq!(first["facts"], larger["facts"]);
     let other = output(&format!("{line} --model sequential"));
     assert_fails(&other, 1, &["radix", "different"]);
-}
-
-#[test]
-fn invalid_team_options_are_rejected_up_front() {
-    fails("demo jacobi --side 2", 1, &["2 for --side", "3 to"]);
-    fails("demo jacobi --threads 0", 2, &["--threads"]);
 }

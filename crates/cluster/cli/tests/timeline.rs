@@ -5,9 +5,7 @@ use std::path::Path;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{
-    Member, Scratch, assert_contains, assert_fails, fails, output, text, verified, wait_for_members,
-};
+use crate::common::{Member, Scratch, assert_contains, fails, text, verified, wait_for_members};
 
 /// Reads the events of a trace, and asserts that each has the fields that its type requires.
 fn events(file: &Path) -> Vec<Value> {
@@ -104,18 +102,4 @@ fn page_server_and_station_write_own_timelines() {
     assert_eq!(count(&events(&server), "X", "term 1"), 1);
     assert_eq!(count(&events(&server), "X", "replay"), 1);
     assert_eq!(count(&events(&station), "X", "running"), 1);
-}
-
-#[test]
-fn invalid_timeline_path_is_rejected_up_front() {
-    for command in [
-        "demo bank",
-        "page-server --dir heap",
-        "station --join unix:/x",
-    ] {
-        let refused = output(&format!("{command} --timeline run.png"));
-        assert_fails(&refused, 2, &["run.png", ".html", ".svg", ".json"]);
-    }
-    let refused = output("demo bank --timeline /nonexistent/run.json");
-    assert_fails(&refused, 1, &["/nonexistent/run.json"]);
 }

@@ -19,8 +19,7 @@ fn totals(overview: &Value) -> Option<Vec<Value>> {
 
 #[test]
 fn running_team_counters_increase() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     // This job runs until the test ends.
     let line = format!(
         "demo jacobi --side 300 --iterations 100000000 --stations 2 --threads 2 --no-verify --dir {heap}"
@@ -91,8 +90,7 @@ fn station_local_statistics_are_shown() {
 
 #[test]
 fn finished_team_is_shown_as_finished() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let line = format!("demo jacobi --side 100 --iterations 20 --stations 2 --json --dir {heap}");
     verified(&line);
     let (_server, address) = Member::server(&heap, "");

@@ -6,8 +6,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    Member, Scratch, TestPath, fails, files_in, flip_bit, join, modify_file, server_args,
-    socket_address, stations, wait_until,
+    Member, Scratch, TestPath, fails, files_in, flip_bit, increment, join, modify_file,
+    server_args, socket_address, stations, wait_until,
 };
 
 /// Offset of the first record in a segment; see `docs/file-format.md`.
@@ -16,47 +16,29 @@ const RECORD_HEADER_BYTES: usize = 40;
 /// Recovery does not read the records that a checkpoint covers.
 const NO_CHECKPOINT: &str = "--checkpoint-interval 1h";
 
-/// The heap of a killed page server, and the number of commits that the server acknowledged.
+/// Number of commits that the page server has acknowledged.
+const ACKED: u64 = 20;
+
+/// The heap of a killed page server.
 struct CrashedHeap {
-    dir: Scratch,
+    heap: Scratch,
     durability: &'static str,
-    acked: u64,
 }
 
 impl CrashedHeap {
     fn new(durability: &'static str) -> Self {
-        let dir = Scratch::new();
-        let heap = dir.join("heap");
-        let (server, address) =
-            Member::server(&heap, &format!("--durability {durability} {NO_CHECKPOINT}"));
+        let (heap, options) = (Scratch::heap(), format!("--durability {durability}"));
+        let (server, address) = Member::server(&heap, &format!("{options} {NO_CHECKPOINT}"));
         let mut station = join(&address);
-        let created = station.transaction(|tx| {
-            let counter = tx.alloc(0u64)?;
-            tx.set_root("counter", counter)?;
-            Ok(counter)
-        });
-        let counter = created.unwrap();
-        let acked = 20;
-        for _ in 0..acked {
-            let incremented = station.transaction(|tx| tx.get_mut(counter).map(|it| *it += 1));
-            incremented.unwrap();
-        }
+        while increment(&mut station) < ACKED {}
         // Kill the server while the station is connected, so that the WAL ends with a commit
         // record.
         server.stop_with(Signal::KILL);
-        Self {
-            dir,
-            durability,
-            acked,
-        }
-    }
-
-    fn heap(&self) -> TestPath {
-        self.dir.join("heap")
+        Self { heap, durability }
     }
 
     fn segment(&self) -> TestPath {
-        self.heap().join("log/0000000000000001.log")
+        self.heap.join("log/0000000000000001.log")
     }
 
     /// Edits the WAL segment. The callback also receives the result of [`record_offsets`].
@@ -79,7 +61,7 @@ impl CrashedHeap {
     }
 
     fn command_line(&self) -> String {
-        let (line, durability) = (server_args(&self.heap()), self.durability);
+        let (line, durability) = (server_args(&self.heap), self.durability);
         format!("{line} --durability {durability}")
     }
 
@@ -100,12 +82,8 @@ impl CrashedHeap {
 
 /// Reads the counter from the page server at `address`.
 fn read_counter(address: &str) -> u64 {
-    let mut station = join(address);
-    let value = station.transaction(|tx| {
-        let counter = tx.root::<u64>("counter")?;
-        Ok(*tx.get(counter)?)
-    });
-    value.unwrap()
+    let read = |tx: &mut plurix::Transaction<'_>| Ok(*tx.get(tx.root::<u64>("counter")?)?);
+    join(address).transaction(read).unwrap()
 }
 
 /// Returns the offset of each record in a segment, followed by the end of the last record.
@@ -133,14 +111,14 @@ fn assert_truncated(ready: &Value, segment: &Path, at: usize) {
 fn torn_record_after_power_loss_is_truncated() {
     let crashed = CrashedHeap::new("durable");
     let end = crashed.append_torn_record();
-    simulate_reboot(&crashed.heap());
+    simulate_reboot(&crashed.heap);
     let (ready, value) = crashed.restart();
     assert_truncated(&ready, &crashed.segment(), end);
     assert_eq!(ready["rolled_back"], false);
-    assert_eq!(value, crashed.acked);
+    assert_eq!(value, ACKED);
     // A second restart finds no torn record, because the first one truncated the WAL on disk.
     let (ready, value) = crashed.restart();
-    assert_eq!((&ready["torn"], value), (&Value::Null, crashed.acked));
+    assert_eq!((&ready["torn"], value), (&Value::Null, ACKED));
 }
 
 #[test]
@@ -152,10 +130,10 @@ fn torn_record_without_power_loss_is_corruption() {
 #[test]
 fn losing_unsynced_commits_rolls_back_all_stations() {
     let crashed = CrashedHeap::new("memory");
-    let heap = crashed.heap();
-    let address = socket_address(&heap);
+    let heap = &crashed.heap;
+    let address = socket_address(heap);
     // Keep a station running across the simulated power failure, as if it were on another host.
-    let (server, _) = Member::server(&heap, NO_CHECKPOINT);
+    let (server, _) = Member::server(heap, NO_CHECKPOINT);
     let (station, ready) = Member::start_ready(&format!("station --join {address}"));
     let old = ready["incarnation"].as_u64().unwrap();
     server.stop_with(Signal::KILL);
@@ -165,12 +143,12 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
         at = commit_offset(log, records, 5);
         log[at + 16..].fill(0);
     });
-    simulate_reboot(&crashed.heap());
+    simulate_reboot(&crashed.heap);
     let (_server, ready) = Member::start_ready(&crashed.command_line());
     assert_truncated(&ready, &crashed.segment(), at);
     assert_eq!(ready["rolled_back"], true);
     assert_eq!(ready["generation"], 1);
-    assert_eq!(read_counter(&address), crashed.acked - 5);
+    assert_eq!(read_counter(&address), ACKED - 5);
     wait_until("the station to rejoin", || {
         stations(&address).iter().any(|station| station.1 > old)
     });
@@ -194,14 +172,13 @@ fn missing_synced_commit_is_corruption_after_power_loss() {
         let next = records[records.iter().position(|one| *one == at).unwrap() + 1];
         log[at..next].fill(0);
     });
-    simulate_reboot(&crashed.heap());
+    simulate_reboot(&crashed.heap);
     crashed.assert_damaged_at(at);
 }
 
 #[test]
 fn corrupt_wal_is_reported_and_not_loaded() {
-    let dir = Scratch::new();
-    let heap = dir.join("heap");
+    let heap = Scratch::heap();
     let (server, address) = Member::server(&heap, NO_CHECKPOINT);
     let _station = Member::station(&address);
     server.stop_with(Signal::TERM);

@@ -10,6 +10,7 @@ pub(crate) mod cgroup;
 pub(crate) mod http;
 pub(crate) mod job;
 pub(crate) mod ledger;
+mod logged;
 pub(crate) mod namespace;
 pub(crate) mod network;
 mod scratch;
@@ -23,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+pub(crate) use logged::Logged;
 use plurix::{Options, Station};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 pub(crate) use scratch::{Scratch, TestPath};
@@ -127,6 +129,15 @@ pub(crate) fn status_json(address: &str) -> Value {
 pub(crate) fn page_servers(address: &str) -> Vec<Value> {
     let list = output(&format!("cluster members list --join {address} --json"));
     serde_json::from_slice(&list.stdout).unwrap_or_default()
+}
+
+/// Waits until the cluster at `address` has a leader and two other voters.
+pub(crate) fn wait_for_three_voters(address: &str) {
+    wait_until("three page servers", || {
+        let list = page_servers(address);
+        let count = |role: &str| list.iter().filter(|it| it["role"] == role).count();
+        (count("leader"), count("voter")) == (1, 2)
+    });
 }
 
 pub(crate) fn stderr_text(output: &Output) -> String {
@@ -244,6 +255,21 @@ pub(crate) fn join(address: &str) -> Station {
     Station::join(&address.parse().unwrap(), Options::default()).unwrap()
 }
 
+/// Increments the heap's counter, which starts at zero, and returns its new value.
+pub(crate) fn increment(station: &mut Station) -> u64 {
+    station.latest().unwrap();
+    let result = station.transaction(|tx| {
+        if tx.find_root::<u64>("counter")?.is_none() {
+            let counter = tx.alloc(0u64)?;
+            tx.set_root("counter", counter)?;
+        }
+        let value = tx.get_mut(tx.root::<u64>("counter")?)?;
+        *value += 1;
+        Ok(*value)
+    });
+    result.unwrap()
+}
+
 /// Returns the arguments for a page server in `dir` that listens on the Unix socket `<dir>.socket`.
 pub(crate) fn server_args(dir: &Path) -> String {
     let dir = dir.display();
@@ -321,9 +347,9 @@ impl Member {
     /// Starts a page server in a temporary directory. Returns the server with the directory's
     /// guard, and the server's address.
     pub(crate) fn temporary_server(extra_args: &str) -> ((Self, Scratch), String) {
-        let dir = Scratch::new();
-        let (server, address) = Self::server(&dir.join("heap"), extra_args);
-        ((server, dir), address)
+        let heap = Scratch::heap();
+        let (server, address) = Self::server(&heap, extra_args);
+        ((server, heap), address)
     }
 
     /// Starts a station with `--join` and the given `arguments`, and waits until it has joined.

@@ -50,6 +50,12 @@ impl Scratch {
         Self(TestPath(dir.path().to_owned()), dir)
     }
 
+    /// Returns the path of a data directory that does not exist yet, in a new temporary directory.
+    pub(crate) fn heap() -> Self {
+        let Self(dir, guard) = Self::new();
+        Self(dir.join("heap"), guard)
+    }
+
     /// The parent of all scratch directories, which the hosts of a test network share.
     pub(super) fn base() -> PathBuf {
         let user = rustix::process::geteuid().as_raw();

@@ -10,8 +10,8 @@ use plurix::{Options, Station};
 use serde_json::Value;
 
 use super::sshd::{Cluster, HOSTS};
-use super::{JACOBI, Launcher, processes_using};
-use crate::common::{WAIT_TIMEOUT, assert_resumed, json};
+use super::{JACOBI, processes_using};
+use crate::common::{Logged, WAIT_TIMEOUT, assert_resumed, json};
 
 /// Returns the value of `option` in the command line of the `command` process on a host.
 fn argument(cluster: &Cluster, host: usize, command: &str, option: &str) -> Option<String> {
@@ -24,13 +24,13 @@ fn argument(cluster: &Cluster, host: usize, command: &str, option: &str) -> Opti
 
 /// Waits until `condition` holds. Returns `None` if the job ends first.
 fn while_running(
-    run: &mut Launcher,
+    run: &mut Logged,
     what: &str,
-    mut condition: impl FnMut() -> bool,
+    mut condition: impl FnMut(&str) -> bool,
 ) -> Option<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !run.has_exited() {
-        if condition() {
+        if condition(&run.log()) {
             return Some(());
         }
         assert!(Instant::now() < deadline, "no {what}: {}", run.log());
@@ -67,20 +67,18 @@ fn lose_hosts(cluster: &Cluster, victims: [usize; 2], iterations: u64) -> Option
         let has_voters = hosts < 3 || (voters, status.servers.len()) == (3, 3);
         has_voters && stores.len() == hosts && status.shards.min_copies >= Some(2)
     };
-    let log = run.log.path().to_owned();
-    while_running(&mut run, "progress", || {
-        let log = fs::read_to_string(&log).unwrap();
+    while_running(&mut run, "progress", |log| {
         log.lines()
             .any(|it| it.contains(" phases,") && !it.contains(" 0/"))
     })?;
     station.transaction(request_checkpoint).ok()?;
     drop(station);
-    while_running(&mut run, "a checkpoint", || is_safe(HOSTS))?;
+    while_running(&mut run, "a checkpoint", |_| is_safe(HOSTS))?;
     for (lost, victim) in (1..).zip(victims) {
         let dir = argument(cluster, victim, "page-server", "--dir")?;
         cluster.network.crash(victim);
         fs::remove_dir_all(dir).unwrap();
-        while_running(&mut run, "re-replication", || is_safe(HOSTS - lost))?;
+        while_running(&mut run, "re-replication", |_| is_safe(HOSTS - lost))?;
     }
     let summary = run.summary();
     // The station of the second victim is restarted only if the job was still running.

@@ -5,12 +5,12 @@ use std::process::Stdio;
 
 use rustix::process::Signal;
 
+use super::script;
 use super::shell::Hosts;
-use super::{Launcher, script};
-use crate::common::{assert_contains, plurix, wait_for, wait_until};
+use crate::common::{Logged, assert_contains, plurix, wait_for, wait_until};
 
 /// Starts a job that records each of its starts, and then waits for the file `finish`.
-fn start(hosts: &Hosts, names: &str) -> Launcher {
+fn start(hosts: &Hosts, names: &str) -> Logged {
     let mut command = match names {
         "" => plurix("run"),
         _ => hosts.command(&format!("run --hosts {names}")),
@@ -18,11 +18,11 @@ fn start(hosts: &Hosts, names: &str) -> Launcher {
     let program = "echo started >>starts; until [ -e finish ]; do sleep 0.2; done";
     command.args(["--dir", "job", "sh", "-c", program]);
     command.current_dir(&*hosts.dir).stdin(Stdio::null());
-    Launcher::spawn(command)
+    Logged::spawn(command)
 }
 
 #[track_caller]
-fn assert_ran_once(hosts: &Hosts, mut run: Launcher) {
+fn assert_ran_once(hosts: &Hosts, mut run: Logged) {
     fs::write(hosts.dir.join("finish"), "").unwrap();
     run.assert_exits(0);
     assert_eq!(fs::read(hosts.dir.join("starts")).unwrap(), b"started\n");
@@ -37,9 +37,7 @@ fn only_one_of_two_simultaneous_runs_starts() {
         let wait = format!("echo >>shells; until [ $(wc -l <shells) -ge {count} ]; do :; done");
         script(&hosts.dir, "shell", &format!("{wait}; exec sh"));
         let mut runs = Vec::from(names.map(|it| start(&hosts, it)));
-        let loser = wait_for("a refusal", || {
-            runs.iter_mut().position(Launcher::has_exited)
-        });
+        let loser = wait_for("a refusal", || runs.iter_mut().position(Logged::has_exited));
         assert_eq!(runs.remove(loser).wait(), Some(1));
         assert_ran_once(&hosts, runs.remove(0));
     }

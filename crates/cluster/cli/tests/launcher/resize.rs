@@ -8,12 +8,12 @@ use serde_json::json;
 
 use super::shell::{ENDLESS, Hosts};
 use super::sshd::Cluster;
-use super::{JACOBI, Launcher, assert_clean, processes_using, words_of};
+use super::{JACOBI, assert_clean, processes_using, words_of};
 use crate::common::job::{stencil, stencil_output};
 use crate::common::signals::children;
 use crate::common::{
-    Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, fails, items,
-    json_of, status_json, text, wait_for, wait_until, write_file,
+    Logged, Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, fails,
+    items, json_of, status_json, text, wait_for, wait_until, write_file,
 };
 
 /// Few and slow steps leave much time for the commands, and little work after them.
@@ -23,11 +23,11 @@ const STEPS: u64 = 300;
 /// Its checkpoint interval is an hour, so it relies on the checkpoints that the commands request.
 struct Stencil {
     dir: TestPath,
-    run: Launcher,
+    run: Logged,
 }
 
 impl Stencil {
-    fn start(dir: &TestPath, run: impl Fn(&str) -> Launcher) -> Self {
+    fn start(dir: &TestPath, run: impl Fn(&str) -> Logged) -> Self {
         write_file(dir, "slow", b"");
         let starting = write_file(dir, "starting", b"");
         let options = "--dir job --team-checkpoint-interval 1h";
@@ -43,8 +43,7 @@ impl Stencil {
     fn finish(mut self) {
         fs::remove_file(self.dir.join("slow")).unwrap();
         self.run.assert_exits(0);
-        let output = fs::read_to_string(&self.run.output).unwrap();
-        assert!(output == stencil_output(STEPS), "{}", self.run.log());
+        assert!(self.run.output() == stencil_output(STEPS).as_bytes());
     }
 }
 
@@ -128,7 +127,7 @@ fn slow_a_host_with_a_new_address_joins_over_ssh() {
     let command = |line: &str| cluster.command(cluster.network.switch(), line);
     let start = |line: &str| {
         let hosts = "--hosts node0,node1,node2 --stations 4";
-        Launcher::spawn(command(&format!("demo {hosts} {line}")))
+        Logged::spawn(command(&format!("demo {hosts} {line}")))
     };
     let job = Stencil::start(cluster.network.dir(), start);
     let report = json_of(command("add-host node3 --via node1 --dir job --json"));

@@ -6,11 +6,9 @@ use std::process::Command;
 
 use rustix::process::{Signal, kill_process};
 
-use super::{JACOBI, Launcher, assert_clean, processes_using, script, start_long_job};
+use super::{JACOBI, assert_clean, processes_using, script, start_long_job};
 use crate::common::namespace::{Kind, Namespace};
-use crate::common::{
-    Scratch, TestPath, assert_contains, assert_resumed, fails, plurix, require_root, text, wait_for,
-};
+use crate::common::{Logged, Scratch, TestPath};
 
 /// Host `down` refuses connections, and host `vax` has another architecture. A host sees the
 /// directory `disk-HOST`, if that exists, as `disk`, and is down while `down-HOST` exists.
@@ -42,8 +40,8 @@ impl Hosts {
         Self { dir, tmp }
     }
 
-    pub(super) fn run(&self, arguments: &str) -> Launcher {
-        Launcher::spawn(self.command(&format!("demo {arguments}")))
+    pub(super) fn run(&self, arguments: &str) -> Logged {
+        Logged::spawn(self.command(&format!("demo {arguments}")))
     }
 
     /// Returns a `plurix` command that uses the fake remote shell.
@@ -63,25 +61,6 @@ impl Drop for Hosts {
         for (pid, _) in processes_using(&self.tmp) {
             let _ = kill_process(pid, Signal::KILL);
         }
-    }
-}
-
-#[test]
-fn options_that_cannot_work_on_several_hosts_are_refused() {
-    for (options, named) in [
-        ("--hosts a,b --kill 1@1s", "--kill"),
-        ("--hosts a,b --chaos 1s", "--chaos"),
-        ("--hosts a,b --on-failure shrink", "--on-failure shrink"),
-        ("--hosts a,b --keys k", "--keys"),
-        ("--hosts a,b --page-servers 3", "--page-servers"),
-        ("--hosts a,b,c --checkpoint none", "--checkpoint"),
-        ("--hosts a,b,c --shard-servers 1", "--page-servers (3)"),
-        ("--shard-servers 1", "--hosts"),
-        ("--hosts a,,b", "invalid host"),
-        ("--hostfile /no/such/file", "/no/such/file"),
-        ("--ssh rsh", "--hosts"),
-    ] {
-        fails(&format!("demo jacobi {options}"), 2, &[named]);
     }
 }
 
@@ -225,7 +204,7 @@ fn slow_final_backup_includes_the_shards_of_store_only_servers() {
     text(&format!("restore --from {dir}.backup --dir {dir}"));
     let mut resumed = plurix(&format!("demo {line} --stations 3"));
     resumed.current_dir(&*hosts.dir);
-    assert_resumed(&Launcher::spawn(resumed).summary());
+    assert_resumed(&Logged::spawn(resumed).summary());
 }
 
 #[test]

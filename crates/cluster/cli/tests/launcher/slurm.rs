@@ -7,14 +7,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use plurix_skip::require_program;
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
+use super::{JACOBI, assert_clean, path_with, start_long_job};
 use crate::common::network::{Host, Network};
 use crate::common::signals::{process_tree, signal_all};
 use crate::common::{
-    KillOnDrop, PLURIX, TestPath, assert_succeeds, job, proc_file, require_root, set_mode,
+    KillOnDrop, Logged, PLURIX, TestPath, assert_succeeds, job, proc_file, require_root, set_mode,
     wait_until, write_file,
 };
 
@@ -128,11 +128,11 @@ fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
         let mut command = slurm.client(PLURIX, &format!("demo {line}"));
         command.env("SLURM_JOB_ID", "2");
         command.env("SLURM_JOB_NODELIST", "node[0-3]");
-        Launcher::spawn(command)
+        Logged::spawn(command)
     };
     let mut first = launch(&format!("--dir stopped {JACOBI} 1000000"));
     first.wait_for_log(" phases,");
-    let mut steps = process_tree(Pid::from_child(&first.child.0));
+    let mut steps = process_tree(first.pid());
     steps.retain(|it| proc_file(*it, "cmdline").starts_with("srun"));
     signal_all(&steps, Signal::TERM);
     first.assert_exits(85);

@@ -5,10 +5,10 @@ use std::process::{Command, Stdio};
 
 use plurix_skip::{require_program, skip};
 
-use super::{JACOBI, Launcher, assert_clean, path_with, script, start_long_job};
+use super::{JACOBI, assert_clean, path_with, script, start_long_job};
 use crate::common::network::{Host, Network};
 use crate::common::{
-    KillOnDrop, PLURIX, TestPath, assert_succeeds, require_root, wait_until, write_file,
+    KillOnDrop, Logged, PLURIX, TestPath, assert_succeeds, require_root, wait_until, write_file,
 };
 
 pub(super) const HOSTS: usize = 4;
@@ -90,9 +90,9 @@ impl Cluster {
     }
 
     /// Starts `plurix run` for all hosts on the machine `from`.
-    pub(super) fn run(&self, from: &Host, arguments: &str) -> Launcher {
+    pub(super) fn run(&self, from: &Host, arguments: &str) -> Logged {
         let hosts = "node0,root@node1,node2,node3";
-        Launcher::spawn(self.command(from, &format!("demo --hosts {hosts} {arguments}")))
+        Logged::spawn(self.command(from, &format!("demo --hosts {hosts} {arguments}")))
     }
 
     /// Returns a `plurix` command for the machine `from` that can reach the hosts with `ssh`.

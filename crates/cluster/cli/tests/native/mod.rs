@@ -20,7 +20,8 @@ mod versions;
 mod workloads;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
+use std::ops::{Deref, DerefMut};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -31,8 +32,8 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use crate::common::signals::parent;
 use crate::common::{
-    KillOnDrop, PLURIX, Scratch, TestPath, all_processes, assert_succeeds, json_or_null,
-    poll_every, proc_file, set_mode, wait_for, wait_until,
+    Logged, PLURIX, Scratch, TestPath, all_processes, assert_succeeds, json_or_null, poll_every,
+    proc_file, set_mode, wait_until,
 };
 use crate::launcher::sshd::Cluster;
 
@@ -155,16 +156,11 @@ impl Sandbox {
         command
     }
 
-    fn spawn(&self, mut command: Command) -> Run<'_> {
-        let [output, log] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
-        let append = |file| File::options().append(true).open(file).unwrap();
-        command.stdout(append(&output)).stderr(append(&log));
+    fn spawn(&self, command: Command) -> Run<'_> {
         Run {
             sandbox: self,
             directory: command.get_current_dir().unwrap().to_owned(),
-            child: KillOnDrop(command.spawn().unwrap()),
-            output,
-            log,
+            process: Logged::spawn(command),
         }
     }
 
@@ -178,34 +174,25 @@ impl Sandbox {
 struct Run<'a> {
     sandbox: &'a Sandbox,
     directory: PathBuf,
-    child: KillOnDrop,
-    output: tempfile::NamedTempFile,
-    log: tempfile::NamedTempFile,
+    /// A signal reaches Plurix if the script has `exec`uted it.
+    process: Logged,
+}
+
+impl Deref for Run<'_> {
+    type Target = Logged;
+
+    fn deref(&self) -> &Logged {
+        &self.process
+    }
+}
+
+impl DerefMut for Run<'_> {
+    fn deref_mut(&mut self) -> &mut Logged {
+        &mut self.process
+    }
 }
 
 impl Run<'_> {
-    fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
-    }
-
-    fn has_exited(&mut self) -> bool {
-        self.child.0.try_wait().unwrap().is_some()
-    }
-
-    /// Waits for `text` on standard error. New output restarts the timeout.
-    #[track_caller]
-    fn wait_for_log(&mut self, text: &str) {
-        let printed = |run: &Self| run.output.as_file().metadata().unwrap().len();
-        while !self.log().contains(text) {
-            let before = printed(self);
-            wait_until(text, || {
-                let (has_exited, log) = (self.has_exited(), self.log());
-                assert!(log.contains(text) || !has_exited, "no '{text}' in: {log}");
-                log.contains(text) || printed(self) > before
-            });
-        }
-    }
-
     /// Returns the number of checkpoints of a job that was started with [`RUN`].
     fn checkpoints(&self) -> u64 {
         let script = "$PLURIX cluster jobs --json --join unix:../heap/socket";
@@ -285,11 +272,6 @@ impl Run<'_> {
         self.finish()
     }
 
-    /// Sends a signal to a script that has `exec`uted Plurix.
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
-    }
-
     /// Stops the job with SIGTERM, after which it must be resumable.
     #[track_caller]
     fn preempt(self) {
@@ -297,35 +279,14 @@ impl Run<'_> {
         self.finish().assert_fails(85, "");
     }
 
-    /// Waits for the end of the script. New output restarts the timeout, because a traced program
-    /// that makes many system calls is slow on an overloaded machine.
+    /// Waits for the end of the script.
     #[track_caller]
     fn finish(mut self) -> Outcome {
-        let printed = || self.output.as_file().metadata().unwrap().len();
-        let status = loop {
-            let before = printed();
-            let status = wait_for("the script to print or exit", || {
-                let status = self.child.0.try_wait().unwrap();
-                (status.is_some() || printed() > before).then_some(status)
-            });
-            if let Some(status) = status {
-                break status;
-            }
-        };
         Outcome {
-            code: status.code(),
-            output: fs::read(&self.output).unwrap(),
+            code: self.wait(),
+            output: self.output(),
             log: self.log(),
             files: read_tree(&TestPath(self.directory.clone())),
-        }
-    }
-}
-
-impl Drop for Run<'_> {
-    /// Prints the log of a failed test, since a timeout does not show its cause.
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("standard error of the script:\n{}", self.log());
         }
     }
 }

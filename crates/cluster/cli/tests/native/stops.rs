@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 
 use super::{Cluster, RESTORED, Run, Sandbox};
 use crate::common::signals::{parent, process_tree, signal_all};
@@ -43,7 +43,7 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
         let script = format!("exec env --default-signal {JOB} {program} >out");
         let mut run = sandbox.start(&script);
         run.wait_for_log("point ");
-        let mut all = process_tree(Pid::from_child(&run.child.0));
+        let mut all = process_tree(run.pid());
         all.retain(|pid| match target {
             "all" => true,
             "program" => Some(*pid) == run.program(),
@@ -90,7 +90,7 @@ fn slow_the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
     shut_down(&run, false);
     run.wait_for_log(RESTORED);
     shut_down(&run, true);
-    signal_all(&process_tree(Pid::from_child(&run.child.0)), Signal::TERM);
+    signal_all(&process_tree(run.pid()), Signal::TERM);
     let first = run.finish();
     first.assert_fails(85, "the final checkpoint is stored");
     release_all(&sandbox);
@@ -119,7 +119,7 @@ fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
         let sandbox = Sandbox::with_program("stops.c", "");
         let mut run = sandbox.start(&format!("exec {JOB} ../stops default >out"));
         run.wait_for_log("point 1");
-        let launcher = Pid::from_child(&run.child.0);
+        let launcher = run.pid();
         run.signal(signal);
         run.finish();
         wait_for_members(launcher, 0);
@@ -282,7 +282,7 @@ fn output_is_exact_if_a_run_starts_before_its_predecessor_has_ended() {
         wait_until("output", || read_output(&sandbox).contains("1\n"));
         let mut second = start();
         // A run measures its output file when it opens the file for reading.
-        let reader = format!("ls -l /proc/{}/fd | grep '^lr.*/out$'", second.child.0.id());
+        let reader = format!("ls -l /proc/{}/fd | grep '^lr.*/out$'", second.pid());
         wait_until("the second run", || {
             sandbox.native(&reader).code == Some(0) || second.has_exited()
         });

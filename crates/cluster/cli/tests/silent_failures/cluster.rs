@@ -1,6 +1,6 @@
 //! Page servers and stations with default settings, each on a host of its own.
 
-use std::fs::{self, File};
+use std::collections::BTreeMap;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::common::network::Network;
-use crate::common::{KillOnDrop, TestPath, poll_every, stations_with};
+use crate::common::{Logged, items, poll_every, stations_with};
 
 const PORT: u16 = 7700;
 /// Each poll starts a process and a TLS handshake, which must not crowd out the cluster.
@@ -25,31 +25,38 @@ pub(super) enum Outage {
 pub(crate) struct Cluster {
     pub(crate) network: Network,
     servers: usize,
-    children: Vec<KillOnDrop>,
+    children: BTreeMap<usize, Logged>,
 }
 
 impl Cluster {
     /// Starts `servers` page servers and two stations. One more host is left for a spare station.
     pub(crate) fn start(servers: usize) -> Option<Self> {
-        let mut cluster = Self {
-            network: Network::new(servers + 3)?,
-            servers,
-            children: Vec::new(),
-        };
-        for host in 0..servers {
-            let (dir, ip) = (cluster.network.dir(), &cluster.network.host(host).ip);
-            let extra_args = match servers {
-                1 => format!("--listen {}", cluster.unix_address()),
-                _ => format!("--peers {}", cluster.addresses()),
-            };
-            let line =
-                format!("page-server --dir {dir}/heap-{host} --listen {ip}:{PORT} {extra_args}");
-            cluster.spawn(host, &line);
-        }
+        let mut cluster = Self::start_servers(servers, 3)?;
         for host in cluster.workers() {
             cluster.start_station(host);
         }
         Some(cluster)
+    }
+
+    /// Starts `servers` page servers, on a network that also has some `idle` hosts.
+    pub(super) fn start_servers(servers: usize, idle: usize) -> Option<Self> {
+        let mut cluster = Self {
+            network: Network::new(servers + idle)?,
+            servers,
+            children: BTreeMap::new(),
+        };
+        (0..servers).for_each(|host| cluster.start_server(host));
+        Some(cluster)
+    }
+
+    pub(super) fn start_server(&mut self, host: usize) {
+        let (dir, address) = (self.network.dir(), self.address(host));
+        let extra_args = match self.servers {
+            1 => format!("--listen {}", self.unix_address()),
+            _ => format!("--peers {}", self.addresses()),
+        };
+        let line = format!("page-server --dir {dir}/heap-{host} --listen {address} {extra_args}");
+        self.spawn(host, &line);
     }
 
     /// The hosts of the first two stations.
@@ -69,26 +76,22 @@ impl Cluster {
     }
 
     fn spawn(&mut self, host: usize, arguments: &str) {
-        let log = File::create(self.log_path(host)).unwrap();
         let mut command = self.network.host(host).plurix_with_keys(arguments);
         command.env("PLURIX_LOG", "warn,plurix::team=info,plurix::session=info");
-        command.stdout(log.try_clone().unwrap()).stderr(log);
-        self.children.push(KillOnDrop(command.spawn().unwrap()));
+        self.children.insert(host, Logged::spawn(command));
     }
 
-    fn log_path(&self, host: usize) -> TestPath {
-        self.network.dir().join(format!("host-{host}.log"))
-    }
-
-    /// What the process on `host` has printed.
+    /// What the process on `host` has logged.
     pub(super) fn log(&self, host: usize) -> String {
-        fs::read_to_string(self.log_path(host)).unwrap_or_default()
+        self.children[&host].log()
+    }
+
+    pub(super) fn address(&self, host: usize) -> String {
+        format!("{}:{PORT}", self.network.host(host).ip)
     }
 
     fn addresses(&self) -> String {
-        let servers = self.network.hosts()[..self.servers].iter();
-        let addresses: Vec<_> = servers.map(|host| format!("{}:{PORT}", host.ip)).collect();
-        addresses.join(",")
+        Vec::from_iter((0..self.servers).map(|host| self.address(host))).join(",")
     }
 
     /// The Unix socket of a standalone page server. The test process can reach it from outside the
@@ -125,11 +128,8 @@ impl Cluster {
     pub(super) fn leader(&self) -> usize {
         wait_for("a leader", || {
             let members = self.query("members list");
-            let mut members = members.as_array()?.iter();
-            let leader = members.find(|member| member["role"] == "leader")?;
-            let mut addresses = self.addresses();
-            addresses.truncate(addresses.find(leader["address"].as_str()?)?);
-            Some(addresses.matches(',').count())
+            let leader = items(&members).find(|member| member["role"] == "leader")?;
+            (0..self.servers).find(|host| leader["address"] == self.address(*host))
         })
     }
 
@@ -174,15 +174,4 @@ pub(super) fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
 #[track_caller]
 pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     wait_for(what, || holds().then_some(()));
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for (number, host) in self.network.hosts().iter().enumerate() {
-            if std::thread::panicking() {
-                eprintln!("--- host {number} ({})\n{}", host.ip, self.log(number));
-            }
-            host.kill_all();
-        }
-    }
 }

@@ -3,4 +3,5 @@
 
 pub(crate) mod cluster;
 mod jobs;
+mod replication_links;
 mod teams;

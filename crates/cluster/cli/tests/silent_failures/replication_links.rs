@@ -1,63 +1,26 @@
 //! Tests of links between page servers, and of administrative commands, when hosts fail silently.
 
+use super::cluster::{Cluster, wait_until};
 use crate::common::network::Network;
-use crate::common::{Member, assert_fails, json_or_null, wait_for, wait_until};
-
-/// Three page servers on three hosts.
-struct Cluster {
-    network: Network,
-    servers: Vec<Member>,
-}
+use crate::common::{Member, assert_fails, items};
 
 impl Cluster {
-    fn start() -> Option<Self> {
-        let mut cluster = Self {
-            network: Network::new(3)?,
-            servers: Vec::new(),
-        };
-        (0..3).for_each(|host| cluster.launch(host));
-        cluster.wait_until_healthy();
-        Some(cluster)
+    /// Starts three page servers without stations.
+    fn replicated() -> Option<Self> {
+        Self::start_servers(3, 0).inspect(Self::wait_until_healthy)
     }
 
-    fn address(&self, host: usize) -> String {
-        format!("{}:7700", self.network.host(host).ip)
-    }
-
-    fn peers(&self) -> String {
-        [0, 1, 2].map(|host| self.address(host)).join(",")
-    }
-
-    fn launch(&mut self, host: usize) {
-        let (dir, peers) = (self.network.dir().display(), self.peers());
-        let line = format!("page-server --dir {dir}/heap{host} --peers {peers}");
-        let command = self.network.host(host).plurix_with_keys(&line);
-        self.servers.push(Member::spawn(command));
-    }
-
-    fn client(&self, arguments: &str) -> std::process::Command {
-        let line = format!("{arguments} --join {}", self.peers());
-        self.network.switch().plurix_with_keys(&line)
-    }
-
-    /// Returns the role of each host's page server. The result is empty while there is no leader or
-    /// a member is catching up.
+    /// Returns the role of each host's page server. The result is empty while a member is catching
+    /// up.
     fn roles(&self) -> Vec<String> {
-        let list = json_or_null(self.client("cluster members list --json"));
+        let list = self.query("members list");
         let role = |host| {
-            let mut members = list.as_array()?.iter();
-            let member = members.find(|it| it["address"] == self.address(host))?;
+            let member = items(&list).find(|it| it["address"] == self.address(host))?;
             let role = member["role"].as_str()?;
             (role == "unreachable" || member["lag"] == 0).then(|| role.to_owned())
         };
         let roles: Option<_> = (0..3).map(role).collect();
         roles.unwrap_or_default()
-    }
-
-    fn leader(&self) -> usize {
-        wait_for("a leader", || {
-            self.roles().iter().position(|it| it == "leader")
-        })
     }
 
     fn wait_until_failed(&self, host: usize) {
@@ -77,7 +40,7 @@ impl Cluster {
 
 #[test]
 fn links_return_after_a_one_way_partition_and_after_a_reboot() {
-    let Some(mut cluster) = Cluster::start() else {
+    let Some(mut cluster) = Cluster::replicated() else {
         return;
     };
     let leader = cluster.leader();
@@ -92,20 +55,20 @@ fn links_return_after_a_one_way_partition_and_after_a_reboot() {
     let leader = cluster.leader();
     cluster.network.crash(leader);
     cluster.network.attach(leader);
-    cluster.launch(leader);
+    cluster.start_server(leader);
     cluster.wait_until_healthy();
 }
 
 #[test]
 fn removal_right_after_silent_crash_is_rejected() {
-    let Some(cluster) = Cluster::start() else {
+    let Some(cluster) = Cluster::replicated() else {
         return;
     };
     let leader = cluster.leader();
     let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.network.crash(failed);
-    let remove = format!("cluster members remove {}", cluster.address(healthy));
-    let refused = cluster.client(&remove).output().unwrap();
+    let mut remove = cluster.client("members remove", &cluster.address(healthy));
+    let refused = remove.output().unwrap();
     assert_fails(&refused, 1, &["quorum", &cluster.address(failed)]);
 }
 
