@@ -62,13 +62,6 @@ impl LogArgs {
     }
 }
 
-/// An invalid directive in a log filter.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "invalid log filter '{0}': expected a level (off, error, warn, info, debug, trace) or \
-     MODULE=LEVEL, such as plurix::session=debug"
-)]
-
 /// Parses a list of levels and `MODULE=LEVEL` pairs. [`Targets`] alone would take a misspelled
 /// level for a module.
 fn parse_filter(text: &str) -> Result<Targets, &'static str> {

@@ -158,7 +158,7 @@ fn metrics_are_served_on_loopback_unless_public() {
 #[test]
 fn starting_page_server_is_live_and_exits_on_sigterm() {
     let heap = Scratch::heap();
-    std::fs::create_dir(&heap).unwrap();
+    std::fs::create_dir(&*heap).unwrap();
     // Reading the FIFO blocks, which keeps the server in its startup phase.
     let created = Command::new("mkfifo").arg(heap.join("cluster")).status();
     assert!(created.unwrap().success());
@@ -175,7 +175,7 @@ fn starting_page_server_is_live_and_exits_on_sigterm() {
     }
     let mut command = as_pid_1(PLURIX);
     command.args(["page-server", "--metrics", &metrics_address, "--dir"]);
-    command.arg(&heap);
+    command.arg(&*heap);
     let server = Member::spawn(command);
     wait_for("the port", || TcpStream::connect(&metrics_address).ok());
     assert_eq!(get(&metrics_address, "/healthz").0, 200);

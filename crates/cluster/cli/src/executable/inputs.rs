@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use flate2::CrcReader;
 use plurix_jobs::Submission;
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
+use sha2::{Digest, Sha256};
 
 /// Larger files are compared by size and modification time instead of by contents.
 const CHECKSUM_BYTES_MAX: u64 = 256 << 20;

@@ -1,6 +1,10 @@
 //! Shared helpers for the CLI tests: child processes that are killed when a test ends, and polling.
 
-#![allow(dead_code, reason = "each test binary uses only some helpers")]
+#![allow(
+    dead_code,
+    unused_imports,
+    reason = "each test binary uses only some helpers"
+)]
 #![allow(
     clippy::unwrap_used,
     reason = "a panic is the right way to fail a test"

@@ -8,7 +8,10 @@ use rustix::process::{Signal, kill_process};
 
 use super::{JACOBI, assert_clean, processes_using, script, start_long_job};
 use crate::common::namespace::{Kind, Namespace};
-use crate::common::{Logged, Scratch, TestPath};
+use crate::common::{
+    Logged, Scratch, TestPath, assert_contains, assert_resumed, plurix, require_root, text,
+    wait_for,
+};
 
 /// Host `down` refuses connections, and host `vax` has another architecture. A host sees the
 /// directory `disk-HOST`, if that exists, as `disk`, and is down while `down-HOST` exists.
