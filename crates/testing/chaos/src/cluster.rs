@@ -1,5 +1,6 @@
 //! The cluster under test: its processes, its files and the active faults.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,9 +12,8 @@ use plurix::{Options, RaftRole, ServerStatus, Station, Status};
 use rustix::process::Signal;
 
 use crate::checker::evidence::HEAP_BYTES;
-use crate::plan::{Fault, Node, Scenario, ScheduledFault, Transport};
-use crate::process::{Process, ServerProcess, WorkerProcess};
-use crate::runner::Settings;
+use crate::plan::{Fault, FaultKind, Node, Scenario, Transport};
+use crate::process::Process;
 use crate::topology::Topology;
 use crate::wal_archive::WalArchive;
 use crate::worker::Directive;
@@ -28,7 +28,7 @@ pub(crate) struct RunDir(pub(crate) PathBuf);
 
 impl RunDir {
     fn server(&self, index: usize) -> PathBuf {
-        self.0.join(server_name(index))
+        self.0.join(Node::Server(index).to_string())
     }
 
     fn heap(&self, server: usize) -> PathBuf {
@@ -38,11 +38,6 @@ impl RunDir {
     /// The most recently checked copy of the heap directory.
     pub(crate) fn heap_copy(&self) -> PathBuf {
         self.0.join("checked")
-    }
-
-    /// The archive of a page server's WAL, including segments that the server has deleted.
-    fn wal_archive(&self, server: usize) -> PathBuf {
-        self.server(server).join("log")
     }
 
     pub(crate) fn histories(&self) -> PathBuf {
@@ -57,16 +52,6 @@ impl RunDir {
         Address::Unix(self.server(server).join("socket"))
     }
 
-    /// The Unix socket addresses of all page servers.
-    fn sockets(&self) -> Address {
-        let servers = (0..).take_while(|index| self.server(*index).exists());
-        let sockets: Vec<_> = servers.map(|index| self.socket(index)).collect();
-        match &sockets[..] {
-            [only] => only.clone(),
-            _ => Address::Any(sockets),
-        }
-    }
-
     /// The TLS keys, which all nodes share.
     fn keys(&self) -> PathBuf {
         self.0.join("keys")
@@ -76,24 +61,19 @@ impl RunDir {
         self.0.join("secret")
     }
 
-    /// Queries the page server's status.
-    pub(crate) fn status(&self) -> Result<Status> {
-        let secret = Secret::from_file(&self.secret())?;
-        Ok(plurix::status(&self.sockets(), Some(&secret))?)
-    }
-
-    /// Fails if the process `name` has exited, and quotes the last line of its standard error.
-    fn ensure_running(&self, name: &str, process: &mut Process) -> Result<()> {
-        if let Some(status) = process.try_wait()? {
-            let text = fs::read_to_string(self.stderr_file(name)).unwrap_or_default();
-            let stderr = text.lines().last().unwrap_or("(no output)");
-            bail!("{name} exited unexpectedly ({status}): {stderr}");
+    /// Returns the options of a station that tries only once to join.
+    pub(crate) fn station_options(&self) -> Result<Options> {
+        let mut options = Options::default();
+        options.join_timeout = Duration::ZERO;
+        if self.keys().exists() {
+            options.credentials = Credentials::from_dir(&self.keys())?;
         }
-        Ok(())
+        options.credentials.secret = Some(Secret::from_file(&self.secret())?);
+        Ok(options)
     }
 
-    fn stderr_file(&self, name: &str) -> PathBuf {
-        self.0.join(format!("{name}.stderr"))
+    fn stderr(&self, node: Node) -> PathBuf {
+        self.0.join(format!("{node}.stderr"))
     }
 }
 
@@ -102,70 +82,55 @@ impl RunDir {
 pub(crate) struct Cluster {
     pub(crate) files: RunDir,
     pub(crate) scenario: Scenario,
-    settings: Settings,
+    /// The executable under test.
+    plurix: PathBuf,
     topology: Topology,
-    servers: Vec<Option<ServerProcess>>,
-    workers: Vec<Worker>,
+    /// The running processes. Workers are ordered before page servers.
+    processes: BTreeMap<Node, Process>,
+    /// Number of times that each worker has been started.
+    incarnations: BTreeMap<usize, u32>,
     archives: Vec<WalArchive>,
     /// Active faults with their end times.
     active_faults: Vec<(Instant, Fault)>,
     directive: Directive,
 }
 
-#[derive(Debug, Default)]
-struct Worker {
-    incarnation: u32,
-    child: Option<WorkerProcess>,
-}
-
 impl Cluster {
     /// Starts the page servers on a new heap. Does not start the workers.
-    pub(crate) fn start(settings: Settings) -> Result<Self> {
-        let scenario = settings.scenario();
-        let topology = match settings.networks {
-            true => Topology::namespaces(&scenario)
-                .map_err(|reason| anyhow!("failed to create network namespaces: {reason}"))?,
-            false => Topology::proxied(&scenario)?,
-        };
-        let files = RunDir(settings.directory.clone());
+    pub(crate) fn start(scenario: Scenario, topology: Topology, files: RunDir) -> Result<Self> {
+        let plurix = std::env::current_exe()?.with_file_name("plurix");
+        ensure!(plurix.is_file(), "no {plurix:?}: use 'cargo xtask chaos'");
         fs::create_dir_all(files.histories())?;
-        let secret = format!("a secret of run {:032}\n", settings.seed);
+        let secret = format!("a secret of run {:032}\n", scenario.seed);
         plurix::private::create(&files.secret())?;
         fs::write(files.secret(), secret)?;
-        let archives = (0..scenario.servers).map(|server| {
-            let log = files.heap(server).join("log");
-            WalArchive::new(log, files.wal_archive(server))
-        });
+        let archive =
+            |it| WalArchive::new(files.heap(it).join("log"), files.server(it).join("log"));
         let mut cluster = Self {
-            archives: archives.collect::<Result<_>>()?,
-            workers: Vec::new(),
-            servers: Vec::new(),
+            archives: (0..scenario.servers).map(archive).collect::<Result<_>>()?,
+            processes: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             active_faults: Vec::new(),
             directive: Directive::Run,
             files,
             scenario,
-            settings,
+            plurix,
             topology,
         };
-        if cluster.settings.networks {
+        if cluster.scenario.networks {
             cluster.generate_keys()?;
         }
-        for server in 0..cluster.scenario.servers {
-            cluster.servers.push(None);
-            cluster.start_server(server)?;
-        }
+        (0..cluster.scenario.servers).try_for_each(|it| cluster.start_server(it))?;
         cluster.wait_for_servers()?;
         Ok(cluster)
     }
 
     /// Generates one set of TLS keys that is valid for all nodes.
     fn generate_keys(&self) -> Result<()> {
-        let authority = self.files.0.join("authority");
         let [mut init, mut issue] = ["init", "issue"].map(|subcommand| {
-            let mut command = Command::new(&self.settings.plurix);
-            command
-                .args(["cluster", "keys", subcommand])
-                .arg(&authority);
+            let mut command = Command::new(&self.plurix);
+            command.args(["cluster", "keys", subcommand]);
+            command.arg(self.files.0.join("authority"));
             command
         });
         let keys = self.files.keys();
@@ -176,14 +141,28 @@ impl Cluster {
         generated.map_err(|reason| anyhow!("failed to generate keys: {reason}"))
     }
 
+    /// The Unix socket addresses of all page servers.
+    fn sockets(&self) -> Address {
+        match self.scenario.servers {
+            1 => self.files.socket(0),
+            count => Address::Any((0..count).map(|it| self.files.socket(it)).collect()),
+        }
+    }
+
+    /// Queries the page server's status.
+    pub(crate) fn status(&self) -> Result<Status> {
+        let secret = Secret::from_file(&self.files.secret())?;
+        Ok(plurix::status(&self.sockets(), Some(&secret))?)
+    }
+
     /// Waits until all page servers have caught up, and returns the index of the leader.
     fn wait_for_servers(&mut self) -> Result<usize> {
         if self.scenario.servers == 1 {
             return Ok(0);
         }
-        let leader = wait_for(Instant::now(), SETTLE_TIMEOUT, || {
-            self.check_processes()?;
-            let servers = self.files.status().map_or(Vec::new(), |it| it.servers);
+        let leader = wait_for(SETTLE_TIMEOUT, || {
+            self.monitor()?;
+            let servers = self.status().map_or(Vec::new(), |it| it.servers);
             let is_caught_up = |server: &ServerStatus| {
                 matches!(server.role, RaftRole::Leader | RaftRole::Voter) && server.lag == Some(0)
             };
@@ -198,7 +177,7 @@ impl Cluster {
 
     /// The address of one replicated page server.
     fn server_address(&self, server: usize) -> String {
-        match self.settings.networks {
+        match self.scenario.networks {
             true => Topology::server_address(server),
             false => self.files.socket(server).to_string(),
         }
@@ -212,48 +191,33 @@ impl Cluster {
     }
 
     pub(crate) fn start_workers(&mut self) -> Result<()> {
-        for index in 0..self.scenario.workers.len() {
-            self.workers.push(Worker::default());
-            self.start_worker(index)?;
-        }
-        Ok(())
+        (0..self.scenario.workers.len()).try_for_each(|it| self.start_worker(it))
     }
 
     /// Joins the cluster as an observer station, which no fault targets.
     pub(crate) fn observer(&self) -> Result<Station> {
-        let mut options = Options::default();
+        let mut options = self.files.station_options()?;
         options.observer = true;
-        options.join_timeout = Duration::ZERO;
-        if self.settings.networks {
-            // The observer needs TLS keys, because a replica may redirect it to a TCP address.
-            options.credentials = Credentials::from_dir(&self.files.keys())?;
-        }
-        options.credentials.secret = Some(Secret::from_file(&self.files.secret())?);
-        Ok(Station::join(&self.files.sockets(), options)?)
-    }
-
-    /// Returns a command that runs `subcommand` of `program` on `node`, with the run's credentials.
-    fn command(&self, node: Node, program: &Path, subcommand: &str) -> Command {
-        let mut command = self.topology.command(node, program);
-        command.arg(subcommand);
-        command.arg("--secret-file").arg(self.files.secret());
-        if self.settings.networks {
-            command.arg("--keys").arg(self.files.keys());
-        }
-        command
+        Ok(Station::join(&self.sockets(), options)?)
     }
 
     fn start_server(&mut self, index: usize) -> Result<()> {
         let scenario = &self.scenario;
         let is_standalone = scenario.servers == 1;
-        let mut command = self.command(Node::Server(index), &self.settings.plurix, "page-server");
+        let mut command = self.topology.command(Node::Server(index), &self.plurix);
+        command.arg("page-server");
         command.arg("--dir").arg(self.files.heap(index));
+        command.arg("--secret-file").arg(self.files.secret());
+        if scenario.networks {
+            command.arg("--keys").arg(self.files.keys());
+        }
         let timeout = scenario.failure_timeout.as_millis();
-        let durability = durability_name(scenario.durable);
         command
             .arg("--segment-bytes=20MiB")
             .args(&scenario.checkpoints)
-            .arg(format!("--durability={durability}"))
+            .arg(format!("--durability={}", scenario.durability))
+            .arg(format!("--supervisor={}", std::process::id()))
+            .arg("--json")
             .arg(format!("--heap-bytes={HEAP_BYTES}"))
             .arg(format!("--failure-timeout={timeout}ms"))
             .arg(format!("--listen={}", self.files.socket(index)));
@@ -261,76 +225,58 @@ impl Cluster {
             command.arg(format!("--listen={}", self.topology.listen_address()));
         } else {
             command.arg(format!("--peers={}", self.server_addresses()));
-            if self.settings.networks {
+            if self.scenario.networks {
                 command.arg(format!("--listen={}", self.server_address(index)));
             }
         }
-        let errors = self.files.stderr_file(&server_name(index));
-        let mut server = ServerProcess::start(&mut command, &errors)?;
+        let node = Node::Server(index);
+        let server = Process::start(&mut command, &self.files.stderr(node))?;
         if is_standalone {
             // Wait only for a standalone server: a replica is not ready until its peers run.
-            self.topology.set_server_address(server.wait_ready()?);
+            let address = server
+                .wait_ready()
+                .context("the page server is not ready")?;
+            self.topology.set_server_address(address);
         }
-        self.servers[index] = Some(server);
+        self.processes.insert(node, server);
         Ok(())
     }
 
     fn start_worker(&mut self, index: usize) -> Result<()> {
         let transport = self.scenario.workers[index];
-        let number = index + 1;
-        self.workers[index].incarnation += 1;
-        let incarnation = self.workers[index].incarnation;
-        let history = format!("worker-{number}-incarnation-{incarnation:04}.jsonl");
+        let node = Node::Worker(index);
+        let started = self.incarnations.entry(index).or_default();
+        *started += 1;
+        let incarnation = *started;
         let join = match transport {
             _ if self.scenario.servers > 1 => self.server_addresses(),
-            Transport::Tcp => self.topology.join_address(index),
+            Transport::Tcp => self.topology.join_address(node),
             Transport::SharedMemory | Transport::Unix => self.files.socket(0).to_string(),
         };
-        let program = std::env::current_exe()?;
-        let mut command = self.command(Node::Worker(index), &program, "worker");
+        let mut command = self.topology.command(node, &std::env::current_exe()?);
         command
+            .arg("worker")
             .arg(format!("--join={join}"))
-            .arg(format!("--station={number}"))
+            .arg(format!("--station={}", index + 1))
             .arg(format!("--incarnation={incarnation}"))
-            .arg(format!("--seed={}", self.settings.seed))
-            .arg(format!("--rate={}", self.settings.rate))
-            .arg("--history")
-            .arg(self.files.histories().join(history));
+            .arg(format!("--seed={}", self.scenario.seed))
+            .arg("--dir")
+            .arg(&self.files.0);
         if transport != Transport::SharedMemory {
             command.arg("--no-shm-transport");
         }
-        let errors = self.files.stderr_file(&format!("worker-{number}"));
-        let mut child = WorkerProcess::start(&mut command, &errors)?;
-        child.send(self.directive);
-        self.workers[index].child = Some(child);
+        let mut worker = Process::start(&mut command, &self.files.stderr(node))?;
+        worker.send(self.directive);
+        self.processes.insert(node, worker);
         Ok(())
     }
 
     /// Injects a fault. Returns whether it had a target.
-    pub(crate) fn inject(&mut self, scheduled: &ScheduledFault) -> Result<bool> {
-        let hit = match scheduled.fault {
-            Fault::KillServer(index) => self.servers[index].take().is_some(),
-            Fault::KillWorker(index) => self.workers[index].child.take().is_some(),
-            Fault::FreezeServer(_) | Fault::FreezeWorker(_) => {
-                self.signal(scheduled.fault, Signal::STOP)
-            }
-            fault => self.topology.inject(fault)?,
-        };
-        if hit {
-            let end = Instant::now() + scheduled.duration;
-            self.active_faults.push((end, scheduled.fault));
-        }
+    pub(crate) fn inject(&mut self, fault: Fault) -> Result<bool> {
+        let hit = self.set_fault(fault, true)?;
+        let end = Instant::now() + fault.duration;
+        self.active_faults.extend(hit.then_some((end, fault)));
         Ok(hit)
-    }
-
-    /// Sends `signal` to the target of a freeze fault. Returns whether that process exists.
-    fn signal(&self, frozen: Fault, signal: Signal) -> bool {
-        let process = match frozen {
-            Fault::FreezeWorker(index) => self.workers[index].child.as_ref().map(|it| &it.process),
-            Fault::FreezeServer(index) => self.servers[index].as_ref().map(|it| &it.process),
-            _ => None,
-        };
-        process.map(|process| process.signal(signal)).is_some()
     }
 
     /// Repairs the faults that have expired, or every fault if `all` is set.
@@ -338,81 +284,68 @@ impl Cluster {
         let now = Instant::now();
         let expired = self.active_faults.extract_if(.., |it| all || it.0 <= now);
         for (_, fault) in expired.collect::<Vec<_>>() {
-            match fault {
-                Fault::KillServer(index) if self.servers[index].is_none() => {
-                    self.start_server(index)?;
-                }
-                Fault::KillWorker(index) if self.workers[index].child.is_none() => {
-                    self.start_worker(index)?;
-                }
-                Fault::KillServer(_) | Fault::KillWorker(_) => {}
-                fault @ (Fault::FreezeServer(_) | Fault::FreezeWorker(_)) => {
-                    self.signal(fault, Signal::CONT);
-                }
-                fault => self.topology.repair(fault)?,
-            }
+            self.set_fault(fault, false)?;
         }
         Ok(())
     }
 
-    /// Fails if a process has exited without being killed by the test.
-    pub(crate) fn check_processes(&mut self) -> Result<()> {
-        for (index, server) in self.servers.iter_mut().enumerate() {
-            if let Some(server) = server {
-                let name = server_name(index);
-                self.files.ensure_running(&name, &mut server.process)?;
+    /// Starts or ends a fault. Returns whether it had a target.
+    fn set_fault(&mut self, fault: Fault, is_active: bool) -> Result<bool> {
+        let process = self.processes.get(&fault.node);
+        match (fault.kind, fault.node) {
+            (FaultKind::KillServer | FaultKind::KillWorker, node) if is_active => {
+                Ok(self.processes.remove(&node).is_some())
+            }
+            (FaultKind::KillServer, Node::Server(index)) => self.start_server(index).map(|()| true),
+            (FaultKind::KillWorker, Node::Worker(index)) => self.start_worker(index).map(|()| true),
+            (FaultKind::FreezeServer | FaultKind::FreezeWorker, _) => {
+                let signal = if is_active {
+                    Signal::STOP
+                } else {
+                    Signal::CONT
+                };
+                Ok(process.inspect(|it| it.signal(signal)).is_some())
+            }
+            _ => self.topology.set_fault(fault, is_active),
+        }
+    }
+
+    /// Fails if a process has exited without being killed by the test. Also archives new WAL
+    /// segments, and must therefore be called more often than segments fill up.
+    pub(crate) fn monitor(&mut self) -> Result<()> {
+        for (node, process) in &mut self.processes {
+            if let Some(status) = process.child.try_wait()? {
+                let text = fs::read_to_string(self.files.stderr(*node)).unwrap_or_default();
+                let stderr = text.lines().last().unwrap_or("(no output)");
+                bail!("{node} exited unexpectedly ({status}): {stderr}");
             }
         }
-        for (index, worker) in self.workers.iter_mut().enumerate() {
-            if let Some(child) = &mut worker.child {
-                let name = format!("worker-{}", index + 1);
-                self.files.ensure_running(&name, &mut child.process)?;
-            }
-        }
-        Ok(())
+        self.archives.iter().try_for_each(WalArchive::update)
     }
 
     /// Sends `directive` to all workers, and to any worker that is restarted later.
     pub(crate) fn broadcast(&mut self, directive: Directive) {
         self.directive = directive;
-        let children = self.workers.iter_mut().filter_map(|w| w.child.as_mut());
-        children.for_each(|child| child.send(directive));
+        let workers = self.processes.range_mut(..Node::Server(0));
+        workers.for_each(|(_, worker)| worker.send(directive));
     }
 
-    /// Waits until all workers have acknowledged the current directive. Returns the 1-based numbers
-    /// of the workers that have not done so within `timeout`.
-    pub(crate) fn wait_for_workers(&mut self, timeout: Duration) -> Result<Vec<usize>> {
-        let begin = Instant::now();
-        loop {
-            self.check_processes()?;
-            self.archive_wal()?;
-            let has_acked = |worker: &Worker| {
-                let child = worker.child.as_ref();
-                child.is_some_and(|child| child.has_acked(self.directive))
-            };
-            let late = (1..).zip(&self.workers).filter(|(_, it)| !has_acked(it));
-            let late: Vec<usize> = late.map(|(number, _)| number).collect();
-            if late.is_empty() || begin.elapsed() > timeout {
-                return Ok(late);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    /// Number of worker processes started so far, including restarts.
-    pub(crate) fn workers_started(&self) -> u32 {
-        self.workers.iter().map(|worker| worker.incarnation).sum()
-    }
-
-    /// Archives new WAL segments. Must be called more often than segments fill up.
-    pub(crate) fn archive_wal(&self) -> Result<()> {
-        self.archives.iter().try_for_each(WalArchive::update)
+    /// Waits until all workers have acknowledged the current directive.
+    pub(crate) fn wait_for_workers(&mut self, timeout: Duration) -> Result<()> {
+        let (directive, mut late) = (self.directive, None);
+        let done = wait_for(timeout, || {
+            self.monitor()?;
+            let mut workers = self.processes.range_mut(..Node::Server(0));
+            late = workers.find_map(|(node, it)| (!it.has_acked(directive)).then_some(*node));
+            Ok(late.is_none().then_some(()))
+        })?;
+        done.with_context(|| format!("progress: {late:?} has not acknowledged {directive:?}"))
     }
 
     /// Kills the leader, copies its heap directory together with its complete WAL, and restarts it.
     pub(crate) fn copy_heap(&mut self) -> Result<()> {
         let server = self.wait_for_servers()?;
-        drop(self.servers[server].take());
+        self.processes.remove(&Node::Server(server));
         self.archives[server].update()?;
         let (from, to) = (self.files.heap(server), self.files.heap_copy());
         if to.exists() {
@@ -426,43 +359,24 @@ impl Cluster {
     /// Shuts down all workers and page servers gracefully.
     pub(crate) fn stop(mut self, timeout: Duration) -> Result<()> {
         self.broadcast(Directive::Stop);
-        let begin = Instant::now();
-        let wait = |name: String, process: &mut Process| {
-            let status = wait_for(begin, timeout, || process.try_wait())?;
-            let status = status.with_context(|| format!("{name} did not exit in time"))?;
-            ensure!(status.success(), "{name} failed: {status}");
-            Ok(())
-        };
-        for (index, worker) in self.workers.iter_mut().enumerate() {
-            if let Some(mut child) = worker.child.take() {
-                wait(format!("worker {}", index + 1), &mut child.process)?;
+        while let Some((node, mut process)) = self.processes.pop_first() {
+            if matches!(node, Node::Server(_)) {
+                process.signal(Signal::TERM);
             }
-        }
-        for (index, server) in self.servers.iter_mut().enumerate() {
-            if let Some(mut server) = server.take() {
-                server.process.signal(Signal::TERM);
-                wait(server_name(index), &mut server.process)?;
-            }
+            let status = wait_for(timeout, || Ok(process.child.try_wait()?))?;
+            let status = status.with_context(|| format!("{node} did not exit in time"))?;
+            ensure!(status.success(), "{node} failed: {status}");
         }
         Ok(())
     }
 }
 
-/// Returns the value of the page server's `--durability` option.
-pub(crate) fn durability_name(is_durable: bool) -> &'static str {
-    if is_durable { "durable" } else { "memory" }
-}
-
-fn server_name(index: usize) -> String {
-    format!("page-server-{}", index + 1)
-}
-
-/// Calls `poll` until it returns a value or `timeout` has elapsed since `begin`.
+/// Calls `poll` until it returns a value or `timeout` has elapsed.
 fn wait_for<T>(
-    begin: Instant,
     timeout: Duration,
     mut poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<Option<T>> {
+    let begin = Instant::now();
     loop {
         let result = poll()?;
         if result.is_some() || begin.elapsed() > timeout {

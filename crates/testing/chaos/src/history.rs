@@ -35,11 +35,6 @@ pub(crate) enum Entry {
         /// Commit number, or `None` for a read-only transaction.
         number: Option<u64>,
     },
-    /// The transaction call reported that the commit's outcome is unknown.
-    Unknown {
-        /// Number of the last attempt.
-        attempt: u64,
-    },
     /// An `on_commit` callback ran.
     Effect {
         /// Number of the attempt that registered the callback.
@@ -57,9 +52,7 @@ impl Entry {
     pub(crate) fn attempt(&self) -> u64 {
         match self {
             Self::Attempt(attempt) => attempt.number,
-            Self::Done { attempt, .. } | Self::Unknown { attempt } | Self::Effect { attempt } => {
-                *attempt
-            }
+            Self::Done { attempt, .. } | Self::Effect { attempt } => *attempt,
             Self::Corruption { .. } => 0,
         }
     }
@@ -174,9 +167,10 @@ impl HistoryWriter {
 
     /// Records that `attempt` has just succeeded, with the commit `number` if it wrote anything.
     pub(crate) fn write_done(&self, attempt: u64, number: Option<u64>) {
+        let at = now_ns();
         self.write(&Entry::Done {
             attempt,
-            at: now_ns(),
+            at,
             number,
         });
     }

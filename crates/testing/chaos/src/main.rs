@@ -1,16 +1,46 @@
-//! The `plurix-chaos` executable: runs a chaos test, rechecks a saved run, or acts as a worker.
+//! Chaos testing: injects faults into real processes and checks the result with the simulator's
+//! oracles. This covers what the simulator leaves out: sockets, shared memory, signals, clocks,
+//! threads, and the kernel state that a killed process leaves behind.
+//!
+//! ```text
+//!   seed --> plan: faults, transports, workload mix
+//!               |
+//!               v
+//!   runner --starts, kills, freezes--> plurix cluster page-server, workers (this executable)
+//!       |  --closes, stalls, drops---> their connections
+//!       |                                   |
+//!       |   after each round, faults stop   | histories (JSON lines), WAL
+//!       v   and all workers must finish     v
+//!   checker: every attempt, reply and side effect must be consistent with the WAL
+//! ```
 
+mod checker;
+mod cluster;
+mod final_check;
+mod history;
+mod plan;
+mod process;
+mod proxy;
+mod recorder;
+mod runner;
+mod tables;
+mod topology;
+mod wal_archive;
+mod worker;
+mod workload;
+
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Result, ensure};
-use clap::{Args, Parser, Subcommand};
-use plurix_chaos::runner::{self, Settings};
-use plurix_chaos::worker::Worker;
-use plurix_chaos::{print_fault_schedule, probe_netem, recheck};
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Parser, Subcommand, value_parser};
+
+use checker::Checker;
+use cluster::RunDir;
+use plan::Scenario;
+use topology::Topology;
+use worker::Worker;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,9 +52,7 @@ Examples:
   cargo xtask chaos --seed 7 --plan
       print the fault schedule and exit
   cargo xtask chaos check target/chaos/seed-7
-      recheck a saved run
-
-Exit codes: 0 passed, 1 failed, 2 usage error, 130 interrupted.";
+      recheck a saved run";
 
 /// Inject faults into a real cluster and check the result with the simulator's oracles.
 #[derive(Debug, Parser)]
@@ -52,24 +80,19 @@ enum Mode {
 #[derive(Debug, Args)]
 struct Options {
     /// Seed for the faults, the workload and the transports [default: derived from the clock].
-    #[arg(long)]
-    seed: Option<u64>,
+    #[arg(long, default_value_t = seed_from_clock(), hide_default_value = true)]
+    seed: u64,
     /// Total duration of fault injection, in minutes.
-    #[arg(long, default_value_t = 1.0, value_parser = parse_positive)]
+    #[arg(long, default_value_t = 1.0)]
     minutes: f64,
     /// Length of a round. After each round, faults stop, workers finish and the results are
     /// checked.
-    #[arg(long, default_value_t = 20.0, value_name = "SECONDS", value_parser = parse_positive)]
-    round: f64,
-    /// Number of workers [default: 3 to 5, depending on the seed].
-    #[arg(long, value_parser = clap::value_parser!(u64).range(2..=30))]
-    workers: Option<u64>,
+    #[arg(long, default_value_t = 20, value_name = "SECONDS")]
+    #[arg(value_parser = value_parser!(u64).range(1..))]
+    round: u64,
     /// Number of page servers. With --networks, each has its own network namespace.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u8).range(1..=7))]
     page_servers: u8,
-    /// Target number of transactions per second and worker.
-    #[arg(long, default_value_t = 300)]
-    rate: u64,
     /// Run the page server and each TCP worker in its own network namespace.
     #[arg(long)]
     networks: bool,
@@ -79,132 +102,81 @@ struct Options {
     /// Directory for the run's files, which are kept on failure [default: target/chaos/seed-S].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// The plurix executable under test [default: the one next to this executable].
-    #[arg(long, value_name = "FILE")]
-    plurix: Option<PathBuf>,
 }
 
-fn parse_positive(text: &str) -> Result<f64, String> {
-    match text.parse() {
-        Ok(number) if number > 0.0 && number < 1e6 => Ok(number),
-        Ok(_) => Err("must be greater than 0 and less than 1000000".to_owned()),
-        Err(_) => Err(format!("'{text}' is not a number")),
-    }
+fn seed_from_clock() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64 % 1_000_000
 }
 
-fn main() -> ExitCode {
+fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let result = match arguments.role {
+    match arguments.role {
         None => run(&arguments.run),
-        Some(Mode::Check { directory }) => check_saved_run(&directory),
-        Some(Mode::Worker(worker)) => worker.run().map(|()| ExitCode::SUCCESS),
-    };
-    result.unwrap_or_else(|error| {
-        eprintln!("error: {error:#}");
-        ExitCode::FAILURE
-    })
+        Some(Mode::Check { directory }) => recheck(&RunDir(directory)),
+        Some(Mode::Worker(worker)) => worker.run(),
+    }
 }
 
-fn run(options: &Options) -> Result<ExitCode> {
-    let settings = settings(options)?;
+fn run(options: &Options) -> Result<()> {
+    let seed = options.seed;
+    let scenario = Scenario::from_seed(seed, options.page_servers.into(), options.networks);
+    println!("{scenario:?}");
+    let total = Duration::try_from_secs_f64(options.minutes * 60.0).context("invalid --minutes")?;
+    let length = Duration::from_secs(options.round).min(total);
+    let rounds = (total.div_duration_f64(length).round() as u64).max(1);
     if options.plan {
-        print_fault_schedule(&settings);
-        return Ok(ExitCode::SUCCESS);
-    }
-    if options.networks {
-        match probe_netem(&settings) {
-            Err(reason) => {
-                plurix_skip::skip("namespaces", reason);
-                return Ok(ExitCode::SUCCESS);
+        for round in 0..rounds {
+            for fault in scenario.schedule(round, length) {
+                println!("round {}: {fault:?}", round + 1);
             }
-            Ok(Some(reason)) => {
-                plurix_skip::skip("netem", format!("no slow or lossy links: {reason}"))
-            }
-            Ok(None) => {}
         }
+        return Ok(());
     }
-    prepare_directory(&settings.directory)?;
-    let interrupted = Arc::new(AtomicBool::new(false));
-    for signal in signal_hook::consts::TERM_SIGNALS {
-        signal_hook::flag::register(*signal, Arc::clone(&interrupted))?;
-    }
-    let report = runner::run(&settings, &interrupted);
-    print!("{report}");
-    if report.interrupted {
-        let directory = settings.directory.display();
-        eprintln!("interrupted; the files are in {directory}");
-        return Ok(ExitCode::from(130));
-    }
-    if report.failure.is_some() {
-        eprintln!("{}", reproduction_hint(&settings));
-        return Ok(ExitCode::FAILURE);
-    }
-    if options.dir.is_none() {
-        std::fs::remove_dir_all(&settings.directory)?;
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn settings(options: &Options) -> Result<Settings> {
-    let clock = SystemTime::now().duration_since(UNIX_EPOCH)?;
-    let seed = options.seed.unwrap_or(clock.as_millis() as u64 % 1_000_000);
-    let program = std::env::current_exe()?;
-    let sibling = program.with_file_name("plurix");
-    let plurix = options.plurix.clone().unwrap_or(sibling);
-    ensure!(
-        plurix.is_file(),
-        "{} not found: use 'cargo xtask chaos', or pass --plurix",
-        plurix.display()
-    );
+    let topology = match options.networks.then(|| Topology::namespaces(&scenario)) {
+        None => Topology::proxied(&scenario)?,
+        Some(Ok(topology)) => topology,
+        Some(Err(reason)) => {
+            plurix_skip::skip("namespaces", reason);
+            return Ok(());
+        }
+    };
     let default_directory = format!("target/chaos/seed-{seed}").into();
-    let directory = options.dir.clone().unwrap_or(default_directory);
-    Ok(Settings {
-        seed,
-        duration: Duration::from_secs_f64(options.minutes * 60.0),
-        round_duration: Duration::from_secs_f64(options.round.min(options.minutes * 60.0)),
-        workers: options.workers.map(|workers| workers as usize),
-        rate: options.rate,
-        servers: options.page_servers.into(),
-        networks: options.networks,
-        plurix,
-        directory: std::path::absolute(directory)?,
-    })
+    let directory = std::path::absolute(options.dir.as_ref().unwrap_or(&default_directory))?;
+    prepare_directory(&directory)?;
+    let result = runner::run(
+        scenario,
+        topology,
+        RunDir(directory.clone()),
+        rounds,
+        length,
+    );
+    result.with_context(|| format!("seed {seed} failed; its files are in {directory:?}"))?;
+    if options.dir.is_none() {
+        fs::remove_dir_all(&directory)?;
+    }
+    println!("passed");
+    Ok(())
 }
 
 /// Creates an empty run directory, removing the files of an earlier run.
 fn prepare_directory(directory: &Path) -> Result<()> {
     if directory.join("histories").exists() {
-        std::fs::remove_dir_all(directory)?;
+        fs::remove_dir_all(directory)?;
     }
-    std::fs::create_dir_all(directory)?;
-    ensure!(
-        std::fs::read_dir(directory)?.next().is_none(),
-        "{} is not empty and does not contain an earlier chaos run",
-        directory.display()
-    );
+    fs::create_dir_all(directory)?;
+    let is_empty = fs::read_dir(directory)?.next().is_none();
+    ensure!(is_empty, "{directory:?} has files other than a chaos run");
     Ok(())
 }
 
-fn check_saved_run(directory: &Path) -> Result<ExitCode> {
-    println!("passed: {:#?}", recheck(directory)?);
-    Ok(ExitCode::SUCCESS)
-}
-
-fn reproduction_hint(settings: &Settings) -> String {
-    let networks = if settings.networks { " --networks" } else { "" };
-    let workers = settings.workers.map(|it| format!(" --workers {it}"));
-    format!(
-        "to reproduce: cargo xtask chaos --page-servers {} --seed {} --minutes {} --round {} \
-         --rate {}{}{networks}\n\
-         histories, write-ahead log and process output: {}",
-        settings.servers,
-        settings.seed,
-        settings.duration.as_secs_f64() / 60.0,
-        settings.round_duration.as_secs_f64(),
-        settings.rate,
-        workers.unwrap_or_default(),
-        settings.directory.display(),
-    )
+/// Checks the files that a run has left.
+fn recheck(files: &RunDir) -> Result<()> {
+    let initial = fs::read(files.initial_state()).context("the directory has no chaos run")?;
+    let mut checker = Checker::new(serde_json::from_slice(&initial)?);
+    let evidence = checker.collect_evidence(&files.histories(), &files.heap_copy())?;
+    checker.check(&evidence)?;
+    println!("passed: {:#?}", checker.counts);
+    Ok(())
 }
 
 #[cfg(test)]

@@ -21,9 +21,12 @@ pub(crate) enum Transport {
 /// The parameters of a run that are derived from the seed.
 #[derive(Debug, Clone)]
 pub(crate) struct Scenario {
+    pub(crate) seed: u64,
+    /// Whether nodes run in separate network namespaces.
+    pub(crate) networks: bool,
     /// Number of page servers.
     pub(crate) servers: usize,
-    pub(crate) durable: bool,
+    pub(crate) durability: &'static str,
     /// The page server's checkpoint options.
     pub(crate) checkpoints: Vec<String>,
     /// The page server removes a station that is silent for longer than this.
@@ -36,41 +39,20 @@ pub(crate) struct Scenario {
     mean_interval_ms: u64,
 }
 
-/// A fault with its injection time, relative to the start of its round.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ScheduledFault {
+/// A fault with its target and its time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fault {
+    /// Injection time, relative to the start of the round.
     pub(crate) at: Duration,
-    pub(crate) fault: Fault,
+    pub(crate) kind: FaultKind,
+    pub(crate) node: Node,
+    /// The affected traffic, if the kind of fault has a direction.
+    pub(crate) direction: Direction,
     /// Time until the fault is repaired.
     pub(crate) duration: Duration,
 }
 
-/// A fault and its target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
-    /// `kill -9` of a page server, followed by a restart.
-    KillServer(usize),
-    /// `kill -9` of a worker, followed by a restart.
-    KillWorker(usize),
-    /// SIGSTOP of a page server.
-    FreezeServer(usize),
-    /// SIGSTOP of a worker.
-    FreezeWorker(usize),
-    /// Closes both ends of a worker's connection.
-    Disconnect(usize),
-    /// Delays a worker's traffic until the fault ends.
-    Stall(usize, Direction),
-    /// Drops a worker's traffic, then closes the connection.
-    BlackHole(usize, Direction),
-    /// Takes a node's link down.
-    LinkDown(Node),
-    /// Drops all packets on a node's link in one direction.
-    OneWay(Node, Direction),
-    /// Adds delay and packet loss to a node's link.
-    LossyLink(Node),
-}
-
-/// A network namespace, identified by the process that runs in it.
+/// A process of the cluster, or the network namespace in which it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Node {
     Worker(usize),
@@ -85,59 +67,46 @@ pub(crate) enum Direction {
     Both,
 }
 
-/// A [`Fault`] without its target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FaultKind {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FaultKind {
+    /// `kill -9` of a page server, followed by a restart.
     KillServer,
+    /// `kill -9` of a worker, followed by a restart.
     KillWorker,
+    /// SIGSTOP of a page server.
     FreezeServer,
+    /// SIGSTOP of a worker.
     FreezeWorker,
+    /// Closes both ends of a worker's connection.
     Disconnect,
+    /// Delays a worker's traffic until the fault ends.
     Stall,
+    /// Drops a worker's traffic, then closes the connection.
     BlackHole,
+    /// Takes a node's link down.
     LinkDown,
+    /// Drops all packets on a node's link in one direction.
     OneWay,
+    /// Adds delay and packet loss to a node's link.
     LossyLink,
 }
 
-impl Fault {
-    /// Name of the fault kind in the summary.
-    pub(crate) fn name(self) -> &'static str {
+impl fmt::Display for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::KillServer(_) => "kill -9 page server",
-            Self::KillWorker(_) => "kill -9 worker",
-            Self::FreezeServer(_) => "SIGSTOP page server",
-            Self::FreezeWorker(_) => "SIGSTOP worker",
-            Self::Disconnect(_) => "closed connection",
-            Self::Stall(..) => "stalled connection",
-            Self::BlackHole(..) => "black hole",
-            Self::LinkDown(_) => "link down",
-            Self::OneWay(..) => "one-way partition",
-            Self::LossyLink(_) => "slow and lossy link",
+            Self::Worker(index) => write!(f, "worker-{}", index + 1),
+            Self::Server(index) => write!(f, "page-server-{}", index + 1),
         }
     }
 }
 
-impl fmt::Display for ScheduledFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (at, millis) = (self.at.as_secs_f64(), self.duration.as_millis());
-        write!(f, "{at:7.3} s  {:?} for {millis} ms", self.fault)
-    }
-}
-
 impl Scenario {
-    /// Derives a scenario from `seed`. `networks` selects network namespaces, and `workers`
-    /// overrides the random number of workers.
-    pub(crate) fn from_seed(
-        seed: u64,
-        servers: usize,
-        networks: bool,
-        workers: Option<usize>,
-    ) -> Self {
+    /// Derives a scenario from `seed`.
+    pub(crate) fn from_seed(seed: u64, servers: usize, networks: bool) -> Self {
         use FaultKind::*;
         use Transport::{SharedMemory, Tcp, Unix};
         let mut random = Random::from_stream(seed, 0);
-        let count = workers.unwrap_or(random.within(3..6) as usize);
+        let count = random.within(3..6) as usize;
         let transport = |index| {
             let drawn = random.pick(&[SharedMemory, Tcp, Unix]);
             // The first two workers default to shared memory and TCP, the most important
@@ -165,8 +134,10 @@ impl Scenario {
             kinds.push(KillServer);
         }
         Self {
+            seed,
+            networks,
             servers,
-            durable: random.chance(30),
+            durability: ["memory", "durable"][usize::from(random.chance(30))],
             checkpoints: checkpoint_options(&mut Random::from_stream(seed, 2), servers),
             failure_timeout: Duration::from_millis(random.pick(&[300, 600, 1500])),
             workers: transports,
@@ -176,8 +147,8 @@ impl Scenario {
     }
 
     /// Returns the faults of a round that lasts `length`, sorted by time.
-    pub(crate) fn schedule(&self, seed: u64, round: u64, length: Duration) -> Vec<ScheduledFault> {
-        let mut random = Random::from_stream(seed, 1 << 32 | round);
+    pub(crate) fn schedule(&self, round: u64, length: Duration) -> Vec<Fault> {
+        let mut random = Random::from_stream(self.seed, 1 << 32 | round);
         let mut faults = Vec::new();
         let mut at = Duration::ZERO;
         loop {
@@ -187,10 +158,12 @@ impl Scenario {
             }
             let kind = random.pick(&self.kinds);
             let duration = self.duration(kind, &mut random);
-            if let Some(fault) = self.pick_target(kind, &mut random) {
-                faults.push(ScheduledFault {
+            if let Some((node, direction)) = self.pick_target(kind, &mut random) {
+                faults.push(Fault {
                     at,
-                    fault,
+                    kind,
+                    node,
+                    direction,
                     duration,
                 });
             }
@@ -216,29 +189,21 @@ impl Scenario {
     }
 
     /// Picks a random target for a fault of `kind`. Returns `None` if there is no suitable target.
-    fn pick_target(&self, kind: FaultKind, random: &mut Random) -> Option<Fault> {
-        let any_worker = random.below(self.workers.len() as u64) as usize;
-        let remote: Vec<usize> = self.tcp_workers().collect();
-        let tcp_worker = (!remote.is_empty()).then(|| random.pick(&remote));
-        let server = random.below(self.servers as u64) as usize;
-        let node = || match self.servers > 1 && server.is_multiple_of(2) {
-            true => Some(Node::Server(server)),
-            false => tcp_worker.map(Node::Worker),
+    fn pick_target(&self, kind: FaultKind, random: &mut Random) -> Option<(Node, Direction)> {
+        use FaultKind::*;
+        let worker = random.index(self.workers.len());
+        let tcp_worker = random.pick_any(&Vec::from_iter(self.tcp_workers()));
+        let server = random.index(self.servers);
+        let is_replica = self.networks && self.servers > 1 && server.is_multiple_of(2);
+        let node = match kind {
+            KillWorker | FreezeWorker => Some(Node::Worker(worker)),
+            KillServer | FreezeServer => Some(Node::Server(server)),
+            _ if is_replica => Some(Node::Server(server)),
+            _ => tcp_worker.map(Node::Worker),
         };
         let direction = random.pick(&[Direction::Outbound, Direction::Inbound, Direction::Both]);
         let one_way = random.pick(&[Direction::Outbound, Direction::Inbound]);
-        Some(match kind {
-            FaultKind::KillServer => Fault::KillServer(server),
-            FaultKind::KillWorker => Fault::KillWorker(any_worker),
-            FaultKind::FreezeServer => Fault::FreezeServer(server),
-            FaultKind::FreezeWorker => Fault::FreezeWorker(any_worker),
-            FaultKind::Disconnect => Fault::Disconnect(tcp_worker?),
-            FaultKind::Stall => Fault::Stall(tcp_worker?, direction),
-            FaultKind::BlackHole => Fault::BlackHole(tcp_worker?, direction),
-            FaultKind::LinkDown => Fault::LinkDown(node()?),
-            FaultKind::OneWay => Fault::OneWay(node()?, one_way),
-            FaultKind::LossyLink => Fault::LossyLink(node()?),
-        })
+        Some((node?, if kind == OneWay { one_way } else { direction }))
     }
 }
 
@@ -265,13 +230,14 @@ fn checkpoint_options(random: &mut Random, servers: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use super::FaultKind::{BlackHole, Disconnect, LinkDown, LossyLink, OneWay, Stall};
     use super::*;
 
     #[test]
     fn schedule_is_deterministic() {
         let plan = |seed, round| {
-            let scenario = Scenario::from_seed(seed, 1, false, None);
-            scenario.schedule(seed, round, Duration::from_secs(30))
+            let scenario = Scenario::from_seed(seed, 1, false);
+            scenario.schedule(round, Duration::from_secs(30))
         };
         assert_eq!(plan(7, 0), plan(7, 0));
         assert_ne!(plan(7, 0), plan(7, 1));
@@ -282,22 +248,17 @@ mod tests {
     fn faults_are_sorted_and_have_valid_targets() {
         for seed in 0..200 {
             let (networks, servers) = (seed % 2 == 0, if seed % 3 == 0 { 3 } else { 1 });
-            let scenario = Scenario::from_seed(seed, servers, networks, None);
-            let faults = scenario.schedule(seed, 0, Duration::from_secs(20));
+            let scenario = Scenario::from_seed(seed, servers, networks);
+            let faults = scenario.schedule(0, Duration::from_secs(20));
             assert!(faults.is_sorted_by_key(|scheduled| scheduled.at));
-            let uses_tcp = |index: usize| scenario.workers[index] == Transport::Tcp;
-            let exists = |node| match node {
-                Node::Worker(index) => uses_tcp(index),
-                Node::Server(index) => index < servers && servers > 1,
-            };
-            for scheduled in faults {
-                match scheduled.fault {
-                    Fault::Disconnect(it) | Fault::Stall(it, _) | Fault::BlackHole(it, _) => {
-                        assert!(!networks && uses_tcp(it));
-                    }
-                    Fault::LinkDown(it) | Fault::OneWay(it, _) | Fault::LossyLink(it) => {
-                        assert!(networks && exists(it));
-                    }
+            for Fault { kind, node, .. } in faults {
+                let has_link = match node {
+                    Node::Worker(index) => scenario.workers[index] == Transport::Tcp,
+                    Node::Server(index) => networks && index < servers && servers > 1,
+                };
+                match kind {
+                    Disconnect | Stall | BlackHole => assert!(!networks && has_link),
+                    LinkDown | OneWay | LossyLink => assert!(networks && has_link),
                     _ => {}
                 }
             }

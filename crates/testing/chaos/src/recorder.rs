@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use plurix::{ErrorKind, Plain, Ptr, Result, Station, Transaction};
+use plurix::{Plain, Ptr, Result, Station, Transaction};
 
 use crate::history::{Access, Attempt, Entry, HistoryWriter, TransactionKind, now_ns};
 use crate::workload::Workload;
@@ -131,19 +131,10 @@ impl Workload {
         history.transactions.fetch_add(1, Relaxed);
         let commits = station.statistics().commits;
         let label = (kind, latest_requested_at);
-        let result = station.transaction(|tx| run_attempt(history, tx, label, &mut body));
-        let attempt = history.attempts.load(Relaxed);
-        match &result {
-            Ok(_) => {
-                let statistics = station.statistics();
-                let number = (statistics.commits > commits).then_some(statistics.last_commit.0);
-                history.write_done(attempt, number);
-            }
-            Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {
-                history.write(&Entry::Unknown { attempt });
-            }
-            Err(_) => {}
-        }
-        result
+        let result = station.transaction(|tx| run_attempt(history, tx, label, &mut body))?;
+        let statistics = station.statistics();
+        let number = (statistics.commits > commits).then_some(statistics.last_commit.0);
+        history.write_done(history.attempts.load(Relaxed), number);
+        Ok(result)
     }
 }

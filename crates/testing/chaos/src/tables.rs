@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use plurix::task::TaskHandle;
-use plurix::{Plain, Ptr, Result, Station};
+use plurix::{Plain, Ptr, Result, Station, plain};
 
 /// Number of bank accounts. They span a few cache lines, so that transfers sometimes conflict.
 pub(crate) const ACCOUNTS: usize = 24;
@@ -22,8 +22,11 @@ pub(crate) const LIST_WORDS: usize = 48;
 /// Maximum number of tasks in a run.
 pub(crate) const MAX_TASKS: usize = 1 << 20;
 
+/// Name of the heap root that points to the [`Tables`].
+const ROOT: &str = "tables";
+
 /// Pointers to the shared tables.
-#[derive(Debug, Clone, Copy)]
+#[plain]
 pub(crate) struct Tables {
     /// Bank account balances.
     pub(crate) accounts: Ptr<[u64]>,
@@ -47,42 +50,25 @@ impl Tables {
     /// Creates the tables in a new heap.
     pub(crate) fn create(station: &mut Station) -> Result<Self> {
         station.transaction(|tx| {
-            let accounts = tx.alloc_slice_from(&[INITIAL_BALANCE; ACCOUNTS])?;
-            tx.set_root("accounts", accounts)?;
-            let counters = tx.alloc_slice::<u64>(COUNTERS)?;
-            tx.set_root("counters", counters)?;
-            let registers = tx.alloc_slice::<u64>(REGISTERS)?;
-            tx.set_root("marks", registers)?;
-            let lists = tx.alloc_slice::<u64>(LISTS * LIST_WORDS)?;
-            tx.set_root("lists", lists)?;
-            let slots = tx.alloc_slice::<Ptr<[u64]>>(SLOTS)?;
-            tx.set_root("slots", slots)?;
-            let next_task = tx.alloc(0u64)?;
-            tx.set_root("next task", next_task)
-        })?;
-        station.transaction(|tx| {
-            let runs = tx.alloc_slice::<u64>(MAX_TASKS)?;
-            tx.set_root("runs", runs)?;
-            let results = tx.alloc_slice::<TaskHandle<u64>>(MAX_TASKS)?;
-            tx.set_root("results", results)
-        })?;
-        Self::open(station)
+            let tables = Self {
+                accounts: tx.alloc_slice_from(&[INITIAL_BALANCE; ACCOUNTS])?,
+                counters: tx.alloc_slice(COUNTERS)?,
+                registers: tx.alloc_slice(REGISTERS)?,
+                lists: tx.alloc_slice(LISTS * LIST_WORDS)?,
+                slots: tx.alloc_slice(SLOTS)?,
+                next_task: tx.alloc(0)?,
+                runs: tx.alloc_slice(MAX_TASKS)?,
+                results: tx.alloc_slice(MAX_TASKS)?,
+            };
+            let root = tx.alloc(tables)?;
+            tx.set_root(ROOT, root)?;
+            Ok(tables)
+        })
     }
 
-    /// Looks up existing tables by their root names.
+    /// Looks up the existing tables.
     pub(crate) fn open(station: &mut Station) -> Result<Self> {
-        station.transaction(|tx| {
-            Ok(Self {
-                accounts: tx.root("accounts")?,
-                counters: tx.root("counters")?,
-                registers: tx.root("marks")?,
-                lists: tx.root("lists")?,
-                slots: tx.root("slots")?,
-                next_task: tx.root("next task")?,
-                runs: tx.root("runs")?,
-                results: tx.root("results")?,
-            })
-        })
+        station.transaction(|tx| Ok(*tx.get(tx.root::<Self>(ROOT)?)?))
     }
 
     /// Returns the heap byte ranges that only the workload's transactions modify.

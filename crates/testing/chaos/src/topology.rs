@@ -15,10 +15,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Error, Result};
 use plurix_netns::{Kind, Namespace};
 
-use crate::plan::{Direction, Fault, Node, Scenario};
+use crate::plan::{Direction, Fault, FaultKind, Node, Scenario};
 use crate::proxy::{Mode, Proxy};
 
 /// Port on which page servers listen inside a network namespace.
@@ -38,13 +38,13 @@ impl Node {
 #[derive(Debug)]
 pub(crate) enum Topology {
     /// The host's network, with one proxy per TCP worker.
-    Proxied(BTreeMap<usize, Proxy>),
+    Proxied(BTreeMap<Node, Proxy>),
     /// Network namespaces that are linked to a hub.
     Namespaces {
         hub: Namespace,
         nodes: BTreeMap<Node, Namespace>,
-        /// Why `netem` is unavailable for simulating delay and loss, if it is.
-        netem_error: Option<String>,
+        /// Whether `netem` is available for simulating delay and loss.
+        has_netem: bool,
     },
 }
 
@@ -52,7 +52,7 @@ impl Topology {
     /// Starts one proxy per TCP worker. The page server's address is set later.
     pub(crate) fn proxied(scenario: &Scenario) -> Result<Self> {
         let placeholder = SocketAddr::from(([127, 0, 0, 1], 1));
-        let start = |index| Ok((index, Proxy::start(placeholder)?));
+        let start = |index| Ok((Node::Worker(index), Proxy::start(placeholder)?));
         let proxies = scenario.tcp_workers().map(start);
         Ok(Self::Proxied(proxies.collect::<Result<_>>()?))
     }
@@ -75,19 +75,15 @@ impl Topology {
             let restored = impaired.and_then(|()| node.run("tc", "qdisc del dev uplink root"));
             restored.err()
         });
+        let has_netem = netem_error.is_none();
+        if let Some(reason) = netem_error {
+            plurix_skip::skip("netem", format!("no slow or lossy links: {reason}"));
+        }
         Ok(Self::Namespaces {
             hub,
             nodes,
-            netem_error,
+            has_netem,
         })
-    }
-
-    /// Returns why `netem` is unavailable for simulating delay and loss, if it is.
-    pub(crate) fn netem_error(&self) -> Option<&str> {
-        match self {
-            Self::Namespaces { netem_error, .. } => netem_error.as_deref(),
-            Self::Proxied(_) => None,
-        }
     }
 
     /// Returns a command that runs `program` in the network namespace of `node`.
@@ -116,10 +112,10 @@ impl Topology {
     }
 
     /// The address at which a TCP worker reaches a standalone page server.
-    pub(crate) fn join_address(&self, worker: usize) -> String {
+    pub(crate) fn join_address(&self, worker: Node) -> String {
         match self {
             Self::Proxied(proxies) => proxies[&worker].address.to_string(),
-            Self::Namespaces { .. } => format!("10.77.{}.1:{PORT}", Node::Worker(worker).number()),
+            Self::Namespaces { .. } => format!("10.77.{}.1:{PORT}", worker.number()),
         }
     }
 
@@ -139,101 +135,74 @@ impl Topology {
         }
     }
 
-    /// Injects a network fault. Returns `false` if `netem` is unavailable for it.
-    pub(crate) fn inject(&self, fault: Fault) -> Result<bool> {
-        match fault {
-            Fault::Disconnect(worker) => {
-                self.proxy(worker).set_mode(Mode::Refuse);
-                self.proxy(worker).disconnect();
+    /// Starts or ends a network fault. Returns `false` if `netem` is unavailable for it.
+    pub(crate) fn set_fault(&self, fault: Fault, is_active: bool) -> Result<bool> {
+        match self {
+            Self::Proxied(proxies) => set_proxy_fault(&proxies[&fault.node], fault, is_active),
+            Self::Namespaces { has_netem, .. }
+                if fault.kind == FaultKind::LossyLink && !has_netem =>
+            {
+                return Ok(false);
             }
-            Fault::Stall(worker, way) => self.proxy(worker).set_mode(Mode::Stall(way)),
-            Fault::BlackHole(worker, way) => self.proxy(worker).set_mode(Mode::Discard(way)),
-            Fault::LinkDown(node) => self.set_link_state(node, "down")?,
-            Fault::OneWay(node, direction) => self.drop_packets(node, direction)?,
-            Fault::LossyLink(node) if self.netem_error().is_none() => {
-                self.set_qdisc(node, "netem delay 20ms 10ms loss 2%")?;
+            Self::Namespaces { hub, nodes, .. } => {
+                set_link_fault(hub, &nodes[&fault.node], fault, is_active).map_err(Error::msg)?;
             }
-            _ => return Ok(false),
         }
         Ok(true)
     }
+}
 
-    pub(crate) fn repair(&self, fault: Fault) -> Result<()> {
-        match fault {
-            Fault::Disconnect(worker) | Fault::Stall(worker, _) => {
-                self.proxy(worker).set_mode(Mode::Pass);
+fn set_proxy_fault(proxy: &Proxy, fault: Fault, is_active: bool) {
+    match (fault.kind, is_active) {
+        (FaultKind::Disconnect, true) => {
+            proxy.set_mode(Mode::Refuse);
+            proxy.disconnect();
+        }
+        (FaultKind::Stall, true) => proxy.set_mode(Mode::Stall(fault.direction)),
+        (FaultKind::BlackHole, true) => proxy.set_mode(Mode::Discard(fault.direction)),
+        (FaultKind::BlackHole, false) => {
+            // Close the connection first: a TCP stream cannot continue after dropped bytes.
+            proxy.disconnect();
+            proxy.set_mode(Mode::Pass);
+        }
+        _ => proxy.set_mode(Mode::Pass),
+    }
+}
+
+/// Starts or ends a fault of the link between `hub` and `node`.
+fn set_link_fault(
+    hub: &Namespace,
+    node: &Namespace,
+    fault: Fault,
+    is_active: bool,
+) -> Result<(), String> {
+    let number = fault.node.number();
+    match fault.kind {
+        FaultKind::LinkDown if is_active => hub.run("ip", &format!("link set to{number} down")),
+        FaultKind::LinkDown => hub.run("ip", &format!("link set to{number} up")),
+        FaultKind::LossyLink => {
+            let lossy = "netem delay 20ms 10ms loss 2%";
+            let qdisc = if is_active { lossy } else { "pfifo" };
+            hub.run("tc", &format!("qdisc replace dev to{number} root {qdisc}"))?;
+            node.run("tc", &format!("qdisc replace dev uplink root {qdisc}"))
+        }
+        _ => {
+            // Packets are dropped by blackhole routes at the sender.
+            let routes = [
+                (hub, Direction::Inbound, format!("{number}.2/32")),
+                (node, Direction::Outbound, format!("{number}.1/32")),
+                // Metric 1 makes this route override the regular route through the hub.
+                (node, Direction::Outbound, "0.0/16 metric 1".to_owned()),
+            ];
+            for (host, direction, route) in routes {
+                if !is_active {
+                    // The route usually exists in only one direction, so ignore errors.
+                    let _ = host.run("ip", &format!("route del blackhole 10.77.{route}"));
+                } else if direction == fault.direction {
+                    host.run("ip", &format!("route replace blackhole 10.77.{route}"))?;
+                }
             }
-            Fault::BlackHole(worker, _) => {
-                // Close the connection first: a TCP stream cannot continue after dropped bytes.
-                self.proxy(worker).disconnect();
-                self.proxy(worker).set_mode(Mode::Pass);
-            }
-            Fault::LinkDown(node) => self.set_link_state(node, "up")?,
-            Fault::OneWay(node, _) => self.stop_dropping(node),
-            Fault::LossyLink(node) => self.set_qdisc(node, "pfifo")?,
-            _ => {}
-        }
-        Ok(())
-    }
-
-    fn proxy(&self, worker: usize) -> &Proxy {
-        match self {
-            Self::Proxied(proxies) => &proxies[&worker],
-            Self::Namespaces { .. } => unreachable!("namespaces have no proxies"),
-        }
-    }
-
-    fn set_link_state(&self, node: Node, state: &str) -> Result<()> {
-        let (hub, _) = self.link_ends(node);
-        let change = format!("link set to{} {state}", node.number());
-        hub.run("ip", &change).map_err(|reason| anyhow!(reason))
-    }
-
-    /// Drops packets in `direction` with a blackhole route at the sender.
-    fn drop_packets(&self, node: Node, direction: Direction) -> Result<()> {
-        for (host, route_direction, route) in self.routes(node) {
-            if direction == route_direction || direction == Direction::Both {
-                let add = format!("route replace blackhole {route}");
-                host.run("ip", &add).map_err(|reason| anyhow!(reason))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn stop_dropping(&self, node: Node) {
-        for (host, _, route) in self.routes(node) {
-            // The blackhole route usually exists in only one direction, so ignore errors.
-            let _ = host.run("ip", &format!("route del blackhole {route}"));
-        }
-    }
-
-    /// The routes over a node's link, as (sender, direction, destination).
-    fn routes(&self, node: Node) -> [(&Namespace, Direction, String); 3] {
-        let ((hub, network), number) = (self.link_ends(node), node.number());
-        let from = Direction::Outbound;
-        [
-            (hub, Direction::Inbound, format!("10.77.{number}.2/32")),
-            (network, from, format!("10.77.{number}.1/32")),
-            // Metric 1 makes this blackhole route override the regular route through the hub.
-            (network, from, "10.77.0.0/16 metric 1".to_owned()),
-        ]
-    }
-
-    /// Sets the queueing discipline on both ends of a node's link.
-    fn set_qdisc(&self, node: Node, qdisc: &str) -> Result<()> {
-        let (hub, network) = self.link_ends(node);
-        let hub_device = format!("to{}", node.number());
-        for (host, device) in [(hub, hub_device.as_str()), (network, "uplink")] {
-            let change = format!("qdisc replace dev {device} root {qdisc}");
-            host.run("tc", &change).map_err(|reason| anyhow!(reason))?;
-        }
-        Ok(())
-    }
-
-    fn link_ends(&self, node: Node) -> (&Namespace, &Namespace) {
-        match self {
-            Self::Namespaces { hub, nodes, .. } => (hub, &nodes[&node]),
-            Self::Proxied(_) => unreachable!("links exist only between namespaces"),
+            Ok(())
         }
     }
 }

@@ -1,26 +1,25 @@
 //! The worker process: a station that runs the workload. It reads directives from standard input
 //! and acknowledges each by echoing it to standard output.
-//!
-//! ```text
-//!   go: run the workload    pause: idle    drain: finish all tasks    stop: leave and exit
-//! ```
 
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
-use clap::Args;
-use plurix::net::{Address, Credentials, Secret};
-use plurix::{ErrorKind, Options, Station};
+use anyhow::{Result, bail};
+use clap::{Args, ValueEnum};
+use plurix::net::Address;
+use plurix::{ErrorKind, Station};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
+use crate::cluster::RunDir;
 use crate::history::HistoryWriter;
 use crate::workload::Workload;
 
 /// Time after which a worker gives up joining the cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Minimum time per transaction.
+const PERIOD: Duration = Duration::from_micros(3_333);
 /// Delay between attempts to join.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a paused worker checks for a new directive.
@@ -28,16 +27,13 @@ const DIRECTIVE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Command-line arguments of a worker process.
 #[derive(Debug, Args)]
-pub struct Worker {
+pub(crate) struct Worker {
     /// Address of the page server.
     #[arg(long)]
     join: Address,
-    /// File that contains the cluster secret.
+    /// Directory of the run.
     #[arg(long)]
-    secret_file: PathBuf,
-    /// Directory that contains this node's TLS keys.
-    #[arg(long)]
-    keys: Option<PathBuf>,
+    dir: PathBuf,
     /// Station number.
     #[arg(long)]
     station: u32,
@@ -47,20 +43,14 @@ pub struct Worker {
     /// The seed of the run.
     #[arg(long)]
     seed: u64,
-    /// Path of the history file to create.
-    #[arg(long)]
-    history: PathBuf,
     /// Disable the shared-memory transport to the page server.
     #[arg(long)]
     no_shm_transport: bool,
-    /// Target number of transactions per second.
-    #[arg(long)]
-    rate: u64,
 }
 
 /// An instruction from the runner to a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Directive {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Directive {
     /// Start no new transactions.
     Pause,
     /// Run the workload.
@@ -71,39 +61,32 @@ pub enum Directive {
     Stop,
 }
 
-impl Directive {
-    const ALL: [Self; 4] = [Self::Pause, Self::Run, Self::Drain, Self::Stop];
-
-    /// Returns the directive's text on standard input and output.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Pause => "pause",
-            Self::Run => "go",
-            Self::Drain => "drain",
-            Self::Stop => "stop",
-        }
-    }
-}
-
 impl Worker {
     /// Follows directives until it receives [`Directive::Stop`].
-    pub fn run(self) -> Result<()> {
+    pub(crate) fn run(self) -> Result<()> {
         // Do not outlive the runner, however it exits.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         let directives = spawn_stdin_reader();
-        let history =
-            HistoryWriter::create(&self.history).context("failed to create the history file")?;
-        let mut station = self.join()?;
+        let files = RunDir(self.dir.clone());
+        let name = format!(
+            "worker-{}-incarnation-{:04}.jsonl",
+            self.station, self.incarnation
+        );
+        let history = HistoryWriter::create(&files.histories().join(name))?;
+        let mut station = self.join(&files)?;
         let identity = (self.station, self.incarnation);
         let mut workload = Workload::new(&mut station, self.seed, identity, history)?;
-        println!("joined");
         let (mut directive, mut acked) = (Directive::Pause, None);
         loop {
             directive = directives.try_iter().last().unwrap_or(directive);
             let result = match directive {
                 Directive::Stop => return Ok(()),
-                Directive::Run => self.work(&mut workload, &mut station),
+                Directive::Run => {
+                    let begin = Instant::now();
+                    let result = workload.step(&mut station);
+                    thread::sleep(PERIOD.saturating_sub(begin.elapsed()));
+                    result
+                }
                 Directive::Drain if acked != Some(directive) => workload
                     .drain(&mut station)
                     .and_then(|()| workload.audit(&mut station, true)),
@@ -114,7 +97,7 @@ impl Worker {
             };
             match result {
                 Ok(()) if acked != Some(directive) => {
-                    println!("{}", directive.as_str());
+                    println!("{directive:?}");
                     acked = Some(directive);
                 }
                 Ok(()) => {}
@@ -126,26 +109,13 @@ impl Worker {
         }
     }
 
-    fn work(&self, workload: &mut Workload, station: &mut Station) -> plurix::Result<()> {
-        let begin = Instant::now();
-        workload.step(station)?;
-        let period = Duration::from_secs(1) / u32::try_from(self.rate.max(1)).unwrap_or(u32::MAX);
-        thread::sleep(period.saturating_sub(begin.elapsed()));
-        Ok(())
-    }
-
     /// Joins the cluster, retrying while the page server restarts.
-    fn join(&self) -> Result<Station> {
+    fn join(&self, files: &RunDir) -> Result<Station> {
         let begin = Instant::now();
         loop {
-            let mut options = Options::default();
+            let mut options = files.station_options()?;
             options.station = Some(self.station);
-            options.join_timeout = Duration::ZERO;
             options.shm_transport = !self.no_shm_transport;
-            if let Some(keys) = &self.keys {
-                options.credentials = Credentials::from_dir(keys)?;
-            }
-            options.credentials.secret = Some(Secret::from_file(&self.secret_file)?);
             let error = match Station::join(&self.join, options) {
                 Ok(station) => return Ok(station),
                 Err(error) => error,
@@ -169,7 +139,7 @@ fn spawn_stdin_reader() -> Receiver<Directive> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {
-            let directive = Directive::ALL.into_iter().find(|it| it.as_str() == line);
+            let directive = Directive::from_str(&line, true);
             sender.send(directive.unwrap_or(Directive::Stop))?;
         }
         sender.send(Directive::Stop)

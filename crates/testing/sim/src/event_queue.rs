@@ -57,22 +57,29 @@ pub(crate) enum Timer {
     Wake(u64),
     /// The library's background service polls a session.
     Service,
-    /// A worker executes its next step: `(team epoch, worker)`.
-    Step(u64, usize),
-    /// A station retries the remote requests that it has deferred in this team epoch.
-    ServeDeferred(u64),
-    /// A station's checkpoint client polls for work in this team epoch.
-    CheckpointClient(u64),
-    /// A station advances the clock of its checkpoint client in this team epoch.
-    CheckpointClientTick(u64),
-    /// A station ticks its failure detector in this team epoch.
-    FailureDetector(u64),
+    /// A timer of a team's station expires, unless the epoch with this number has ended.
+    Team(u64, TeamTimer),
     /// A sync of the write-ahead log completes.
     Synced,
     /// A background sync completes, during which the leader kept serving requests.
     BackgroundSynced,
     /// The disk completes one unit of the leader's background work.
     BackgroundJob,
+}
+
+/// A timer of a station within one epoch of its team.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum TeamTimer {
+    /// The worker with this index executes its next step.
+    Step(usize),
+    /// The station retries the remote requests that it has deferred.
+    ServeDeferred,
+    /// The checkpoint client polls for work.
+    CheckpointClient,
+    /// The station advances the clock of its checkpoint client.
+    CheckpointClientTick,
+    /// The station ticks its failure detector.
+    FailureDetector,
 }
 
 /// Pending events, ordered by time and then by insertion.

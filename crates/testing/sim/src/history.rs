@@ -13,11 +13,11 @@
 use std::collections::BTreeMap;
 
 use plurix_protocol::Time;
-use plurix_wire::Generation;
 
 use crate::oracle::blackbox::{self, Outcome, Transaction, Verdict};
-use crate::oracle::{Attempt, CommitPoint, Result};
+use crate::oracle::{Attempt, Result};
 use crate::program::ProgramState;
+use crate::stats::CoveragePoint;
 use crate::workload::REGISTER_BYTES;
 use crate::world::World;
 
@@ -31,38 +31,25 @@ pub(crate) struct History {
     ended: Vec<Transaction>,
     /// The running transaction of each station.
     running: BTreeMap<usize, Transaction>,
-    /// When each station requested the latest snapshot.
-    latest_requested_at: BTreeMap<usize, Time>,
-    rolled_back: bool,
+    /// Set if acknowledged commits were lost.
+    pub(crate) rolled_back: bool,
 }
 
 impl History {
-    pub(crate) fn on_latest_requested(&mut self, station: usize, now: Time) {
-        self.latest_requested_at.insert(station, now);
-    }
-
-    /// Records that acknowledged commits were lost.
-    pub(crate) fn on_rollback(&mut self) {
-        self.rolled_back = true;
-    }
-
-    /// Records the start of a transaction in `session`. `latest` is set if the station requested
-    /// the latest snapshot first.
+    /// Records the start of a transaction in `session`, and when it `requested` the latest
+    /// snapshot, if it did.
     pub(crate) fn on_begin(
         &mut self,
         station: usize,
         session: u64,
         now: Time,
-        at: CommitPoint,
-        latest: bool,
+        requested: Option<Time>,
     ) {
-        self.rolled_back |= at.generation > Generation(0);
-        let requested_at = self.latest_requested_at.remove(&station).filter(|_| latest);
         let transaction = Transaction {
             session,
             begin: now.0,
             end: now.0,
-            latest_requested_at: requested_at.map(|time| time.0),
+            latest_requested_at: requested.map(|time| time.0),
             reads: Vec::new(),
             writes: Vec::new(),
             outcome: Outcome::Aborted,
@@ -103,17 +90,14 @@ impl History {
         transaction.outcome = end;
         self.ended.push(transaction);
     }
-
-    fn is_full(&self) -> bool {
-        self.ended.len() + self.running.len() >= TRANSACTIONS_MAX
-    }
 }
 
 impl World {
     /// Checks the history once it has reached its maximum length.
     pub(crate) fn check_history_if_full(&mut self) -> Result<()> {
-        match &self.history {
-            Some(history) if history.is_full() => self.check_history(),
+        let length = |history: &History| history.ended.len() + history.running.len();
+        match self.history.as_ref().map(length) {
+            Some(TRANSACTIONS_MAX..) => self.check_history(),
             _ => Ok(()),
         }
     }
@@ -123,16 +107,12 @@ impl World {
         for index in 0..self.members.len() {
             self.abandon_transaction(index);
         }
-        let Some(history) = self.history.take() else {
-            return Ok(());
-        };
-        if history.rolled_back {
-            self.stats.histories_rolled_back += 1;
-            return Ok(());
-        }
-        match blackbox::check(&history.ended, STEPS_MAX)? {
-            Verdict::Valid(_) => self.stats.histories_valid += 1,
-            Verdict::Undecided => self.stats.histories_undecided += 1,
+        if let Some(history) = self.history.take().filter(|it| !it.rolled_back) {
+            self.stats
+                .cover(match blackbox::check(&history.ended, STEPS_MAX)? {
+                    Verdict::Valid(_) => CoveragePoint::HistoryValid,
+                    Verdict::Undecided => CoveragePoint::HistoryUndecided,
+                });
         }
         Ok(())
     }
@@ -140,16 +120,11 @@ impl World {
     /// Ends a station's running transaction in the history, when its program will never learn the
     /// outcome.
     pub(crate) fn abandon_transaction(&mut self, index: usize) {
-        let Some(process) = &self.members[index].process else {
-            return;
-        };
-        let program = &process.program;
-        let outcome = match program.run_state {
-            ProgramState::Committing => Outcome::Unknown,
+        let process = self.members[index].process.as_ref();
+        let outcome = match process.map(|it| it.program.run_state) {
+            Some(ProgramState::Committing) => Outcome::Unknown,
             _ => Outcome::Aborted,
         };
-        if let Some(history) = &mut self.history {
-            history.on_end(index, &program.attempt, self.now, outcome);
-        }
+        self.record_outcome(index, outcome);
     }
 }

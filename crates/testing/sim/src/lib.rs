@@ -22,7 +22,7 @@
 //! write. So do the distributed threads of unmodified programs (`threads/`).
 //!
 //! A run is a function of its seed and a [`Mask`]. When a run fails, [`shrink()`] uses the mask to
-//! minimize it. [`record`] captures the events of a run.
+//! minimize it.
 //!
 //! To add a fault, add a variant to `nemesis::Fault` and the code that injects it. To add an
 //! oracle, add a file in `oracle/` that cites the source of its property, and call it from the run.
@@ -30,10 +30,10 @@
 
 mod clock;
 mod event_queue;
+mod grouped_enum;
 mod history;
 mod library;
 mod mask;
-mod named_enum;
 mod nemesis;
 mod network;
 pub mod oracle;
@@ -41,7 +41,6 @@ mod panics;
 mod plan;
 mod program;
 mod random;
-mod recorded_run;
 mod replicated;
 mod rogue_client;
 mod server;
@@ -57,18 +56,17 @@ mod world;
 pub use plurix_wire::mutant::Mutant;
 use plurix_wire::mutant::{self, Subsystem};
 
-pub use mask::{Mask, NumberSet, ParseNumberSetError};
+pub use mask::Mask;
+pub use nemesis::Fault;
 pub use oracle::Violation;
 pub use panics::install_quiet_panic_hook;
 pub use random::Random;
-pub use recorded_run::{RecordedRun, record, run_twice};
 pub use shrink::shrink;
 pub use stats::{CoveragePoint, RunStats};
-use trace::{Trace, TraceOptions};
-use world::World;
+pub use trace::Trace;
 
 /// The system to simulate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Target {
     /// One page server, and stations that run transactions.
     #[default]
@@ -95,73 +93,55 @@ impl Target {
 }
 
 /// Options for running a seed.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub struct Options {
     /// The system to simulate.
+    #[arg(value_enum, default_value_t)]
     pub target: Target,
-    /// A deliberate bug to enable. Requires a build with debug assertions.
+    /// Enable this mutant (a deliberate bug). Requires a build with debug assertions.
+    #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
     pub mutant: Option<Mutant>,
-    /// The parts of the run to omit.
-    pub mask: Mask,
+    /// Inject faults into a cluster until N commits have been logged. The plan is then tuned for a
+    /// long run: no pauses, fast links and less frequent faults.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub commits: u64,
+    /// Print every event. A failing run is then not shrunk.
+    #[arg(long)]
+    pub trace: bool,
+    /// Number of most recent events to retain in the report.
+    #[arg(skip)]
+    pub retained_events: usize,
     /// Use only the black-box checker to check what programs observed. Every seed then collects a
     /// history.
+    #[arg(skip)]
     pub black_box_only: bool,
-    /// If nonzero, faults continue until this many commits have been logged. The plan is then tuned
-    /// for a long run: no pauses, fast links and less frequent faults.
-    pub commits: u64,
+    /// The parts of the run to omit.
+    #[command(flatten)]
+    pub mask: Mask,
+}
+
+/// Parses the name of a mutant. Fails in a build without mutants.
+pub fn parse_mutant(name: &str) -> Result<Mutant, String> {
+    if !mutant::AVAILABLE {
+        return Err("mutants require a build with debug assertions".to_owned());
+    }
+    Mutant::from_name(name).ok_or_else(|| {
+        let names: Vec<_> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
+        format!("unknown mutant; expected one of {}", names.join(", "))
+    })
 }
 
 /// The result of running one seed.
-#[derive(Debug, Clone)]
+#[derive(Default)]
 pub struct Report {
-    /// The seed of the run.
-    pub seed: u64,
-    /// The parts of the run that were omitted.
-    pub mask: Mask,
-    /// The failure that ended the run, if any.
-    pub failure: Option<Failure>,
-    /// Hash of the whole trace. Identical runs have equal hashes.
-    pub trace_hash: String,
-    /// Duration of the run in virtual nanoseconds.
-    pub virtual_ns: u64,
-    /// Number of faults that became due, including those that the mask omitted.
-    pub fault_count: u64,
+    /// The violation or panic that ended the run, if any.
+    pub failure: Option<Violation>,
+    /// The hash and the most recent events of the run.
+    pub trace: Trace,
     /// Number of stations, including those that the mask omitted.
     pub stations: usize,
     /// Event and coverage counters.
     pub stats: RunStats,
-}
-
-/// The reason why a run failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{oracle}: {message}")]
-pub struct Failure {
-    /// Name of the oracle that detected the failure, or `panic` if the code under test panicked.
-    pub oracle: String,
-    /// Description of the failure.
-    pub message: String,
-    /// Source location of the panic, if there was one and [`install_quiet_panic_hook`] had been
-    /// called.
-    pub location: Option<String>,
-}
-
-impl Failure {
-    /// Returns whether both failures appear to have the same cause: same oracle, same panic
-    /// location.
-    #[must_use]
-    pub fn is_same_bug(&self, other: &Self) -> bool {
-        (&self.oracle, &self.location) == (&other.oracle, &other.location)
-    }
-}
-
-impl From<Violation> for Failure {
-    fn from(violation: Violation) -> Self {
-        Self {
-            oracle: violation.oracle.to_owned(),
-            message: violation.what,
-            location: None,
-        }
-    }
 }
 
 /// Runs one seed to completion or to the first violation. A panic in the code under test is
@@ -171,10 +151,6 @@ impl From<Violation> for Failure {
 /// If `options` enables a mutant in a build without debug assertions.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Report {
-    run_recording(seed, options, TraceOptions::default()).0
-}
-
-fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Report, Trace) {
     assert!(
         options.mutant.is_none() || mutant::AVAILABLE,
         "mutants require a build with debug assertions"
@@ -182,21 +158,19 @@ fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Repo
     #[cfg(debug_assertions)]
     let _enabled = options.mutant.map(|it| mutant::enable(it, seed));
     match options.target {
-        Target::Servers => return replicated::run(seed, options, recording),
-        Target::Threads => return threads::run(seed, options, recording),
-        Target::Cluster | Target::Team => {}
+        Target::Cluster | Target::Team => world::run(seed, options),
+        Target::Servers => replicated::run(seed, options),
+        Target::Threads => threads::run(seed, options),
     }
-    let mut world = World::new(seed, options, recording);
-    let failure = panics::catch(|| world.run());
-    let report = Report {
-        seed,
-        mask: options.mask.clone(),
-        failure,
-        trace_hash: format!("{:016x}", world.trace.hash()),
-        virtual_ns: world.now.0,
-        fault_count: world.fault_count,
-        stations: world.members.len(),
-        stats: world.stats,
-    };
-    (report, world.trace)
+}
+
+/// Runs one seed twice. If the traces differ, reports a `determinism` failure.
+#[must_use]
+pub fn run_twice(seed: u64, options: &Options) -> Report {
+    let mut report = run(seed, options);
+    if report.trace.hash() != run(seed, options).trace.hash() {
+        let what = "two runs differ; compare their output with --trace to find the first event";
+        report.failure = Some(Violation::new("determinism", what));
+    }
+    report
 }

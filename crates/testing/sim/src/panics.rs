@@ -5,7 +5,6 @@ use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe};
 
-use crate::Failure;
 use crate::oracle::Violation;
 
 thread_local! {
@@ -27,20 +26,20 @@ pub fn install_quiet_panic_hook() {
     }));
 }
 
-/// Calls `run`. Returns a [`Failure`] if it reports a violation or panics.
-pub(crate) fn catch(run: impl FnOnce() -> Result<(), Violation>) -> Option<Failure> {
+/// Calls `run`. Returns a [`Violation`] if it reports a violation or panics.
+pub(crate) fn catch(run: impl FnOnce() -> Result<(), Violation>) -> Option<Violation> {
     RUNNING.set(true);
     let result = panic::catch_unwind(AssertUnwindSafe(run));
     RUNNING.set(false);
     let panic = match result {
-        Ok(verdict) => return verdict.err().map(Failure::from),
+        Ok(verdict) => return verdict.err(),
         Err(panic) => panic,
     };
     let location = LOCATION.take();
     let at = location.iter().map(|location| format!(", at {location}"));
-    Some(Failure {
-        oracle: "panic".to_owned(),
-        message: message(&*panic).to_owned() + &at.collect::<String>(),
+    Some(Violation {
+        oracle: "panic",
+        what: message(&*panic).to_owned() + &at.collect::<String>(),
         location,
     })
 }

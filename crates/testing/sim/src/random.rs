@@ -7,18 +7,21 @@ use plurix_protocol::Span;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
-/// Identifies an independent random stream by its use.
+/// Identifies an independent random stream, or the first of a family of streams, by its use.
 #[derive(Debug, Clone, Copy)]
+#[repr(u64)]
 pub(crate) enum RandomStream {
     Plan,
     Network,
     Faults,
     Disk,
-    Audit,
+    Audit = 5,
     History,
     Clocks,
     RogueClients,
     BitRot,
+    /// The times at which faults are injected.
+    Schedule,
     Checkpoints,
     Scenario,
     /// Cache sizes of the stations.
@@ -27,22 +30,20 @@ pub(crate) enum RandomStream {
     Hosts,
     /// The coherence mode: update or invalidate.
     Coherence,
-    /// The times at which faults are injected.
-    Schedule,
-    /// The parameters of the fault with this index.
-    Fault(u64),
-    /// The program of one station.
-    Program(usize),
-    /// The machine of one station.
-    Machine(usize),
-    /// The links of one station.
-    Links(usize),
-    /// One component of the team simulation.
-    Team(u64),
-    /// One component of the simulation of replicated page servers.
-    Servers(u64),
-    /// One component of the simulation of distributed threads.
-    Threads(u64),
+    /// The program of each station.
+    Program,
+    /// The machine of each station.
+    Machine = 1 << 32,
+    /// The links of each station.
+    Links = 2 << 32,
+    /// The parameters of each fault.
+    Fault = 3 << 32,
+    /// The components of the team simulation.
+    Team = 4 << 32,
+    /// The components of the simulation of replicated page servers.
+    Servers = 5 << 32,
+    /// The components of the simulation of distributed threads.
+    Threads = 6 << 32,
 }
 
 /// One stream of random numbers.
@@ -51,31 +52,12 @@ pub struct Random(ChaCha8Rng);
 
 impl Random {
     pub(crate) fn new(seed: u64, kind: RandomStream) -> Self {
-        let stream = match kind {
-            RandomStream::Plan => 0,
-            RandomStream::Network => 1,
-            RandomStream::Faults => 2,
-            RandomStream::Disk => 3,
-            RandomStream::Audit => 5,
-            RandomStream::History => 6,
-            RandomStream::Clocks => 7,
-            RandomStream::RogueClients => 8,
-            RandomStream::BitRot => 9,
-            RandomStream::Schedule => 10,
-            RandomStream::Checkpoints => 11,
-            RandomStream::Scenario => 12,
-            RandomStream::Caches => 13,
-            RandomStream::Hosts => 14,
-            RandomStream::Coherence => 15,
-            RandomStream::Program(station) => 16 + station as u64,
-            RandomStream::Machine(station) => 1 << 32 | station as u64,
-            RandomStream::Links(station) => 2 << 32 | station as u64,
-            RandomStream::Fault(index) => 3 << 32 | index,
-            RandomStream::Team(component) => 4 << 32 | component,
-            RandomStream::Servers(component) => 5 << 32 | component,
-            RandomStream::Threads(component) => 6 << 32 | component,
-        };
-        Self::from_stream(seed, stream)
+        Self::nth(seed, kind, 0)
+    }
+
+    /// Creates the stream with `index` in a family of streams.
+    pub(crate) fn nth(seed: u64, family: RandomStream, index: u64) -> Self {
+        Self::from_stream(seed, family as u64 + index)
     }
 
     /// Creates the stream with the number `stream` for `seed`.
@@ -123,13 +105,18 @@ impl Random {
     }
 
     /// Returns a uniform index into a collection of `length` elements, which must not be zero.
-    pub(crate) fn index(&mut self, length: usize) -> usize {
+    pub fn index(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }
 
     /// Returns a random element of `from`, which must not be empty.
     pub fn pick<T: Clone>(&mut self, from: &[T]) -> T {
         from[self.index(from.len())].clone()
+    }
+
+    /// Returns a random element of `from`, or `None` if it is empty.
+    pub fn pick_any<T: Clone>(&mut self, from: &[T]) -> Option<T> {
+        (!from.is_empty()).then(|| self.pick(from))
     }
 
     /// Returns a nonzero duration of at most twice `mean`.

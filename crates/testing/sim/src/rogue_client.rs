@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use plurix_protocol::ConnectionId;
 use plurix_wire::message::{
     Commit, FETCH_PAGES_MAX, IncarnationTag, Join, PageCacheLines, PageRange, Request, Resume,
-    ToLeader, ToStation, Violation as Breach, Welcome,
+    SessionRejection, ToLeader, ToStation, Violation as Breach, Welcome,
 };
 use plurix_wire::{
     CacheLineMask, CommitNumber, CommitSequence, Generation, Incarnation, PAGE_BYTES, PageNumber,
@@ -20,15 +20,16 @@ use plurix_wire::{
 };
 
 use crate::network::{Endpoints, Side};
-use crate::oracle::rogue_clients::{self, Reply};
-use crate::oracle::{Result, Violation};
+use crate::oracle::rogue_clients::{self, ORACLE, Reply};
+use crate::oracle::{Result, Violation, require};
 use crate::random::Random;
 use crate::world::World;
 
 /// The behavior of a rogue client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Probe {
     /// Requests the status, which any client may do.
+    #[default]
     Status,
     /// Requests a checkpoint, which any client may do, and waits for it.
     Checkpoint,
@@ -89,11 +90,14 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
     let pages = vec![PageNumber(1).into(), PageNumber(0).into()];
     let (page, through, future) = (PageNumber(0), welcome.through, CommitNumber(1 << 60));
     let beyond = PageNumber((welcome.heap_bytes / PAGE_BYTES as u64) as u32);
-    let order = Reply::Violation(Breach::OutOfOrder);
-    let list = Reply::Violation(Breach::MalformedList);
-    let heap = Reply::Violation(Breach::PageBeyondHeap);
-    let time = Reply::Violation(Breach::SnapshotFromTheFuture);
-    let window = Reply::Violation(Breach::SequenceOutOfWindow);
+    let [order, list, heap, time, window] = [
+        Breach::OutOfOrder,
+        Breach::MalformedList,
+        Breach::PageBeyondHeap,
+        Breach::SnapshotFromTheFuture,
+        Breach::SequenceOutOfWindow,
+    ]
+    .map(|breach| Reply::Rejected(SessionRejection::Violation(breach)));
     [
         (ToLeader::Join(Join::default()), order),
         (fetch(page, 0, through), list),
@@ -113,7 +117,7 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
 }
 
 /// State of one rogue client's connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RogueClient {
     probe: Probe,
     id: Option<Incarnation>,
@@ -126,20 +130,12 @@ struct RogueClient {
 }
 
 /// The connected rogue clients.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RogueClients {
-    random: Random,
     clients: BTreeMap<ConnectionId, RogueClient>,
 }
 
 impl RogueClients {
-    pub(crate) fn new(random: Random) -> Self {
-        Self {
-            random,
-            clients: BTreeMap::new(),
-        }
-    }
-
     /// Records a message from the leader if `connection` belongs to a rogue client.
     pub(crate) fn on_reply(&mut self, connection: ConnectionId, message: &ToStation) {
         if let Some(client) = self.clients.get_mut(&connection) {
@@ -167,25 +163,19 @@ impl World {
         let Some(status) = self.status() else {
             return Ok(());
         };
-        let probe = Probe::draw(&mut self.rogue_clients.random);
+        let probe = Probe::draw(&mut self.rogue_rng);
         let connection = self.network.connect(Endpoints::RogueClient);
         let text = format_args!("a rogue client connects on {connection:?}: {probe:?}");
         self.note(text);
-        let client = RogueClient {
-            probe,
-            id: None,
-            expected: None,
-            last_reply: None,
-            checkpoint_requested_at: None,
-        };
-        self.rogue_clients.clients.insert(connection, client);
+        let client = self.rogue_clients.clients.entry(connection).or_default();
+        client.probe = probe;
         let (first, generation) = (status.stations.first(), Generation(status.generation));
         let message = match probe {
             Probe::Status => ToLeader::Status,
             Probe::Checkpoint => ToLeader::Checkpoint,
             Probe::Garbage => {
-                let length = self.rogue_clients.random.within(1..64);
-                let random = &mut self.rogue_clients.random;
+                let length = self.rogue_rng.within(1..64);
+                let random = &mut self.rogue_rng;
                 let bytes: Vec<u8> = (0..length).map(|_| random.below(256) as u8).collect();
                 let text = format_args!("{length} bytes of garbage");
                 self.send_frame(connection, Side::Server, bytes, text);
@@ -232,7 +222,7 @@ impl World {
             }
         };
         client.last_reply = None;
-        let (own, process) = (client.id.map(|id| id.0), self.server.process_id);
+        let (own, process) = (client.id.map(|id| id.0), self.server.cpu.process_id);
         let is_member = before.stations.iter().any(|it| Some(it.incarnation) == own);
         let mut replaced = None;
         let expected = match (client.expected.filter(|_| is_member), &message) {
@@ -249,17 +239,18 @@ impl World {
                 client.checkpoint_requested_at = Some(CommitNumber(before.commit));
                 Reply::Nothing
             }
-            (_, ToLeader::Resume(_)) => Reply::UnknownIncarnation,
-            _ => Reply::Violation(Breach::OutOfOrder),
+            (_, ToLeader::Resume(_)) => Reply::Rejected(SessionRejection::UnknownIncarnation),
+            _ => Reply::Rejected(SessionRejection::Violation(Breach::OutOfOrder)),
         };
         self.on_leader_frame(connection, bytes)?;
-        let (Some(after), true) = (self.status(), self.server.process_id == process) else {
+        let (Some(after), true) = (self.status(), self.server.cpu.process_id == process) else {
             return Ok(()); // The leader exited for an unrelated reason.
         };
         let own = self.rogue_clients.clients.get(&connection);
         let reply = own.and_then(|client| client.last_reply);
         let own = own.and_then(|client| client.id);
-        rogue_clients::check_reply(expected, reply.unwrap_or(Reply::Nothing))?;
+        let reply = reply.unwrap_or(Reply::Nothing);
+        require!(reply == expected, "received {reply:?} for {expected:?}");
         rogue_clients::check_others_unaffected(&before, &after, [own, replaced])
     }
 
@@ -267,7 +258,7 @@ impl World {
     /// welcome.
     pub(crate) fn on_rogue_reply(&mut self, connection: ConnectionId, bytes: &[u8]) -> Result<()> {
         let message: ToStation =
-            frame::decode(bytes).map_err(|error| Violation::new(rogue_clients::ORACLE, error))?;
+            frame::decode(bytes).map_err(|error| Violation::new(ORACLE, error))?;
         let client = self.rogue_clients.clients.get_mut(&connection);
         if let (Some(client), ToStation::Welcome(welcome)) = (client, &message)
             && let Probe::Member(which) = client.probe

@@ -16,7 +16,7 @@ use plurix_wire::{Generation, StationId, frame};
 use crate::clock::Clock;
 use crate::event_queue::{Event, Timer};
 use crate::library::Library;
-use crate::nemesis::Slowdown;
+use crate::nemesis::Cpu;
 use crate::network::{Endpoints, Side};
 use crate::oracle::memory_bounds::{self, CacheUsage};
 use crate::oracle::session::SessionTracker;
@@ -25,7 +25,7 @@ use crate::plan::Plan;
 use crate::program::Program;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
-use crate::trace::{EntryKind, Lane};
+use crate::trace::Lane;
 use crate::world::World;
 
 const ORACLE: &str = "station";
@@ -38,11 +38,7 @@ pub(crate) struct Member {
     pub(crate) process: Option<Process>,
     /// The running process, if the station runs the library.
     pub(crate) library: Option<Library>,
-    /// Incremented when a process starts or ends, so that the timers of earlier processes are
-    /// ignored.
-    pub(crate) process_id: u64,
-    pub(crate) frozen_until: Time,
-    pub(crate) slowdown: Slowdown,
+    pub(crate) cpu: Cpu,
     pub(crate) clock: Clock,
     pub(crate) role: Role,
     /// The station ID that the next process requests, if any.
@@ -75,7 +71,7 @@ pub(crate) struct Process {
     pub(crate) session_tracker: SessionTracker,
     /// The generation in the latest welcome message.
     pub(crate) generation: Generation,
-    tick_at: Option<Time>,
+    pub(crate) tick_at: Option<Time>,
     /// Whether the process requested a specific station ID.
     requested_id: bool,
     rejections: u32,
@@ -90,14 +86,12 @@ impl Member {
         Self {
             process: None,
             library: None,
-            process_id: 0,
-            frozen_until: Time(0),
-            slowdown: Slowdown::default(),
+            cpu: Cpu::default(),
             clock,
             role: plan.role(index),
             station_id: plan.fixed_station_ids.then(|| StationId(index as u32 + 1)),
-            random: Random::new(seed, RandomStream::Program(index)),
-            machine_rng: Random::new(seed, RandomStream::Machine(index)),
+            random: Random::nth(seed, RandomStream::Program, index as u64),
+            machine_rng: Random::nth(seed, RandomStream::Machine, index as u64),
             attempts: 0,
             liveness_commits: 0,
         }
@@ -129,7 +123,7 @@ impl World {
             observer: member.role != Role::Worker,
             ..self.plan.station.clone()
         };
-        member.process_id += 1;
+        member.cpu.process_id += 1;
         member.process = Some(Process {
             station: Station::new(settings),
             memory: HeapMemory::emulated(self.plan.leader.heap_bytes)
@@ -145,8 +139,7 @@ impl World {
             cache_at_begin: CacheUsage::default(),
         });
         let role = member.role;
-        let started = EntryKind::Started(Lane::Station(index));
-        self.record(started, format_args!(" as {role:?}"));
+        self.note_at(Lane::Station(index), format_args!("starts as {role:?}"));
         self.schedule_timer(self.now, Lane::Station(index), Timer::Connect);
         if !self.has_team() {
             self.wake_after(index, Span(0));
@@ -170,7 +163,7 @@ impl World {
             }
             self.close(connection, Side::Client, lossy);
         }
-        self.record(EntryKind::Ended(Lane::Station(index)), ": crash");
+        self.note_at(Lane::Station(index), "crashes");
         self.schedule_restart(index);
         self.on_station_crashed(index);
     }
@@ -186,7 +179,7 @@ impl World {
             if let Some(connection) = process.connection {
                 self.close(connection, Side::Client, false);
             }
-            self.record(EntryKind::Ended(Lane::Station(index)), " gracefully");
+            self.note_at(Lane::Station(index), "ends gracefully");
             self.schedule_restart(index);
         }
         Ok(())
@@ -196,8 +189,8 @@ impl World {
     fn schedule_restart(&mut self, index: usize) {
         self.team.forget_log(index);
         let member = &mut self.members[index];
-        member.process_id += 1;
-        member.frozen_until = Time(0);
+        member.cpu.process_id += 1;
+        member.cpu.frozen_until = Time(0);
         if self.plan.anonymous_restarts && self.rng.chance(80) {
             member.station_id = None;
         }
@@ -360,15 +353,6 @@ impl World {
             self.drive_station(index)?;
         }
         Ok(())
-    }
-
-    /// Ticks a station immediately, because a change to its clock may have moved a deadline
-    /// forward.
-    pub(crate) fn reschedule_station_tick(&mut self, index: usize) {
-        if let Some(process) = &mut self.members[index].process {
-            process.tick_at = None;
-            self.schedule_timer(self.now, Lane::Station(index), Timer::Tick);
-        }
     }
 
     pub(crate) fn tick_station(&mut self, index: usize) -> Result<()> {

@@ -2,94 +2,52 @@
 //! protocol's edge cases.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::ops::AddAssign;
 
-use crate::named_enum::named;
+use crate::Mask;
+use crate::grouped_enum::grouped;
 
-/// Declares a struct of counters, with an `AddAssign` implementation that sums several runs.
-macro_rules! counts {
-    ($(#[$meta:meta])* $type:ident { $($(#[$what:meta])+ $field:ident: $kind:ty,)+ }) => {
-        $(#[$meta])*
-        pub struct $type {
-            $($(#[$what])+ pub $field: $kind,)+
-        }
-
-        impl AddAssign<&Self> for $type {
-            fn add_assign(&mut self, other: &Self) {
-                $(self.$field.add(&other.$field);)+
-            }
-        }
-    };
-}
-
-counts! {
 /// Event and coverage counters of one or more runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-RunStats {
+pub struct RunStats {
     /// Simulation events processed.
-    events: u64,
-    /// Transaction attempts started.
-    attempts: u64,
+    pub events: u64,
     /// Commits that the leader appended to its log.
-    commits: u64,
-    /// Commits whose acknowledgment reached the program.
-    acknowledged: u64,
-    /// Transactions that wrote nothing.
-    read_only: u64,
-    /// Transactions rejected because of a conflict.
-    conflicts: u64,
-    /// Transactions that programs aborted.
-    aborts: u64,
-    /// Accesses to a missing page.
-    misses: u64,
-    /// Transactions aborted because their incarnation ended.
-    lost: u64,
-    /// Commits whose outcome the station could not determine.
-    unknown: u64,
-    /// Deliveries of outbox entries, including duplicates.
-    delivered: u64,
-    /// Collection operations in committed or read-only transactions that were not rolled back.
-    operations: u64,
-    /// Faults of all kinds.
-    faults: u64,
-    /// Faults of each kind.
-    faults_by_kind: BTreeMap<&'static str, u64>,
-    /// Transaction attempts by kind of script.
-    scripts: BTreeMap<&'static str, u64>,
-    /// Exits and crashes of a page server process.
-    leader_exits: u64,
-    /// Bytes sent over all connections.
-    bytes: u64,
-    /// Histories for which the black-box checker found a serial order.
-    histories_valid: u64,
-    /// Histories for which the black-box checker reached its step limit without a result.
-    histories_undecided: u64,
-    /// Histories that were not checked because the heap was rolled back.
-    histories_rolled_back: u64,
+    pub commits: u64,
+    /// Faults that became due, including those that the mask omitted.
+    pub faults_due: u64,
+    /// Injected faults of each kind.
+    pub faults: BTreeMap<String, u64>,
     /// Number of hits per coverage point.
-    coverage: BTreeMap<CoveragePoint, u64>,
-}
-}
-
-trait Count {
-    fn add(&mut self, other: &Self);
+    pub coverage: BTreeMap<CoveragePoint, u64>,
 }
 
-impl Count for u64 {
-    fn add(&mut self, other: &Self) {
-        *self += other;
-    }
-}
-
-impl<K: Ord + Copy> Count for BTreeMap<K, u64> {
-    fn add(&mut self, other: &Self) {
-        for (kind, count) in other {
-            *self.entry(*kind).or_default() += count;
+impl AddAssign<&Self> for RunStats {
+    fn add_assign(&mut self, other: &Self) {
+        self.events += other.events;
+        self.commits += other.commits;
+        self.faults_due += other.faults_due;
+        for (kind, count) in &other.faults {
+            *self.faults.entry(kind.clone()).or_default() += count;
+        }
+        for (point, count) in &other.coverage {
+            *self.coverage.entry(*point).or_default() += count;
         }
     }
 }
 
 impl RunStats {
+    /// Counts a fault that has become due. Returns its index, unless `mask` omits it.
+    pub(crate) fn next_fault(&mut self, mask: &Mask) -> Option<u64> {
+        self.faults_due += 1;
+        Some(self.faults_due - 1).filter(|index| mask.has_fault(*index))
+    }
+
+    pub(crate) fn count_fault(&mut self, kind: impl Debug) {
+        *self.faults.entry(format!("{kind:?}")).or_default() += 1;
+    }
+
     pub(crate) fn cover(&mut self, point: CoveragePoint) {
         *self.coverage.entry(point).or_default() += 1;
     }
@@ -101,7 +59,7 @@ impl RunStats {
     }
 }
 
-named! {
+grouped! {
 /// An edge case of the protocol that some runs should reach. A case that no seed reaches is
 /// untested, however many seeds pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,198 +67,202 @@ pub enum CoveragePoint {
     /// The coverage points of a cluster with one page server.
     CLUSTER {
         /// A batch carried whole cache lines because the backlog of deltas had grown too long.
-        BacklogCollapsed = "backlog collapsed",
+        BacklogCollapsed,
         /// A group of updates did not fit into one batch.
-        BatchSplit = "group split over batches",
+        BatchSplit,
         /// A batch was delayed because the connection's send window was full.
-        WindowFull = "send window full",
+        WindowFull,
         /// A page was served at a snapshot older than its latest version.
-        OldPageServed = "old page version served",
+        OldPageServed,
         /// A transaction was retried because its snapshot was no longer in the version store.
-        SnapshotTooOld = "snapshot too old",
+        SnapshotTooOld,
         /// A station reached its cache limit and evicted pages.
-        CacheFull = "cache full, pages evicted",
+        CacheFull,
         /// A transaction needed more pages than its station's cache limit.
-        CacheExceeded = "transaction larger than cache",
+        CacheExceeded,
         /// A session was resumed on a new connection.
-        SessionResumed = "session resumed",
+        SessionResumed,
         /// A commit request was resent.
-        CommitRetried = "commit resent",
+        CommitRetried,
         /// A commit request was resent after it had been logged, and was acknowledged as committed.
-        RetryAnsweredFromOutcomes = "duplicate commit acknowledged",
+        RetryAnsweredFromOutcomes,
         /// A station learned that its incarnation was dropped.
-        IncarnationUnknown = "incarnation dropped",
+        IncarnationUnknown,
         /// A station learned that commits it had seen were lost.
-        RolledBack = "station rolled back",
+        RolledBack,
         /// A station was rejected because a live station had the requested ID.
-        StationIdTaken = "station ID taken",
+        StationIdTaken,
         /// A station timed out waiting for the leader.
-        LeaderTimedOut = "leader timed out",
+        LeaderTimedOut,
         /// A leader found a torn record at the end of its log.
-        TornLog = "torn log tail",
+        TornLog,
         /// A leader started a new generation because commits were lost.
-        GenerationRaised = "generation raised",
+        GenerationRaised,
         /// The heap was rolled back to a checkpoint.
-        HeapRolledBack = "heap rolled back",
+        HeapRolledBack,
         /// A station failed and lost commits that no other station had observed, so the other
         /// stations were not affected.
-        UnobservedCommitsLost = "unobserved commits lost",
+        UnobservedCommitsLost,
         /// A station failed with commits that other stations had partly observed.
-        ObservedCommitsLost = "observed commits lost",
+        ObservedCommitsLost,
         /// A commit was rejected because the log was full.
-        LogFull = "log full, commit rejected",
+        LogFull,
         /// The log had no space even for a join or leave record.
-        NoSpaceForMembership = "no space for membership record",
+        NoSpaceForMembership,
         /// A station requested that a commit be made durable, and was notified after the log sync.
-        DurableOnRequest = "durable on request",
+        DurableOnRequest,
         /// An append or a sync failed, and the leader exited.
-        LogFailed = "log failed",
+        LogFailed,
         /// A leader could not start because the disk was full or failing.
-        LeaderCannotStart = "leader cannot start",
+        LeaderCannotStart,
         /// A checkpoint was taken.
-        CheckpointTaken = "checkpoint taken",
+        CheckpointTaken,
         /// A checkpoint failed because the disk was full or returned an error.
-        CheckpointFailed = "checkpoint failed",
+        CheckpointFailed,
         /// Disk space was so low that a checkpoint had to complete before the log could grow.
-        LogYielded = "log yielded to a checkpoint",
+        LogYielded,
         /// A page server started from a checkpoint.
-        CheckpointRestored = "started from a checkpoint",
+        CheckpointRestored,
         /// Pages were relocated from an old checkpoint file into a new one.
-        PagesRelocated = "checkpoint pages relocated",
+        PagesRelocated,
         /// A running page server found a corrupt page in a checkpoint file.
-        CheckpointFileDamaged = "damaged checkpoint file found",
+        CheckpointFileDamaged,
+        /// The black-box checker found a serial order for a history.
+        HistoryValid,
+        /// The black-box checker reached its step limit without a result.
+        HistoryUndecided,
     }
     /// The coverage points of replicated page servers.
     SERVERS {
         /// A page server was elected leader.
-        Elected = "leader elected",
+        Elected,
         /// A page server restarted its core because another server had become leader.
-        Deposed = "leader deposed",
+        Deposed,
         /// A log was truncated because it had diverged from the leader's.
-        LogTruncated = "log truncated",
+        LogTruncated,
         /// A server was too far behind to catch up from the log, and received a snapshot.
-        SnapshotTransferred = "snapshot transferred",
+        SnapshotTransferred,
     }
     /// The coverage points that only teams reach.
     TEAM {
         /// A page's home migrated to its sole writer.
-        HomeMigrated = "home migrated",
+        HomeMigrated,
         /// Diffs were sent to a page's home.
-        DiffsSent = "diffs sent",
+        DiffsSent,
         /// A request for a sequentially consistent page reached a station that was not its owner.
-        RequestForwarded = "request forwarded to owner",
+        RequestForwarded,
         /// Ownership of a sequentially consistent page was transferred.
-        OwnerChanged = "ownership transferred",
+        OwnerChanged,
         /// A cached copy of a sequentially consistent page was invalidated.
-        CopyInvalidated = "copy invalidated",
+        CopyInvalidated,
         /// A remote request was deferred because a local worker had just faulted the page in.
-        RequestDeferred = "page request deferred",
+        RequestDeferred,
         /// A single write spanned two pages that other stations were also requesting.
-        PairStored = "write spanned two pages",
+        PairStored,
         /// A lock was revoked because another station requested it.
-        LockRevoked = "lock revoked",
+        LockRevoked,
         /// A lock grant carried write notices.
-        GrantWithWriteNotices = "grant with write notices",
+        GrantWithWriteNotices,
         /// A station's hold window ended, and the locks that it had used were transferred together.
-        HoldWindowEnded = "hold window ended",
+        HoldWindowEnded,
         /// A worker read data that was written outside a lock, after learning of the write under a
         /// lock.
-        UnlockedWriteObserved = "unlocked write observed",
+        UnlockedWriteObserved,
         /// A worker resumed because a flag was set.
-        FlagSeen = "flag seen",
+        FlagSeen,
         /// A station that had left a barrier requested a page from a station that had not.
-        FetchBeforeRelease = "fetch before barrier release",
+        FetchBeforeRelease,
         /// A station subscribed to update pushes for a page.
-        PageSubscribed = "page subscribed to",
+        PageSubscribed,
         /// An update push arrived before its reader had left the barrier.
-        PushBeforeRelease = "push before barrier release",
+        PushBeforeRelease,
         /// A team re-formed after a station failed.
-        TeamReformed = "team re-formed",
+        TeamReformed,
         /// The workers of a surviving station kept their state during recovery.
-        WorkersNotRolledBack = "workers not rolled back",
+        WorkersNotRolledBack,
         /// A worker's write was replayed from the message log.
-        WriteReplayed = "write replayed",
+        WriteReplayed,
         /// A lock was acquired in the logged order during replay.
-        LockOrderReplayed = "lock order replayed",
+        LockOrderReplayed,
         /// A team resumed from a checkpoint.
-        TeamCheckpointRestored = "team checkpoint restored",
+        TeamCheckpointRestored,
         /// A team checkpoint was committed.
-        TeamCheckpointTaken = "team checkpoint taken",
+        TeamCheckpointTaken,
         /// A shard of a team checkpoint was rejected.
-        ShardRejected = "checkpoint shard rejected",
+        ShardRejected,
         /// A station's copy-on-write buffer was full.
-        CheckpointBufferFull = "copy-on-write buffer full",
+        CheckpointBufferFull,
         /// A team checkpoint was abandoned, because its stalled upload blocked the workers.
-        UploadStalled = "checkpoint upload stalled",
+        UploadStalled,
         /// Pages of a team checkpoint were loaded.
-        TeamCheckpointPagesLoaded = "team checkpoint pages loaded",
+        TeamCheckpointPagesLoaded,
         /// A station retained unchanged pages for local recovery.
-        PagesRetained = "unchanged pages retained",
+        PagesRetained,
         /// A shard store was ordered to delete a shard.
-        ShardDeleted = "shard deleted",
+        ShardDeleted,
         /// The leader asked the stations to rewrite the live pages of old shards.
-        ShardCompacted = "shard compacted",
+        ShardCompacted,
         /// A shard was copied from one store to another.
-        ShardCopied = "shard re-replicated",
+        ShardCopied,
         /// The copy of a shard from another store failed.
-        ShardCopyFailed = "shard copy failed",
+        ShardCopyFailed,
         /// A shard store found a corrupt shard.
-        ShardCorrupt = "corrupt shard found",
+        ShardCorrupt,
         /// A station's upload to a shard store, or its read from one, failed.
-        StoreFailed = "shard store failed",
+        StoreFailed,
         /// A host of shard stores was lost with its disks.
-        StoreHostLost = "store host lost",
+        StoreHostLost,
         /// A team's latest checkpoint lost a shard and was replaced with the previous one.
-        CheckpointFellBack = "previous checkpoint restored",
+        CheckpointFellBack,
         /// A team could not resume, because faults had destroyed all copies of a shard.
-        CheckpointLost = "team checkpoint lost",
+        CheckpointLost,
         /// A shard store had snooped all pages that a station referenced in its shard.
-        PagesSnooped = "checkpoint pages snooped",
+        PagesSnooped,
         /// A page that was sent as a datagram had to be retransmitted.
-        DatagramLost = "datagram retransmitted",
+        DatagramLost,
         /// A data race was reported.
-        RaceDetected = "data race detected",
+        RaceDetected,
         /// A station left its team because the cluster had removed a peer.
-        PeerDeclaredFailed = "peer declared failed",
+        PeerDeclaredFailed,
         /// A station found that the cluster had removed it.
-        StationFenced = "station fenced",
+        StationFenced,
         /// A station abandoned a silent link to a reachable peer.
-        LinkStalled = "link stalled",
+        LinkStalled,
         /// A station left the cluster because it could not reach a peer.
-        StationExcluded = "station excluded",
+        StationExcluded,
         /// A checkpoint client closed a connection that was silent or led to a former leader.
-        CheckpointConnectionReplaced = "checkpoint connection replaced",
+        CheckpointConnectionReplaced,
         /// The page server refused a checkpoint request of a removed station.
-        RemovedStationRefused = "removed station refused",
+        RemovedStationRefused,
     }
     /// The coverage points of distributed threads.
     THREADS {
         /// A cache requested several pages for one fault.
-        PagesPrefetched = "pages prefetched",
+        PagesPrefetched,
         /// A cache requested pages for a later phase.
-        PushRequested = "push requested",
+        PushRequested,
         /// A cache forwarded the request of another one.
-        OwnerMissed = "probable owner missed",
+        OwnerMissed,
         /// A node gave up pages for lack of memory.
-        PagesEvicted = "pages evicted",
+        PagesEvicted,
         /// A node passed a copy of a widely read page on to its child.
-        CopyRelayed = "copy relayed",
+        CopyRelayed,
         /// A cache requested write access for a read fault.
-        MigratoryPredicted = "migratory page predicted",
+        MigratoryPredicted,
         /// A node delayed other nodes with a time slice, or delayed an invalidation.
-        NodeDelaying = "node delaying",
+        NodeDelaying,
         /// A thread read an old value from a page whose invalidation was delayed.
-        OutdatedRead = "outdated page read",
+        OutdatedRead,
         /// A pin was cancelled before its pages had arrived.
-        PinCancelled = "pin cancelled",
+        PinCancelled,
         /// A thread that waited on a futex was woken.
-        WaiterWoken = "futex waiter woken",
+        WaiterWoken,
         /// A barrier's manager made a thread enter the barrier through memory.
-        ArrivalRefused = "barrier arrival refused",
+        ArrivalRefused,
         /// The threads were gathered at home and distributed again.
-        ThreadsGathered = "threads gathered",
+        ThreadsGathered,
         /// The threads rolled back to a checkpoint after the loss of a node.
-        ThreadsRestored = "threads rolled back",
+        ThreadsRestored,
     }
 }
 }

@@ -15,14 +15,13 @@ use plurix_protocol::{ConnectionId, Span, Time, leader};
 use plurix_wire::frame::{self, Message};
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use crate::Options;
 use crate::clock::Clock;
 use crate::event_queue::{Event, EventQueue, Timer};
 use crate::history::History;
 use crate::mask::Mask;
-use crate::nemesis::{ArmedFaults, Slowdown};
+use crate::nemesis::{ArmedFaults, Cpu};
 use crate::network::{Endpoints, Network, Side};
-use crate::oracle::{Oracles, Result, convergence, progress};
+use crate::oracle::{Oracles, Result, convergence, fail, progress};
 use crate::plan::Plan;
 use crate::program::ProgramState;
 use crate::random::{Random, RandomStream};
@@ -31,7 +30,8 @@ use crate::server::Server;
 use crate::station_driver::Member;
 use crate::stats::RunStats;
 use crate::team::Team;
-use crate::trace::{EntryKind, Lane, Trace, TraceOptions};
+use crate::trace::{Lane, Trace};
+use crate::{Options, Report, panics};
 
 /// Number of commits that each station must complete after fault injection ends.
 pub(crate) const LIVENESS_COMMITS: u32 = 3;
@@ -80,19 +80,16 @@ pub(crate) struct World {
     pub(crate) rng: Random,
     /// Random stream for the times of faults.
     pub(crate) fault_schedule_rng: Random,
-    /// Number of faults that became due, including those that the mask omitted.
-    pub(crate) fault_count: u64,
     pub(crate) disk_rng: Random,
     pub(crate) audit_rng: Random,
     pub(crate) clock_rng: Random,
     pub(crate) bit_rot_rng: Random,
+    pub(crate) rogue_rng: Random,
     pub(crate) armed_faults: ArmedFaults,
     pub(crate) rogue_clients: RogueClients,
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
     pub(crate) phase: Phase,
-    /// Whether faults are still being injected.
-    pub(crate) faults_enabled: bool,
     /// Fault injection continues until at least this many commits have been logged.
     pub(crate) min_commits: u64,
     /// Whether disk syncs or writes currently fail.
@@ -102,8 +99,19 @@ pub(crate) struct World {
     events_at_instant: u32,
 }
 
+/// Runs one seed.
+pub(crate) fn run(seed: u64, options: &Options) -> Report {
+    let mut world = World::new(seed, options);
+    Report {
+        failure: panics::catch(|| world.run()),
+        trace: world.trace,
+        stations: world.members.len(),
+        stats: world.stats,
+    }
+}
+
 impl World {
-    pub(crate) fn new(seed: u64, options: &Options, tracing: TraceOptions) -> Self {
+    fn new(seed: u64, options: &Options) -> Self {
         let mut plan = Plan::from_seed(seed, options.target, options.mask.team_size);
         if options.commits > 0 {
             plan.tune_for_long_run();
@@ -111,7 +119,7 @@ impl World {
         if options.black_box_only {
             plan.collect_history();
         }
-        let mut trace = Trace::new(tracing);
+        let mut trace = Trace::new(options);
         trace.note(Time(0), format_args!("seed {seed}: {plan:?}"));
         let mut clock_rng = Random::new(seed, RandomStream::Clocks);
         let member = |index| Member::new(seed, index, &plan, random_clock(&plan, &mut clock_rng));
@@ -133,17 +141,16 @@ impl World {
             history: plan.workload.aligned.then(History::default),
             rng: Random::new(seed, RandomStream::Faults),
             fault_schedule_rng: Random::new(seed, RandomStream::Schedule),
-            fault_count: 0,
             disk_rng: Random::new(seed, RandomStream::Disk),
             audit_rng: Random::new(seed, RandomStream::Audit),
             clock_rng,
             bit_rot_rng: Random::new(seed, RandomStream::BitRot),
             armed_faults: ArmedFaults::default(),
-            rogue_clients: RogueClients::new(Random::new(seed, RandomStream::RogueClients)),
+            rogue_clients: RogueClients::default(),
+            rogue_rng: Random::new(seed, RandomStream::RogueClients),
             trace,
             stats: RunStats::default(),
             phase: Phase::Chaos,
-            faults_enabled: true,
             min_commits: options.commits,
             disk_fails: false,
             events_at_instant: 0,
@@ -153,18 +160,39 @@ impl World {
     }
 
     /// Runs to completion or to the first violation.
-    pub(crate) fn run(&mut self) -> Result<()> {
+    fn run(&mut self) -> Result<()> {
         self.start_cluster();
-        while self.advance_time()? {
+        while let Some((time, event)) = self.queue.pop() {
+            if let Some(later) = self.deferred_until(time, &event) {
+                self.queue.push(later, event);
+                continue;
+            }
+            self.events_at_instant += 1;
+            if time > self.now {
+                self.events_at_instant = 0;
+            }
+            progress::check_time_advances(self.events_at_instant, &event)?;
+            self.now = time;
+            self.stats.events += 1;
+            self.dispatch(event)?;
             self.check_history_if_full()?;
-            if self.phase == Phase::Chaos && self.mask.ends_chaos(self.stats.events) {
+            if self.faults_enabled() && self.mask.ends_chaos(self.stats.events) {
                 self.heal();
             }
-            if self.check_finished()? {
+            if self.has_team() && self.is_team_done()? {
                 return Ok(());
             }
+            if !self.has_team() && self.advance_phase()? {
+                self.check_history()?;
+                return self.check_convergence();
+            }
         }
-        Err(progress::deadlock())
+        fail!(in progress::ORACLE, "deadlock: no events are pending")
+    }
+
+    /// Returns whether faults are still being injected.
+    pub(crate) fn faults_enabled(&self) -> bool {
+        self.phase == Phase::Chaos
     }
 
     /// Schedules the start of all processes and the first faults.
@@ -187,42 +215,6 @@ impl World {
         self.schedule_after(self.plan.chaos_duration, Event::Heal);
     }
 
-    /// Processes the next event. Returns `false` if the queue is empty.
-    fn advance_time(&mut self) -> Result<bool> {
-        while let Some((time, event)) = self.queue.pop() {
-            if let Some(later) = self.deferred_until(time, &event) {
-                self.queue.push(later, event);
-                continue;
-            }
-            self.events_at_instant += 1;
-            if time > self.now {
-                self.events_at_instant = 0;
-            }
-            progress::check_time_advances(self.events_at_instant, &event)?;
-            self.now = time;
-            self.stats.events += 1;
-            self.dispatch(event)?;
-            for frame in std::mem::take(&mut self.network.dropped) {
-                self.record(EntryKind::Dropped { frame }, "");
-            }
-            return Ok(true);
-        }
-        Ok(false)
-    }
-
-    /// Returns whether the run is complete, and if so performs the final checks.
-    fn check_finished(&mut self) -> Result<bool> {
-        if self.has_team() {
-            return self.is_team_done();
-        }
-        if !self.advance_phase()? {
-            return Ok(false);
-        }
-        self.check_history()?;
-        self.check_convergence()?;
-        Ok(true)
-    }
-
     pub(crate) fn schedule_after(&mut self, span: Span, event: Event) {
         self.queue.push(self.now + span, event);
     }
@@ -232,30 +224,27 @@ impl World {
         self.trace.note(self.now, text);
     }
 
-    /// Records a trace entry. The text is formatted only if it is printed or retained.
-    pub(crate) fn record(&mut self, kind: EntryKind, text: impl fmt::Display) {
-        self.trace.record(self.now, kind, text);
-    }
-
-    /// Records a free-form trace entry for one process.
+    /// Records a trace entry for one process. The text is formatted only if it is printed or
+    /// retained.
     pub(crate) fn note_at(&mut self, lane: Lane, text: impl fmt::Display) {
-        self.record(EntryKind::Remark(lane), text);
+        let text = format_args!("{lane} {text}");
+        self.trace.record(self.now, lane, text);
     }
 
     /// Sets a timer for the current process of `lane`. The timer is ignored if that process has
     /// ended.
     pub(crate) fn schedule_timer(&mut self, time: Time, lane: Lane, timer: Timer) {
-        let process_id = self.process_id(lane);
+        let process_id = self.cpu(lane).map_or(0, |cpu| cpu.process_id);
         self.queue.push(time, Event::Timer(lane, process_id, timer));
     }
 
-    /// Returns the ID of the current process of `lane`.
-    fn process_id(&self, lane: Lane) -> u64 {
+    /// Returns the processor that runs `lane`. Rogue clients have none.
+    fn cpu(&mut self, lane: Lane) -> Option<&mut Cpu> {
         match lane {
-            Lane::Leader => self.server.process_id,
-            Lane::Station(member) => self.members[member].process_id,
-            Lane::Store(store) => self.team.stores.hosts[store].process_id,
-            Lane::RogueClient => 0,
+            Lane::Leader => Some(&mut self.server.cpu),
+            Lane::Station(member) => Some(&mut self.members[member].cpu),
+            Lane::Store(store) => Some(&mut self.team.stores.hosts[store].cpu),
+            Lane::RogueClient => None,
         }
     }
 
@@ -275,16 +264,14 @@ impl World {
         let Some(endpoints) = self.network.endpoints(connection) else {
             return;
         };
-        self.trace.hash_frame(&bytes);
-        self.stats.bytes += bytes.len() as u64;
-        let sent = self.network.send(self.now, connection, to, bytes);
-        let kind = EntryKind::Sent {
-            frame: sent.map(|(frame, _)| frame),
-            from: endpoints.at(to.other()),
-            to: endpoints.at(to),
-        };
-        self.record(kind, text);
-        if let Some((_, Some(arrival))) = sent {
+        let (sender, receiver) = (endpoints.at(to.other()), endpoints.at(to));
+        let text = format_args!(
+            "{sender} -> {receiver} [{}]: {text}",
+            self.network.next_frame
+        );
+        self.trace
+            .record(self.now, (sender, receiver, &bytes), text);
+        if let Some(arrival) = self.network.send(self.now, connection, to, bytes) {
             self.queue.push(arrival, Event::Deliver(connection, to));
         }
     }
@@ -299,17 +286,18 @@ impl World {
 
     fn dispatch(&mut self, event: Event) -> Result<()> {
         let now = self.now;
-        if let Some((_, slowdown)) = self.target_process(&event) {
-            slowdown.on_event(now);
+        if let Some(cpu) = self.target_cpu(&event) {
+            cpu.slowdown.on_event(now);
         }
         match event {
             Event::Deliver(connection, side) => return self.deliver(connection, side),
             Event::Closed(connection, side) => return self.on_closed(connection, side),
-            Event::Timer(lane, process_id, timer) if process_id == self.process_id(lane) => {
-                return self.on_timer(lane, timer);
+            Event::Timer(lane, process_id, timer) => {
+                if self.cpu(lane).is_some_and(|it| it.process_id == process_id) {
+                    return self.on_timer(lane, timer);
+                }
             }
-            Event::Timer(..) => {}
-            Event::Crash(member) if self.faults_enabled => self.crash_member(member),
+            Event::Crash(member) if self.faults_enabled() => self.crash_member(member),
             Event::Crash(_) => {}
             Event::StartMember(member) => return self.start_member(member),
             Event::StartLeader => return self.start_leader(),
@@ -349,35 +337,19 @@ impl World {
             Timer::Wake(token) if self.plan.library.is_some() => self.wake_library(member, token),
             Timer::Wake(token) => self.wake(member, token),
             Timer::Service => self.poll_library_service(member),
-            Timer::Step(team, worker) => self.run_worker(team, worker),
-            Timer::ServeDeferred(team) => self.on_peer_timeout(team, member),
-            Timer::CheckpointClient(team) => self.poll_checkpoint_client(team, member),
-            Timer::CheckpointClientTick(team) => self.tick_checkpoint_client(team, member),
-            Timer::FailureDetector(team) => self.tick_detectors(team, member),
+            Timer::Team(epoch, timer) => self.on_team_timer(epoch, member, timer),
             _ => self.tick_station(member),
         }
     }
 
-    /// For the process that handles `event`, returns the end of its freeze and its slowdown state.
-    fn target_process(&mut self, event: &Event) -> Option<(Time, &mut Slowdown)> {
-        let lane = match *event {
+    /// Returns the processor that handles `event`.
+    fn target_cpu(&mut self, event: &Event) -> Option<&mut Cpu> {
+        match *event {
             Event::Deliver(connection, side) | Event::Closed(connection, side) => {
-                self.network.endpoints(connection)?.at(side)
+                self.cpu(self.network.endpoints(connection)?.at(side))
             }
-            Event::Timer(lane, ..) => lane,
-            _ => return None,
-        };
-        match lane {
-            Lane::Leader => Some((self.server.frozen_until, &mut self.server.slowdown)),
-            Lane::Station(member) => {
-                let member = &mut self.members[member];
-                Some((member.frozen_until, &mut member.slowdown))
-            }
-            Lane::Store(store) => {
-                let store = &mut self.team.stores.hosts[store];
-                Some((store.frozen_until, &mut store.slowdown))
-            }
-            Lane::RogueClient => None,
+            Event::Timer(lane, ..) => self.cpu(lane),
+            _ => None,
         }
     }
 
@@ -395,8 +367,11 @@ impl World {
             return held_until;
         }
         let stalled_until = self.store_stalled_until(event);
-        let (frozen_until, slowdown) = self.target_process(event)?;
-        let later = frozen_until.max(slowdown.busy_until).max(stalled_until);
+        let cpu = self.target_cpu(event)?;
+        let later = cpu
+            .frozen_until
+            .max(cpu.slowdown.busy_until)
+            .max(stalled_until);
         (later > now).then_some(later)
     }
 
@@ -412,8 +387,7 @@ impl World {
         let Some((frame, bytes)) = received else {
             return self.leader_writable(connection);
         };
-        let to = endpoints.at(side);
-        self.record(EntryKind::Delivered { frame, to }, "");
+        self.note_at(endpoints.at(side), format_args!("<- [{frame}]"));
         match (side, endpoints) {
             (_, Endpoints::Team(stations)) => {
                 let [from, to] = [side.other(), side].map(|side| stations[side as usize]);
@@ -468,8 +442,15 @@ impl World {
             }
             // Ending a team removes all of its connections, so there is nothing to do.
             (_, Endpoints::Team(_)) => {}
-            (_, Endpoints::Shards(..)) | (Side::Client, Endpoints::StoreReports(_)) => {
-                self.on_shard_connection_closed(connection, endpoints.at(side))?;
+            (Side::Client, Endpoints::Shards(Lane::Station(station), _)) => {
+                self.on_store_link_closed(connection, station)?;
+            }
+            (
+                Side::Client,
+                Endpoints::Shards(Lane::Store(store), _) | Endpoints::StoreReports(store),
+            )
+            | (_, Endpoints::Shards(_, store)) => {
+                self.on_store_connection_closed(connection, store)
             }
             (Side::Server, _) => self.dispatch_to_leader(leader::Event::Closed {
                 connection,
@@ -519,11 +500,11 @@ impl World {
     /// Checks that the leader and all stations have the same heap after the cluster has quiesced.
     fn check_convergence(&mut self) -> Result<()> {
         let Some(process) = &self.server.process else {
-            return Err(progress::no_leader());
+            fail!(in progress::ORACLE, "the leader is down long after the faults");
         };
-        let leader = process.leader();
+        let leader = process.core.leader();
         let pages = self.plan.leader.heap_bytes / PAGE_BYTES as u64;
-        let heap = |page| process.page(page);
+        let heap = |page| process.core.page(page);
         convergence::check_leader(&self.oracles.model, leader, &heap, pages)?;
         process.compare_replica((0..pages as u32).map(PageNumber))?;
         let members = self.members.iter_mut().enumerate();

@@ -1,31 +1,27 @@
 //! Tests of masks, which omit stations, faults or events from a run. A masked run is deterministic
 //! like any other, and a shrunk failing run still fails.
 
-use std::collections::BTreeMap;
+use plurix_sim::{Mask, Options, Report, RunStats, Target, run};
 
-use plurix_sim::{Mask, Options, Report, run};
+use crate::seeds::passes;
 
 fn masked(seed: u64, mask: Mask) -> Report {
-    let options = Options {
-        mask,
-        ..Options::default()
-    };
-    run(seed, &options)
+    passes(Target::Cluster, seed, mask)
 }
 
 #[test]
 fn masked_runs_pass_and_are_deterministic() {
     for seed in 20..30 {
         let mask = Mask {
-            stations: Some([0].into_iter().collect()),
+            stations: Some(vec![0]),
             faults: Some((0..400).step_by(3).collect()),
             until_event: Some(3000),
             team_size: None,
         };
         let report = masked(seed, mask.clone());
-        assert_eq!(report.failure, None, "--seed {seed}{mask}");
-        assert_eq!(report.trace_hash, masked(seed, mask).trace_hash);
-        assert!(report.stats.faults <= report.fault_count.div_ceil(3));
+        assert_eq!(report.trace.hash(), masked(seed, mask).trace.hash());
+        let injected: u64 = report.stats.faults.values().sum();
+        assert!(injected <= report.stats.faults_due.div_ceil(3));
     }
 }
 
@@ -34,32 +30,28 @@ fn full_mask_does_not_change_the_run() {
     let full = run(5, &Options::default());
     let mask = Mask {
         stations: Some((0..full.stations as u64).collect()),
-        faults: Some((0..full.fault_count).collect()),
+        faults: Some((0..full.stats.faults_due).collect()),
         until_event: Some(full.stats.events),
         team_size: None,
     };
-    assert_eq!(masked(5, mask).trace_hash, full.trace_hash);
+    assert_eq!(masked(5, mask).trace.hash(), full.trace.hash());
 }
 
 #[test]
 fn masking_faults_does_not_affect_the_remaining_faults() {
-    let full_runs = (1..30).map(|seed| run(seed, &Options::default()));
-    let faulty = full_runs.filter(|full| full.fault_count > 30);
-    let faulty: Vec<Report> = faulty.take(3).collect();
+    let full_runs = (1..30).map(|seed| (seed, run(seed, &Options::default()).stats));
+    let faulty = Vec::from_iter(full_runs.filter(|(_, full)| full.faults_due > 30).take(3));
     assert_eq!(faulty.len(), 3, "too few seeds have enough faults");
-    for full in faulty {
-        let (even, odd): (Vec<u64>, Vec<u64>) = (0..full.fault_count).partition(|s| s % 2 == 0);
-        let mut sum: BTreeMap<&str, u64> = BTreeMap::new();
-        for half in [even, odd] {
+    for (seed, full) in faulty {
+        let mut sum = RunStats::default();
+        for first in [0, 1] {
             let mask = Mask {
-                faults: Some(half.into_iter().collect()),
+                faults: Some((first..full.faults_due).step_by(2).collect()),
                 ..Mask::default()
             };
-            for (kind, count) in masked(full.seed, mask).stats.faults_by_kind {
-                *sum.entry(kind).or_default() += count;
-            }
+            sum += &masked(seed, mask).stats;
         }
-        assert_eq!(sum, full.stats.faults_by_kind, "seed {}", full.seed);
+        assert_eq!(sum.faults, full.faults, "seed {seed}");
     }
 }
 
@@ -69,23 +61,23 @@ fn masking_faults_does_not_affect_the_remaining_faults() {
 fn shrunk_run_is_smaller_and_fails_the_same_way() {
     use plurix_sim::{Mutant, shrink};
 
-    let options = Options {
+    let mut options = Options {
         mutant: Some(Mutant::ForgetHolder),
         ..Options::default()
     };
-    let mut reports = (1..).map(|seed| run(seed, &options));
-    let failed = reports
-        .find(|report| report.failure.is_some() && report.stats.events > 300)
+    let mut reports = (1..).map(|seed| (seed, run(seed, &options)));
+    let (seed, failed) = reports
+        .find(|(_, report)| report.failure.is_some() && report.stats.events > 300)
         .expect("the seed range is unbounded");
-    let (seed, before) = (failed.seed, failed.clone());
-    let shrunk = shrink(failed, &options, |runs| runs < 60);
-    let again = Options {
-        mask: shrunk.mask.clone(),
-        ..options
-    };
-    let again = run(seed, &again);
-    assert_eq!(again.trace_hash, shrunk.trace_hash);
-    let (one, other) = (before.failure.as_ref(), again.failure.as_ref());
-    assert!(one.is_some_and(|one| other.is_some_and(|other| one.is_same_bug(other))));
-    assert_ne!(shrunk.mask, before.mask);
+    options.mask = shrink(seed, &options, |runs| runs < 60);
+    assert_ne!(options.mask, Mask::default());
+    options.retained_events = 20;
+    let shrunk = plurix_sim::run_twice(seed, &options);
+    assert!(
+        shrunk
+            .failure
+            .unwrap()
+            .is_same_bug(&failed.failure.unwrap())
+    );
+    assert_eq!(shrunk.trace.lines.len(), 20);
 }

@@ -10,21 +10,21 @@
 use std::ops::Range;
 
 use plurix_sim::oracle::{Attempt, CommitPoint, Model, opacity, serializability};
-use plurix_sim::{CoveragePoint, Mask, Options, Report, RunStats, Target, run};
+use plurix_sim::{CoveragePoint, Fault, Mask, Options, Report, RunStats, Target, run};
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PageNumber, WriteSet,
 };
 
 const COMMITS: u64 = 100_000;
 
-fn passes(target: Target, seed: u64, mask: Mask) -> Report {
+pub(crate) fn passes(target: Target, seed: u64, mask: Mask) -> Report {
     let options = Options {
         target,
         mask,
         ..Options::default()
     };
     let report = run(seed, &options);
-    let mask = &report.mask;
+    let mask = &options.mask;
     assert_eq!(report.failure, None, "{target:?} --seed {seed}{mask}");
     report
 }
@@ -37,7 +37,7 @@ fn covers(target: Target, seeds: Range<u64>, points: &[CoveragePoint]) -> RunSta
     }
     for point in points {
         let is_reached = totals.coverage.contains_key(point);
-        assert!(is_reached, "never reached: {}", point.name());
+        assert!(is_reached, "never reached: {point:?}");
     }
     totals
 }
@@ -76,33 +76,16 @@ fn team_seeds_pass() {
 fn slow_team_seeds_pass_and_cover_all_edge_cases() {
     let points = [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat();
     // It takes 3000 seeds to hit the rare loss of a checkpoint that a team restarted from.
-    let injected = covers(Target::Team, 1000..4000, &points).faults_by_kind;
-    for fault in [
-        "crash-station",
-        "give-up",
-        "freeze-station",
-        "forge-message",
-        "silent-crash",
-        "silent-leader-crash",
-        "pause",
-        "brief-pause",
-        "suspend-all",
-        "half-open",
-        "isolate-host",
-        "partition-peers",
-        "partition-peers-one-way",
-        "crash-store",
-        "lose-store-host",
-        "pause-store",
-        "stall-store",
-        "store-full",
-        "store-sync-error",
-        "corrupt-shard",
-        "lose-shard",
-        "cut-store-link",
-        "drain-store",
-    ] {
-        assert!(injected.contains_key(fault), "never injected: {fault}");
+    let injected = covers(Target::Team, 1000..4000, &points).faults;
+    let ordinary = [
+        Fault::CrashStation,
+        Fault::GiveUp,
+        Fault::FreezeStation,
+        Fault::ForgeMessage,
+    ];
+    for fault in [&ordinary, Fault::SILENT, Fault::STORE].concat() {
+        let fault = format!("{fault:?}");
+        assert!(injected.contains_key(&fault), "never injected: {fault}");
     }
 }
 
@@ -128,7 +111,7 @@ fn same_seed_gives_the_same_run() {
         let all = || {
             let run = |seed| passes(target, seed, Mask::default());
             let reports = seeds.clone().map(run);
-            let runs = reports.map(|it| (it.trace_hash, it.stats.events, it.virtual_ns));
+            let runs = reports.map(|it| (it.trace.hash(), it.stats));
             runs.collect::<Vec<_>>()
         };
         let runs = all();
@@ -141,7 +124,7 @@ fn same_seed_gives_the_same_run() {
 fn masked_team_seeds_pass() {
     for seed in 1..60 {
         let mask = Mask {
-            stations: Some([0, 2].into_iter().collect()),
+            stations: Some(vec![0, 2]),
             faults: Some((0..6).step_by(2).collect()),
             until_event: Some(20 * seed),
             team_size: None,
@@ -161,7 +144,7 @@ fn slow_ten_thousand_commits_under_faults() {
     let report = run(5, &options);
     assert_eq!(report.failure, None);
     assert!(report.stats.commits >= COMMITS / 10);
-    assert!(report.stats.faults > 0);
+    assert!(!report.stats.faults.is_empty());
 }
 
 /// Each commit reads the previous commit's write to one register. All are checked afterward.

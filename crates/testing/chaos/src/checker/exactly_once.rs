@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plurix_sim::oracle::Violation;
+use plurix_sim::{fail, require};
 use plurix_wire::{CommitId, CommitNumber};
 
 use super::evidence::{History, InitialState};
-use super::{fail, require};
 use crate::history::{Access, Attempt, Entry, TransactionKind};
 
-const TASKS: &str = "tasks";
+const ORACLE: &str = "tasks";
 const EFFECTS: &str = "on_commit";
 
 /// The commit numbers at which each task was spawned and completed.
@@ -31,13 +31,10 @@ impl ExactlyOnce {
         number: CommitNumber,
     ) -> Result<(), Violation> {
         if let TransactionKind::Task(task) = attempt.kind {
-            require!(
-                self.spawned.contains_key(&task),
-                TASKS,
-                "task {task} completed at {number}, but was never spawned"
-            );
+            let is_spawned = self.spawned.contains_key(&task);
+            require!(is_spawned, "task {task} completed without a spawn");
             if let Some(first) = self.completed.insert(task, number) {
-                fail!(TASKS, "task {task} ran twice: at {first} and {number}");
+                fail!("task {task} ran twice: at {first} and {number}");
             }
         }
         for access in &attempt.accesses {
@@ -55,7 +52,7 @@ impl ExactlyOnce {
     pub(super) fn check_all_completed(&self) -> Result<(), Violation> {
         for (task, number) in &self.spawned {
             if !self.completed.contains_key(task) {
-                fail!(TASKS, "task {task}, spawned at {number}, never completed");
+                fail!("task {task}, spawned at {number}, never completed");
             }
         }
         Ok(())
@@ -71,21 +68,16 @@ pub(super) fn check_effects(
     let (path, mut done) = (history.path.display(), BTreeSet::new());
     for entry in &history.entries {
         match entry {
-            Entry::Effect { attempt } => require!(
-                done.insert(*attempt),
-                EFFECTS,
-                "the callback of attempt {attempt} in {path} ran twice"
-            ),
-            Entry::Corruption { description } => fail!("allocator", "{description} ({path})"),
+            Entry::Effect { attempt } => {
+                require!(done.insert(*attempt), in EFFECTS, "{attempt} in {path} ran twice");
+            }
+            Entry::Corruption { description } => fail!(in "allocator", "{description} ({path})"),
             _ => {}
         }
     }
     for (Attempt { number, .. }, outcome) in history.outcomes(ids) {
-        require!(
-            outcome.number().is_some() || !done.contains(number),
-            EFFECTS,
-            "the callback of attempt {number} in {path} ran, but the attempt did not commit"
-        );
+        let is_valid = outcome.number().is_some() || !done.contains(number);
+        require!(is_valid, in EFFECTS, "{number} in {path} ran without a commit");
     }
     Ok(())
 }

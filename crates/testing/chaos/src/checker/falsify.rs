@@ -3,276 +3,206 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clap::ValueEnum;
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{PageNumber, WriteSet, WriteSetBuilder};
 
 use super::evidence::{Evidence, History};
 use super::wal::extents;
-use crate::history::{Access, Attempt, Entry, TransactionKind};
+use crate::history::{Access, Attempt, Entry, TransactionKind as Kind};
 
-/// A deliberate corruption of the evidence.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Falsification {
-    /// An acknowledged commit is missing from the WAL.
-    LostCommit,
-    /// A commit appears twice in the WAL, with different numbers.
-    RepeatedCommit,
-    /// A read returns a value that was never written.
-    WrongRead,
-    /// An audit sees a wrong total.
-    WrongSum,
-    /// A written value differs from the WAL.
-    WrongWrite,
-    /// A commit is acknowledged with the number of the preceding commit.
-    WrongNumber,
-    /// A commit in the WAL is reported as rejected.
-    Refused,
-    /// A commit starts after a commit with a higher number was acknowledged.
-    OutOfOrder,
-    /// A transaction commits although its read set was overwritten after its snapshot.
-    StaleRead,
-    /// An attempt's snapshot precedes its station's own commit.
-    ForgottenOwn,
-    /// A read that requested the latest snapshot gets an older one.
-    StaleLatest,
-    /// A spawned task never runs.
-    NotRun,
-    /// A task completes twice.
-    RanTwice,
-    /// An `on_commit` callback runs twice.
-    RepeatedEffect,
-    /// An `on_commit` callback runs for a rejected attempt.
-    EarlyEffect,
-    /// The WAL contains a commit that no worker requested.
-    Phantom,
-}
+/// Corrupts the evidence. Returns `None` if it contains nothing to which the corruption applies.
+type Falsification = fn(&mut Evidence) -> Option<()>;
 
-impl Falsification {
-    /// Returns the name of the oracle that must detect this corruption.
-    pub(super) fn oracle(self) -> &'static str {
-        match self {
-            Self::LostCommit | Self::RepeatedCommit | Self::Refused | Self::Phantom => "numbering",
-            Self::WrongRead => "opacity",
-            Self::WrongSum => "bank",
-            Self::WrongWrite | Self::WrongNumber | Self::OutOfOrder | Self::StaleRead => {
-                "strict serializability"
-            }
-            Self::ForgottenOwn | Self::StaleLatest => "session",
-            Self::NotRun | Self::RanTwice => "tasks",
-            Self::RepeatedEffect | Self::EarlyEffect => "on_commit",
+/// Each corruption, with the oracle that must detect it.
+pub(super) const FALSIFICATIONS: [(&str, Falsification); 16] = [
+    ("numbering", lose_commit),
+    ("numbering", repeat_commit),
+    ("numbering", reject_logged_commit),
+    ("numbering", remove_request),
+    ("opacity", |it| change_first_access(it, Kind::ReadOnly)),
+    ("bank", |it| change_first_access(it, Kind::Audit)),
+    ("strict serializability", change_write),
+    ("strict serializability", acknowledge_wrong_number),
+    ("strict serializability", begin_after_later_commit),
+    ("strict serializability", insert_conflicting_write),
+    ("session", miss_own_commit),
+    ("session", miss_latest_commit),
+    ("tasks", skip_task),
+    ("tasks", repeat_task),
+    ("on_commit", repeat_callback),
+    ("on_commit", call_back_after_rejection),
+];
+
+/// Iterates backward over each history's attempts that succeeded, each with the time and the commit
+/// number of its reply.
+fn answered(
+    evidence: &mut Evidence,
+) -> impl Iterator<Item = (&mut Attempt, &mut u64, &mut Option<u64>)> {
+    let histories = evidence.histories.iter_mut();
+    let attempts = histories.flat_map(|history| {
+        let attempts = history
+            .entries
+            .chunk_by_mut(|a, b| a.attempt() == b.attempt());
+        attempts.rev()
+    });
+    attempts.filter_map(|entries| match entries {
+        [Entry::Attempt(attempt), .., Entry::Done { at, number, .. }] => {
+            Some((attempt, at, number))
         }
-    }
-
-    /// Corrupts `evidence`. Returns `false` if it contains nothing to which this corruption
-    /// applies.
-    pub(crate) fn apply(self, evidence: &mut Evidence) -> bool {
-        match self {
-            Self::LostCommit | Self::RepeatedCommit => self.falsify_wal(evidence),
-            Self::StaleRead => insert_conflicting_write(evidence),
-            Self::RepeatedEffect | Self::EarlyEffect => {
-                evidence.histories.iter_mut().any(|it| self.add_effect(it))
-            }
-            Self::Phantom => evidence.histories.iter_mut().any(remove_blind_write),
-            Self::NotRun | Self::RanTwice => self.falsify_tasks(evidence),
-            _ => self.falsify_attempts(evidence),
-        }
-    }
-
-    fn falsify_wal(self, evidence: &mut Evidence) -> bool {
-        let acked = acked_commits(evidence);
-        let records = &mut evidence.records;
-        let commit = |record: &Record| matches!(record.body, Body::Commit { .. });
-        let Some(last) = records.iter().rposition(commit) else {
-            return false;
-        };
-        let known = |record: &Record| commit(record) && acked.contains(&record.stamp.number.0);
-        let Some(before) = records[..last].iter().rposition(known) else {
-            return false;
-        };
-        if self == Self::LostCommit {
-            records.remove(before);
-        } else {
-            let mut duplicate = records[before].clone();
-            duplicate.stamp.number = records[last].stamp.number.next();
-            records.insert(last + 1, duplicate);
-        }
-        true
-    }
-
-    /// Inserts a callback record after an existing one, or after a rejected attempt.
-    fn add_effect(self, history: &mut History) -> bool {
-        let entries = &mut history.entries;
-        let is_target = |entry: &Entry| match self {
-            Self::EarlyEffect => is_rejected(entry, entries),
-            _ => matches!(entry, Entry::Effect { .. }),
-        };
-        let Some(index) = entries.iter().position(is_target) else {
-            return false;
-        };
-        let attempt = entries[index].attempt();
-        entries.insert(index + 1, Entry::Effect { attempt });
-        true
-    }
-
-    fn falsify_tasks(self, evidence: &mut Evidence) -> bool {
-        let mut first = None;
-        for history in &mut evidence.histories {
-            for index in 0..history.entries.len() {
-                let Entry::Attempt(attempt) = &history.entries[index] else {
-                    continue;
-                };
-                let acked = history.acked_commit(attempt);
-                let (TransactionKind::Task(task), Some(_)) = (attempt.kind, acked) else {
-                    continue;
-                };
-                let kind = match (self, first) {
-                    (Self::NotRun, _) => TransactionKind::Churn,
-                    (_, Some(first)) => TransactionKind::Task(first),
-                    (_, None) => {
-                        first = Some(task);
-                        continue;
-                    }
-                };
-                history.entries[index] = Entry::Attempt(Attempt {
-                    kind,
-                    ..attempt.clone()
-                });
-                return true;
-            }
-        }
-        false
-    }
-
-    fn falsify_attempts(self, evidence: &mut Evidence) -> bool {
-        let latest = acked_commits(evidence).last().copied().unwrap_or_default();
-        for history in &mut evidence.histories {
-            let entries = &mut history.entries;
-            for index in (1..entries.len()).rev() {
-                let (before, rest) = entries.split_at_mut(index);
-                let (Some(Entry::Attempt(attempt)), Some(Entry::Done { at, number, .. })) =
-                    (before.last_mut(), rest.first_mut())
-                else {
-                    continue;
-                };
-                if self.falsify_attempt(attempt, at, number, latest) {
-                    if self == Self::Refused {
-                        // Replace the acknowledgment with a retry that aborted.
-                        rest[0] = Entry::Attempt(Attempt {
-                            sequence: u64::MAX,
-                            completed: false,
-                            accesses: Vec::new(),
-                            ..attempt.clone()
-                        });
-                    }
-                    return true;
-                }
-            }
-        }
-        false
-    }
-
-    /// Corrupts one attempt or its acknowledgment. Returns `false` if the attempt is unsuitable.
-    fn falsify_attempt(
-        self,
-        attempt: &mut Attempt,
-        acked_at: &mut u64,
-        number: &mut Option<u64>,
-        latest: u64,
-    ) -> bool {
-        let kind = attempt.kind;
-        let first_read = attempt.accesses.iter_mut().find_map(|access| match access {
-            Access::Read(_, value) => Some(value),
-            Access::Write(..) => None,
-        });
-        match (self, number) {
-            (Self::WrongRead, _) if kind == TransactionKind::ReadOnly => {
-                first_read.map(|value| *value ^= 1 << 40).is_some()
-            }
-            (Self::WrongSum, _) if kind == TransactionKind::Audit => {
-                first_read.map(|value| *value += 1).is_some()
-            }
-            (Self::WrongWrite, Some(_)) if kind == TransactionKind::BlindWrite => {
-                let Some(Access::Write(_, value)) = attempt.accesses.last_mut() else {
-                    return false;
-                };
-                *value ^= 1;
-                true
-            }
-            // Falsify the acknowledgment with the preceding commit number. A higher number would
-            // also contradict the station's next snapshot, which another oracle would report first.
-            (Self::WrongNumber, Some(number))
-                if kind.is_fully_recorded() && *number > attempt.snapshot + 1 =>
-            {
-                *number -= 1;
-                true
-            }
-            (Self::Refused, Some(_)) => kind.is_fully_recorded(),
-            (Self::OutOfOrder, Some(number)) if *number < latest => {
-                attempt.at = u64::MAX;
-                *acked_at = u64::MAX;
-                true
-            }
-            (Self::ForgottenOwn, _) if kind == TransactionKind::ReadOnly && attempt.number > 50 => {
-                attempt.snapshot = 1;
-                true
-            }
-            (Self::StaleLatest, _) if kind == TransactionKind::Audit => {
-                attempt.latest_requested_at = Some(u64::MAX);
-                attempt.snapshot < latest
-            }
-            _ => false,
-        }
-    }
-}
-
-/// Returns whether `entry` is an attempt whose transaction was retried.
-fn is_rejected(entry: &Entry, entries: &[Entry]) -> bool {
-    let Entry::Attempt(attempt) = entry else {
-        return false;
-    };
-    entries.iter().any(|other| {
-        matches!(other, Entry::Attempt(next)
-            if next.transaction == attempt.transaction && next.number == attempt.number + 1)
+        _ => None,
     })
 }
 
-/// Removes the first acknowledged blind write from `history`. Returns `false` if there is none.
-fn remove_blind_write(history: &mut History) -> bool {
-    let is_target = |attempt: &&Attempt| {
-        attempt.kind == TransactionKind::BlindWrite && history.acked_commit(attempt).is_some()
-    };
-    let removed = history.attempts().find(is_target).map(|it| it.number);
-    history.entries.retain(|it| Some(it.attempt()) != removed);
-    removed.is_some()
+/// Returns a late attempt of `kind` that succeeded.
+fn last_of(evidence: &mut Evidence, kind: Kind) -> Option<&mut Attempt> {
+    answered(evidence).map(|it| it.0).find(|it| it.kind == kind)
+}
+
+/// Returns the positions in the WAL of the last commit, and of an acknowledged commit before it.
+fn last_commits(evidence: &Evidence) -> Option<(usize, usize)> {
+    let (acked, records) = (acked_commits(evidence), &evidence.records);
+    let is_commit = |record: &Record| matches!(record.body, Body::Commit { .. });
+    let is_acked = |record: &Record| is_commit(record) && acked.contains(&record.stamp.number.0);
+    let last = records.iter().rposition(is_commit)?;
+    Some((last, records[..last].iter().rposition(is_acked)?))
+}
+
+fn lose_commit(evidence: &mut Evidence) -> Option<()> {
+    last_commits(evidence).map(|(_, acked)| drop(evidence.records.remove(acked)))
+}
+
+fn repeat_commit(evidence: &mut Evidence) -> Option<()> {
+    let ((last, acked), records) = (last_commits(evidence)?, &mut evidence.records);
+    records.insert(last + 1, records[acked].clone());
+    records[last + 1].stamp.number = records[last].stamp.number.next();
+    Some(())
+}
+
+/// Returns a history, and the position of an acknowledged blind write in it. Its reply follows.
+fn blind_write(evidence: &mut Evidence) -> Option<(&mut Vec<Entry>, usize, Attempt)> {
+    let history = evidence.histories.first_mut()?;
+    let is_target =
+        |it: &&Attempt| it.kind == Kind::BlindWrite && history.acked_commit(it).is_some();
+    let attempt = history.attempts().find(is_target)?.clone();
+    let at = (history.entries).partition_point(|it| it.attempt() < attempt.number);
+    Some((&mut history.entries, at, attempt))
+}
+
+/// Replaces an acknowledgment with a retry that aborted.
+fn reject_logged_commit(evidence: &mut Evidence) -> Option<()> {
+    let (entries, at, mut retry) = blind_write(evidence)?;
+    (retry.sequence, retry.completed, retry.accesses) = (u64::MAX, false, Vec::new());
+    entries[at + 1] = Entry::Attempt(retry);
+    Some(())
+}
+
+/// Leaves a commit in the WAL that no worker requested.
+fn remove_request(evidence: &mut Evidence) -> Option<()> {
+    blind_write(evidence).map(|(entries, at, _)| drop(entries.drain(at..at + 2)))
+}
+
+fn change_first_access(evidence: &mut Evidence, kind: Kind) -> Option<()> {
+    change(last_of(evidence, kind)?.accesses.first_mut())
+}
+
+fn change_write(evidence: &mut Evidence) -> Option<()> {
+    change(last_of(evidence, Kind::BlindWrite)?.accesses.last_mut())
+}
+
+fn change(access: Option<&mut Access>) -> Option<()> {
+    access.map(|(Access::Read(_, value) | Access::Write(_, value))| *value ^= 1)
+}
+
+/// Acknowledges a commit with the preceding number. A higher number would also contradict the
+/// station's next snapshot, which another oracle would report first.
+fn acknowledge_wrong_number(evidence: &mut Evidence) -> Option<()> {
+    let (.., number) = answered(evidence).find(|(attempt, _, number)| {
+        attempt.kind.is_fully_recorded() && **number > Some(attempt.snapshot + 1)
+    })?;
+    number.as_mut().map(|number| *number -= 1)
+}
+
+fn begin_after_later_commit(evidence: &mut Evidence) -> Option<()> {
+    let latest = acked_commits(evidence).pop_last()?;
+    let earlier = answered(evidence).find(|it| it.2.is_some_and(|number| number < latest));
+    earlier.map(|(attempt, acked_at, _)| (attempt.at, *acked_at) = (u64::MAX, u64::MAX))
+}
+
+fn miss_own_commit(evidence: &mut Evidence) -> Option<()> {
+    last_of(evidence, Kind::ReadOnly).map(|attempt| attempt.snapshot = 1)
+}
+
+fn miss_latest_commit(evidence: &mut Evidence) -> Option<()> {
+    let latest = acked_commits(evidence).pop_last()?;
+    let stale = answered(evidence).find(|it| it.0.snapshot < latest);
+    stale.map(|(attempt, ..)| attempt.latest_requested_at = Some(u64::MAX))
+}
+
+/// Returns the attempts that completed a task, in commit order.
+fn tasks(evidence: &mut Evidence) -> Vec<&mut Attempt> {
+    let tasks = answered(evidence).filter(|it| matches!(it.0.kind, Kind::Task(_)));
+    let by_commit: BTreeMap<_, _> = tasks.map(|(task, _, number)| (*number, task)).collect();
+    by_commit.into_values().collect()
+}
+
+fn skip_task(evidence: &mut Evidence) -> Option<()> {
+    tasks(evidence).pop().map(|task| task.kind = Kind::Churn)
+}
+
+fn repeat_task(evidence: &mut Evidence) -> Option<()> {
+    let mut tasks = tasks(evidence);
+    let last = tasks.pop()?;
+    tasks.first().map(|first| last.kind = first.kind)
+}
+
+/// Inserts a callback record for the first attempt that `select` finds.
+fn add_callback(evidence: &mut Evidence, select: fn(&History) -> Option<u64>) -> Option<()> {
+    let mut histories = evidence.histories.iter_mut();
+    let (attempt, history) = histories.find_map(|it| Some((select(it)?, it)))?;
+    let at = history
+        .entries
+        .partition_point(|it| it.attempt() <= attempt);
+    history.entries.insert(at, Entry::Effect { attempt });
+    Some(())
+}
+
+fn repeat_callback(evidence: &mut Evidence) -> Option<()> {
+    add_callback(evidence, |history| {
+        let mut entries = history.entries.iter();
+        Some(
+            entries
+                .find(|it| matches!(it, Entry::Effect { .. }))?
+                .attempt(),
+        )
+    })
+}
+
+fn call_back_after_rejection(evidence: &mut Evidence) -> Option<()> {
+    add_callback(evidence, |history| {
+        let mut attempts = history.attempts_with_retries();
+        Some(attempts.find(|(_, is_retried)| *is_retried)?.0.number)
+    })
 }
 
 /// Adds a conflicting write to a commit that lies between another transaction's snapshot and its
 /// commit. The write stores the existing value, so that no read changes.
-fn insert_conflicting_write(evidence: &mut Evidence) -> bool {
+fn insert_conflicting_write(evidence: &mut Evidence) -> Option<()> {
     let acked = acked_commits(evidence);
-    let mut reads = evidence.histories.iter().flat_map(|history| {
-        history.attempts().filter_map(|attempt| {
-            let read = attempt.accesses.iter().find_map(|access| match access {
-                Access::Read(at, value) => Some((*at, *value)),
-                Access::Write(..) => None,
-            });
-            let mut between = acked.range(attempt.snapshot + 1..history.acked_commit(attempt)?);
-            Some((*between.next()?, read?))
-        })
-    });
-    let Some((between, (at, value))) = reads.next() else {
-        return false;
-    };
-    for record in &mut evidence.records {
-        if let Body::Commit { writes, .. } = &mut record.body
-            && record.stamp.number.0 == between
-        {
-            *writes = with_word(writes, at, value);
-            return true;
+    let (between, at, value) = answered(evidence).find_map(|(attempt, _, number)| {
+        let between = *acked.range(attempt.snapshot + 1..(*number)?).next()?;
+        match *attempt.accesses.first()? {
+            Access::Read(at, value) => Some((between, at, value)),
+            Access::Write(..) => None,
         }
-    }
-    false
+    })?;
+    let mut records = evidence.records.iter_mut();
+    records.find_map(|record| match &mut record.body {
+        Body::Commit { writes, .. } if record.stamp.number.0 == between => {
+            *writes = with_word(writes, at, value);
+            Some(())
+        }
+        _ => None,
+    })
 }
 
 /// Returns the numbers of all acknowledged commits.

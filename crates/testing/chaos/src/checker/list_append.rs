@@ -14,13 +14,13 @@
 //! | time | A was acknowledged before B started |
 //! | session | the same station ran A before B |
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use plurix_sim::oracle::Violation;
+use plurix_sim::{fail, require};
 
 use super::evidence::History;
-use super::{fail, require};
 use crate::history::{Access, TransactionKind};
 use crate::tables::LIST_WORDS;
 
@@ -87,10 +87,7 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
         seen.extend(values.iter().map(|value| (*list, *value)));
     }
     if let Some((list, value)) = seen.iter().find(|it| !writers.contains_key(*it)) {
-        fail!(
-            ORACLE,
-            "list {list} contains {value:x}, which was never appended"
-        );
+        fail!("list {list} contains {value:x}, which was never appended");
     }
     // An unacknowledged transaction committed if its append was read. Otherwise it is ignored.
     let is_committed = |tx: &Transaction| {
@@ -119,7 +116,6 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
             let at = order.iter().position(|other| other == value);
             require!(
                 at.is_some() || transaction.acked_at.is_none(),
-                ORACLE,
                 "list {list} lost the acknowledged value {value:x}"
             );
             if let Some(next) = at.and_then(|at| order.get(at + 1)) {
@@ -144,7 +140,6 @@ fn version_orders(history: &[Transaction]) -> Result<BTreeMap<u64, Vec<u64>>, Vi
             let common = order.iter().zip(&found).take_while(|(a, b)| a == b).count();
             require!(
                 common == order.len().min(found.len()),
-                ORACLE,
                 "list {list} was read with both {:x} and {:x} at index {common}",
                 order[common],
                 found[common]
@@ -196,43 +191,29 @@ impl Graph {
         }
     }
 
-    /// Repeatedly removes nodes without predecessors (Kahn, "Topological sorting of large
-    /// networks", CACM 1962). Any remaining nodes contain a cycle.
-    fn find_cycle(&self, history: &[Transaction]) -> Result<(), Violation> {
-        let mut in_degree = vec![0; self.successors.len()];
-        for node in self.successors.iter().flatten() {
-            in_degree[*node] += 1;
-        }
-        let free = |node: &usize| in_degree[*node] == 0;
-        let mut ready: VecDeque<_> = (0..in_degree.len()).filter(free).collect();
-        while let Some(node) = ready.pop_front() {
-            for next in &self.successors[node] {
-                in_degree[*next] -= 1;
-                if in_degree[*next] == 0 {
-                    ready.push_back(*next);
+    /// Searches the graph depth first. An edge to a node on the current path closes a cycle.
+    fn find_cycle(mut self, history: &[Transaction]) -> Result<(), Violation> {
+        let mut is_on_path = vec![false; self.successors.len()];
+        for start in 0..self.successors.len() {
+            let mut path = vec![start];
+            while let Some(&node) = path.last() {
+                is_on_path[node] = true;
+                // Removing each edge ensures that it is followed only once.
+                match self.successors[node].pop() {
+                    Some(next) if is_on_path[next] => {
+                        let cycle = path.iter().skip_while(|node| **node != next);
+                        let members = cycle.filter_map(|node| history.get(*node));
+                        fail!("dependency cycle: {:x?}", Vec::from_iter(members));
+                    }
+                    Some(next) => path.push(next),
+                    None => {
+                        is_on_path[node] = false;
+                        path.pop();
+                    }
                 }
             }
         }
-        let Some(start) = in_degree.iter().position(|count| *count > 0) else {
-            return Ok(());
-        };
-        // Every remaining node has a remaining predecessor, so walking backward finds a cycle.
-        let predecessor = |node: usize| {
-            let mut others = 0..self.successors.len();
-            let is_predecessor =
-                |other: &usize| in_degree[*other] > 0 && self.successors[*other].contains(&node);
-            others.find(is_predecessor).unwrap_or(node)
-        };
-        let mut path = vec![start];
-        let cycle = loop {
-            let previous = predecessor(path[path.len() - 1]);
-            if let Some(at) = path.iter().position(|node| *node == previous) {
-                break path.split_off(at);
-            }
-            path.push(previous);
-        };
-        let members = cycle.iter().rev().filter_map(|node| history.get(*node));
-        fail!(ORACLE, "dependency cycle: {:x?}", Vec::from_iter(members))
+        Ok(())
     }
 }
 

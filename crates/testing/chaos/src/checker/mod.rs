@@ -26,7 +26,7 @@ use anyhow::Context;
 use plurix_sim::oracle::numbering::Numbering;
 use plurix_sim::oracle::session::SessionTracker;
 use plurix_sim::oracle::{self, CommitPoint, Model, Violation, opacity, serializability};
-use plurix_wire::wal_record::Body;
+use plurix_sim::{fail, require};
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PageBytes, PageNumber,
 };
@@ -36,54 +36,6 @@ use crate::tables::{ACCOUNTS, INITIAL_BALANCE};
 use evidence::{Evidence, History, InitialState, Outcome};
 use exactly_once::ExactlyOnce;
 use wal::WalChecker;
-
-/// Returns from the function with a violation that is attributed to an oracle.
-macro_rules! fail {
-    ($oracle:expr, $($what:tt)+) => {
-        return Err(plurix_sim::oracle::Violation::new($oracle, format_args!($($what)+)))
-    };
-}
-
-/// Like `fail!`, unless the condition holds.
-macro_rules! require {
-    ($condition:expr, $($violation:tt)+) => {
-        if !$condition {
-            $crate::checker::fail!($($violation)+);
-        }
-    };
-}
-use {fail, require};
-
-/// Counts of the items that the checker has verified.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CheckStats {
-    /// Commits in the WAL.
-    pub commits: u64,
-    /// Attempts in the histories.
-    pub attempts: u64,
-    /// Attempts whose commit was acknowledged.
-    pub acked: u64,
-    /// Attempts that were rejected or aborted.
-    pub failed: u64,
-    /// Unacknowledged attempts that are in the WAL.
-    pub unknown_committed: u64,
-    /// Unacknowledged attempts that are not in the WAL.
-    pub unknown_aborted: u64,
-    /// Word reads that were compared with the WAL.
-    pub words_read: u64,
-    /// List-append transactions.
-    pub lists: u64,
-    /// Completed bank audits.
-    pub audits: u64,
-    /// Reads that requested the latest snapshot.
-    pub strict_reads: u64,
-    /// Completed tasks.
-    pub tasks: u64,
-    /// Worker processes, including restarts.
-    pub incarnations: u64,
-    /// Leader terms in the WAL.
-    pub terms: u64,
-}
 
 /// Checks a run incrementally, one round at a time.
 #[derive(Debug, Default)]
@@ -99,7 +51,8 @@ pub(crate) struct Checker {
     appends: Vec<list_append::Transaction>,
     /// Acknowledgment times, each with the highest commit number acknowledged up to then.
     acks: Vec<(u64, u64)>,
-    stats: CheckStats,
+    /// Number of checked attempts of each kind and with each outcome.
+    pub(crate) counts: BTreeMap<String, u64>,
 }
 
 impl Checker {
@@ -108,15 +61,6 @@ impl Checker {
         let mut checker = Self::default();
         checker.wal.initial = initial;
         checker
-    }
-
-    /// Returns the statistics of all checks so far.
-    pub(crate) fn stats(&self) -> CheckStats {
-        CheckStats {
-            incarnations: self.readers.len() as u64,
-            lists: self.appends.len() as u64,
-            ..self.stats
-        }
     }
 
     /// Reads the new entries of the history files in `directory`, and the whole WAL in `heap`,
@@ -172,16 +116,14 @@ impl Checker {
             self.wal
                 .append(&self.model, &mut self.numbering, record, &requested)?;
             self.model.replay(record);
-            self.stats.terms += u64::from(matches!(record.body, Body::Term));
             let number = self.model.newest().number.0;
             for (attempt, outcome) in later.remove(&number).unwrap_or_default() {
                 self.check_attempt(attempt, outcome)?;
             }
         }
         let end = self.model.newest();
-        self.stats.commits = end.number.0;
         if let Some((seen, _)) = later.first_key_value() {
-            fail!("durability", "a worker saw c{seen}; the WAL ends at {end}");
+            fail!(in "durability", "a worker saw c{seen}; the WAL ends at {end}");
         }
         self.exactly_once.check_all_completed()?;
         list_append::check(&self.appends)
@@ -274,21 +216,14 @@ impl Checker {
     }
 
     fn count(&mut self, attempt: &Attempt, outcome: Outcome) {
-        let stats = &mut self.stats;
-        stats.attempts += 1;
-        match outcome {
-            Outcome::Acked(_) => stats.acked += 1,
-            Outcome::ReadOnly => {}
-            Outcome::Failed => stats.failed += 1,
-            Outcome::FoundInWal(_) => stats.unknown_committed += 1,
-            Outcome::NotInWal => stats.unknown_aborted += 1,
+        for name in [
+            format!("{:?}", attempt.kind),
+            format!("outcome {outcome:?}"),
+        ] {
+            // Omit task numbers and commit numbers.
+            let name = name.split('(').next().unwrap_or_default();
+            *self.counts.entry(name.to_owned()).or_default() += 1;
         }
-        let reads = |access: &&Access| matches!(access, Access::Read(..));
-        stats.words_read += attempt.accesses.iter().filter(reads).count() as u64;
-        stats.audits += u64::from(attempt.kind == TransactionKind::Audit && attempt.completed);
-        stats.strict_reads += u64::from(attempt.latest_requested_at.is_some());
-        let task = matches!(attempt.kind, TransactionKind::Task(_));
-        stats.tasks += u64::from(task && outcome.number().is_some());
     }
 }
 
@@ -299,12 +234,8 @@ fn check_audit(attempt: &Attempt) -> Result<(), Violation> {
     });
     let sum = values.fold(0, u64::wrapping_add);
     let expected = ACCOUNTS as u64 * INITIAL_BALANCE;
-    require!(
-        sum == expected,
-        "bank",
-        "audit at c{} found a total of {sum}, expected {expected}",
-        attempt.snapshot
-    );
+    let at = attempt.snapshot;
+    require!(sum == expected, in "bank", "the total at c{at} is {sum}, not {expected}");
     Ok(())
 }
 

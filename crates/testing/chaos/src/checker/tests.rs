@@ -3,12 +3,11 @@
 use std::path::Path;
 use std::thread;
 
-use clap::ValueEnum;
 use plurix::net::Address;
 use plurix::{Options, PageServer, ServerOptions, Station};
 
 use super::evidence::{HEAP_BYTES, InitialState};
-use super::falsify::Falsification;
+use super::falsify::FALSIFICATIONS;
 use super::*;
 use crate::cluster::copy_dir;
 use crate::final_check;
@@ -74,26 +73,18 @@ fn run(directory: &Path) -> InitialState {
 fn accepts_valid_run_and_detects_every_falsification() {
     let directory = tempfile::tempdir().unwrap();
     let initial = run(directory.path());
-    let (mut checker, evidence) = collect(directory.path(), &initial);
-    checker.check(&evidence).unwrap();
-    let stats = checker.stats();
-    assert!(stats.tasks > 0 && stats.failed > 0 && stats.audits > 0);
-    for kind in Falsification::value_variants() {
-        let (mut checker, mut evidence) = collect(directory.path(), &initial);
-        assert!(kind.apply(&mut evidence), "nothing to falsify for {kind:?}");
-        let Err(violation) = checker.check(&evidence) else {
-            panic!("the checker did not detect {kind:?}");
-        };
-        assert_eq!(violation.oracle, kind.oracle(), "{kind:?}: {violation}");
-    }
-}
-
-#[test]
-fn truncated_wal_is_a_durability_violation() {
-    let directory = tempfile::tempdir().unwrap();
-    let initial = run(directory.path());
     let (mut checker, mut evidence) = collect(directory.path(), &initial);
     checker.check(&evidence).unwrap();
+    for name in ["Task", "Audit", "outcome Failed"] {
+        assert!(checker.counts.contains_key(name), "{name}");
+    }
+    for (index, (oracle, falsify)) in FALSIFICATIONS.iter().enumerate() {
+        let (mut checker, mut evidence) = collect(directory.path(), &initial);
+        assert!(falsify(&mut evidence).is_some(), "{index} has no target");
+        let verdict = checker.check(&evidence);
+        assert_eq!(verdict.map_err(|it| it.oracle), Err(*oracle), "{index}");
+    }
+    // A WAL that has lost a record since the previous check is a durability violation.
     evidence.histories.clear();
     checker.check(&evidence).unwrap();
     evidence.records.pop();

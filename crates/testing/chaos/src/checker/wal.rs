@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use plurix_sim::fail;
 use plurix_sim::oracle::numbering::Numbering;
 use plurix_sim::oracle::{Model, Violation};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CommitId, PageNumber, WriteSet};
 
 use super::evidence::InitialState;
-use super::fail;
 
 /// State of the incremental WAL check.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl WalChecker {
     pub(super) fn check_prefix<'a>(&self, wal: &'a [Record]) -> Result<&'a [Record], Violation> {
         let known = self.checked.len();
         if let Some(index) = (0..known).find(|index| wal.get(*index) != self.checked.get(*index)) {
-            fail!("durability", "WAL record {index} has changed or is lost");
+            fail!(in "durability", "WAL record {index} has changed or is lost");
         }
         Ok(&wal[known..])
     }
@@ -51,25 +51,16 @@ impl WalChecker {
                     && !requested.contains(id)
                     && let Some(range) = self.workload_overlap(writes)
                 {
-                    fail!(
-                        "numbering",
-                        "{id} modifies {range:x?} at {}, but no worker requested it",
-                        stamp.number
-                    );
+                    fail!(in "numbering", "{id} modifies {range:x?}, but no worker requested it");
                 }
                 self.pages.extend(writes.sections().map(|s| s.page()));
             }
-            Body::TeamCheckpointChunk { team, .. } | Body::TeamCheckpoint { team, .. } => {
-                fail!("numbering", "unrequested checkpoint of {team} in the WAL")
+            Body::TeamCheckpointChunk { .. }
+            | Body::TeamCheckpoint { .. }
+            | Body::RetainedCommit { .. } => {
+                fail!(in "numbering", "the workload cannot have caused the record at {stamp:?}")
             }
-            Body::RetainedCommit { id, .. } => {
-                fail!("numbering", "{id} is retained, but invalidate mode is off")
-            }
-            Body::Generation => fail!(
-                "durability",
-                "{} started with a rollback, although only processes failed",
-                stamp.generation
-            ),
+            Body::Generation => fail!(in "durability", "a rollback, but only processes failed"),
             Body::Joined(_) | Body::Left(_) | Body::CleanShutdown | Body::Servers(_) => {}
         }
         numbering.on_append(model, record)?;

@@ -26,8 +26,8 @@ pub(crate) struct Workload {
     /// High bits that make this process's written values unique in the run.
     value_prefix: u64,
     written: u64,
-    /// The operations with their relative weights.
-    mix: [(u64, Operation); OPERATIONS.len()],
+    /// The relative weight of each operation.
+    weights: [u64; OPERATIONS.len()],
     /// Number of lists that this worker has found full.
     full_lists: u64,
 }
@@ -69,21 +69,14 @@ impl Workload {
             value_prefix,
             written: 0,
             full_lists: 0,
-            mix: OPERATIONS.map(|(weight, it)| (weight * mix_random.pick(&[1, 2, 4]), it)),
+            weights: OPERATIONS.map(|(weight, _)| weight * mix_random.pick(&[1, 2, 4])),
         })
     }
 
     /// Runs one random operation, and sometimes a pending task.
     pub(crate) fn step(&mut self, station: &mut Station) -> Result<()> {
-        let total = self.mix.iter().map(|(weight, _)| weight).sum();
-        let mut drawn = self.random.within(0..total);
-        for (weight, operation) in self.mix {
-            if drawn < weight {
-                operation(self, station)?;
-                break;
-            }
-            drawn -= weight;
-        }
+        let (_, operation) = OPERATIONS[self.random.weighted(&self.weights)];
+        operation(self, station)?;
         if self.random.chance(20) {
             self.run_task(station)?;
         }

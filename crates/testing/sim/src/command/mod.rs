@@ -2,9 +2,9 @@
 //! affect a run.
 
 mod failure;
-pub(crate) mod pool;
+pub(crate) mod mutants;
+mod pool;
 pub(crate) mod seeds;
-mod summary;
 
 use std::time::Instant;
 

@@ -1,56 +1,36 @@
-//! A thread pool that runs numbered work items, such as seeds. Results are delivered in numerical
-//! order, so the output does not depend on the number of threads.
-//!
-//! ```text
-//!   next item --> worker --+
-//!             --> worker --+--> results, unordered --> reorder --> caller: continue or stop
-//!             --> worker --+
-//! ```
+//! A thread pool that runs seeds. Results are delivered in the order of the seeds, so the output
+//! does not depend on the number of threads.
 
-use std::collections::BTreeMap;
-use std::ops::{ControlFlow, Range};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::ops::Range;
 use std::sync::mpsc;
 
-/// Calls `run` for each of `numbers` on `jobs` threads, and passes the results to `on_result` in
-/// numerical order. Stops when `on_result` returns `Break`.
+use plurix_sim::Report;
+
+/// Maximum number of seeds by which a thread may be ahead of the oldest unfinished seed.
+const LOOKAHEAD: usize = 256;
+
+/// Calls `run` for each of `seeds` on all CPUs, and passes the results to `should_continue` until
+/// it returns `false`.
 #[allow(
     clippy::disallowed_methods,
     reason = "each run is confined to one thread and shares no state"
 )]
-pub(crate) fn run<R: Send>(
-    numbers: Range<u64>,
-    jobs: usize,
-    run: impl Fn(u64) -> R + Sync,
-    mut on_result: impl FnMut(R) -> ControlFlow<()>,
+pub(super) fn run(
+    seeds: Range<u64>,
+    run: impl Fn(u64) -> Report + Sync,
+    mut should_continue: impl FnMut(u64, Report) -> bool,
 ) {
-    let next = AtomicU64::new(numbers.start);
-    let (sender, reports) = mpsc::channel();
+    let jobs = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            let (sender, next, run) = (sender.clone(), &next, &run);
-            let end = numbers.end;
-            scope.spawn(move || {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= end || sender.send((number, run(number))).is_err() {
-                        break;
-                    }
-                }
-            });
-        }
-        drop(sender);
-        let mut out_of_order = BTreeMap::new();
-        let mut next_to_report = numbers.start;
-        // Leaving this loop drops the receiver, which stops the workers.
-        for (number, report) in reports {
-            out_of_order.insert(number, report);
-            while let Some(report) = out_of_order.remove(&next_to_report) {
-                next_to_report += 1;
-                if on_result(report).is_break() {
-                    return;
-                }
-            }
-        }
+        let spawn = |job| {
+            let (sender, receiver) = mpsc::sync_channel(LOOKAHEAD);
+            let (mut own, run) = (seeds.clone().skip(job).step_by(jobs), &run);
+            // A thread stops when its receiver is dropped.
+            scope.spawn(move || own.all(|seed| sender.send(run(seed)).is_ok()));
+            receiver
+        };
+        let receivers: Vec<_> = (0..jobs).map(spawn).collect();
+        let reports = receivers.iter().cycle().map_while(|it| it.recv().ok());
+        (seeds.zip(reports)).all(|(seed, report)| should_continue(seed, report));
     });
 }

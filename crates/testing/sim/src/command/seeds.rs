@@ -1,61 +1,76 @@
 //! Runs seeds until one fails, or until the seed count or the time limit is reached.
 
-use std::num::NonZeroUsize;
-use std::ops::{ControlFlow, Range};
 use std::process::ExitCode;
+use std::time::Duration;
 
-use plurix_sim::{Options, Report, RunStats, record, run_twice};
+use plurix_sim::CoveragePoint::{self, CheckpointTaken, GenerationRaised};
+use plurix_sim::{Options, RunStats, Target, run_twice};
 
-use super::{failure, now, pool, summary};
-use crate::{RunArgs, SeedArgs};
+use super::{failure, now, pool};
 
-pub(crate) fn run(arguments: &RunArgs, options: &Options) -> ExitCode {
-    plurix_sim::install_quiet_panic_hook();
-    let seeds = seeds(&arguments.seeds);
-    let jobs = arguments.seeds.jobs.map_or_else(cores, NonZeroUsize::get);
+/// Arguments that select the seeds to run.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The first or only seed [default: 1, or derived from the clock with --for].
+    #[arg(long, visible_alias = "from")]
+    seed: Option<u64>,
+    /// Number of seeds to run. Stops at the first failure.
+    #[arg(long, value_name = "N", conflicts_with = "trace")]
+    seeds: Option<u64>,
+    /// Run new seeds for this duration, such as 90s, 3m or 1h.
+    #[arg(long = "for", value_parser = humantime::parse_duration, conflicts_with = "trace")]
+    duration: Option<Duration>,
+    /// Run each seed twice and compare the traces.
+    #[arg(long, conflicts_with = "trace")]
+    twice: bool,
+}
+
+pub(crate) fn run(arguments: &Arguments, options: &Options) -> ExitCode {
+    let (first, count) = match arguments.duration {
+        Some(_) => (seed_from_clock(), u64::MAX),
+        None => (1, 1),
+    };
+    let first = arguments.seed.unwrap_or(first);
+    let seeds = first..first.saturating_add(arguments.seeds.unwrap_or(count));
     let run = |seed| match arguments.twice {
         true => run_twice(seed, options),
-        false => record(seed, options, 0, arguments.trace).report,
+        false => plurix_sim::run(seed, options),
     };
-    let (started, from) = (now(), seeds.start);
-    let (mut totals, mut count, mut failed) = (RunStats::default(), 0u64, None);
-    pool::run(seeds, jobs, run, |report: Report| {
+    let (started, mut totals, mut count, mut failed) = (now(), RunStats::default(), 0u64, None);
+    pool::run(seeds, run, |seed, report| {
         totals += &report.stats;
         count += 1;
-        if !arguments.seeds.is_multiple() {
-            println!("seed {from}: trace {}", report.trace_hash);
-        }
-        failed = report.failure.is_some().then_some(report);
-        let has_expired = |limit| now() - started >= limit;
-        match failed.is_some() || arguments.seeds.duration.is_some_and(has_expired) {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
-        }
+        failed = report.failure.map(|failure| (seed, failure));
+        failed.is_none() && arguments.duration.is_none_or(|it| now() - started < it)
     });
-    if let Some(report) = failed {
-        failure::report_failure(report, arguments, options);
+    if let Some((seed, failure)) = failed {
+        eprintln!("\nseed {seed} failed: {failure}");
+        // A determinism failure may not recur, so it cannot be shrunk.
+        if !options.trace && failure.oracle != "determinism" {
+            failure::explain(seed, options);
+        }
         return ExitCode::FAILURE;
     }
     let (elapsed, events) = (now() - started, totals.events);
-    println!("{count} seed(s) from {from}, {events} events in {elapsed:.1?}: all passed");
-    summary::print(options.target, &totals);
+    println!("{count} seed(s) from {first}, {events} events in {elapsed:.1?}: all passed");
+    print_summary(options.target, &totals);
     ExitCode::SUCCESS
 }
 
-fn seeds(args: &SeedArgs) -> Range<u64> {
-    if !args.is_multiple() {
-        return args.seed..args.seed.saturating_add(1);
-    }
-    let from = match (args.from, args.duration) {
-        (Some(from), _) => from,
-        (None, None) => 1,
-        (None, Some(_)) => {
-            let from = seed_from_clock();
-            eprintln!("starting at seed {from}; use --from {from} to repeat these seeds");
-            from
-        }
+/// Prints the number of commits, of faults of each kind, and of hits of each coverage point.
+fn print_summary(target: Target, stats: &RunStats) {
+    println!("  commits: {}\n  faults: {:?}", stats.commits, stats.faults);
+    let points = match target {
+        Target::Cluster => CoveragePoint::CLUSTER.to_vec(),
+        Target::Team => [CoveragePoint::TEAM, &[CheckpointTaken]].concat(),
+        Target::Threads => [CoveragePoint::THREADS, &[CheckpointTaken]].concat(),
+        Target::Servers => [CoveragePoint::SERVERS, &[CheckpointTaken, GenerationRaised]].concat(),
     };
-    from..from.saturating_add(args.seeds.unwrap_or(u64::MAX))
+    for point in points {
+        let count = stats.coverage.get(&point);
+        let count = count.map_or("never".to_owned(), u64::to_string);
+        println!("{count:>11} {point:?}");
+    }
 }
 
 /// Returns a seed that is unlikely to have been run before and is short enough to type.
@@ -66,9 +81,4 @@ fn seeds(args: &SeedArgs) -> Range<u64> {
 fn seed_from_clock() -> u64 {
     let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     since.as_millis() as u64 % 1_000_000_000 * 1000
-}
-
-/// Returns the number of CPUs available to this process.
-pub(crate) fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }

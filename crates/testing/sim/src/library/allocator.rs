@@ -2,10 +2,11 @@
 //! later verifies and frees it. The patterns reveal overlapping allocations, and the allocator's
 //! block count reveals leaks.
 
-use plurix::{Ptr, Result, Station, plain};
+use plurix::{Ptr, Result, Station, Transaction, plain};
 
-use super::program::{Program, ProgramRandom};
+use super::program::Program;
 use super::report::Env;
+use crate::random::Random;
 
 const ORACLE: &str = "allocator";
 /// Maximum number of live blocks per station.
@@ -23,88 +24,66 @@ struct Slot {
 
 /// A program that allocates and frees blocks.
 #[derive(Debug)]
-pub(super) struct AllocatorChurn {
-    /// Name of the heap root that lists this station's blocks.
-    pub(super) root: String,
-}
+pub(super) struct AllocatorChurn;
 
-/// Returns the index of the first word of `block` that differs from `pattern`.
-fn find_mismatch(block: &[u64], pattern: u64) -> Option<usize> {
-    block.iter().position(|word| *word != pattern)
+/// Checks that the block of `slot` still contains its pattern.
+fn check(tx: &Transaction<'_>, env: &Env, Slot { block, pattern }: Slot) -> Result<()> {
+    let changed = tx.get(block)?.iter().position(|word| *word != pattern);
+    let message = format_args!("word {changed:?} of {block:?} is no longer {pattern:#x}");
+    env.require(changed.is_none(), ORACLE, message);
+    Ok(())
 }
 
 impl Program for AllocatorChurn {
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
         let index = random.index(BLOCKS);
         let words = random.log_uniform(1..WORDS_MAX) as usize;
-        let pattern = random.unique();
-        let think = random.chance(20).then(|| random.think());
-        let found = env.transaction(station, |recorded| {
+        let pattern = env.unique();
+        let think = env.think_time(random, 20);
+        let root = format!("blocks of {}", env.config.index);
+        env.transaction(station, |recorded| {
             let tx = &mut *recorded.tx;
-            let slots = match tx.find_root::<[Slot]>(&self.root)? {
+            let slots = match tx.find_root::<[Slot]>(&root)? {
                 Some(slots) => slots,
                 None => {
                     let slots = tx.alloc_slice::<Slot>(BLOCKS)?;
-                    tx.set_root(&self.root, slots)?;
+                    tx.set_root(&root, slots)?;
                     slots
                 }
             };
             let slot = slots.get(index).expect("an index below the length");
             let old = *tx.get(slot)?;
-            let mut found = None;
             if old.block.is_null() {
                 let block = tx.alloc_slice::<u64>(words)?;
                 tx.get_mut(block)?.fill(pattern);
                 tx.set(slot, Slot { block, pattern })?;
             } else {
-                let word = find_mismatch(tx.get(old.block)?, old.pattern);
-                found = word.map(|word| (old.block.offset(), word, old.pattern));
+                check(tx, env, old)?;
                 tx.free(old.block)?;
                 tx.set(slot, Slot::default())?;
             }
             env.maybe_think(think);
-            Ok(found)
-        })?;
-        if let Some((block, word, pattern)) = found {
-            let message =
-                format!("word {word} of the block at {block:#x} is no longer {pattern:#x}");
-            env.report_violation(ORACLE, message);
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Checks that every allocated block is reachable and intact. Each root accounts for two
     /// blocks: its directory entry and its value.
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let roots = station.roots()?;
-        let (mut blocks, mut corrupted) = (0u64, None);
+        let mut blocks = 2 * roots.len() as u64;
         for root in &roots {
-            blocks += 2;
-            let live = station.transaction(|tx| {
+            blocks += station.transaction(|tx| {
                 let Ok(slots) = tx.root::<[Slot]>(&root.name) else {
                     return Ok(0);
                 };
-                let slots = tx.get(slots)?.to_vec();
-                let mut live = 0;
-                for slot in slots.iter().filter(|slot| !slot.block.is_null()) {
-                    live += 1;
-                    if let Some(word) = find_mismatch(tx.get(slot.block)?, slot.pattern) {
-                        corrupted = Some((slot.block.offset(), word));
-                    }
-                }
-                Ok(live)
+                let mut live = tx.get(slots)?.iter().filter(|it| !it.block.is_null());
+                live.try_fold(0, |count, slot| check(tx, env, *slot).map(|()| count + 1))
             })?;
-            blocks += live;
-        }
-        if let Some((block, word)) = corrupted {
-            let message = format!("word {word} of the block at {block:#x} has changed");
-            env.report_violation(ORACLE, message);
         }
         let allocated = station.usage()?.blocks;
-        if allocated != blocks {
-            let message = format!("{blocks} blocks are reachable, but {allocated} are allocated");
-            env.report_violation(ORACLE, message);
-        }
+        let message = format_args!("{blocks} blocks are reachable, but {allocated} are allocated");
+        env.require(allocated == blocks, ORACLE, message);
         Ok(())
     }
 }

@@ -3,8 +3,9 @@
 
 use plurix::{Ptr, Result, Station};
 
-use super::program::{Program, ProgramRandom};
+use super::program::Program;
 use super::report::{Env, RecordedTx};
+use crate::random::Random;
 
 const ORACLE: &str = "bank";
 const ROOT: &str = "accounts";
@@ -27,21 +28,20 @@ fn audit(station: &mut Station, env: &Env) -> Result<()> {
         let sum = recorded.slice(accounts)?.iter().sum::<u64>();
         Ok((sum, recorded.tx.snapshot()))
     })?;
-    if sum != BALANCE * ACCOUNTS as u64 {
-        env.report_violation(ORACLE, format!("wrong total balance {sum} at {at}"));
-    }
+    let message = format_args!("wrong total balance {sum} at {at}");
+    env.require(sum == BALANCE * ACCOUNTS as u64, ORACLE, message);
     Ok(())
 }
 
 impl Program for Bank {
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
         if random.chance(20) {
             return audit(station, env);
         }
         let [from, to] = [0; 2].map(|_| random.index(ACCOUNTS));
         let amount = random.within(1..100);
         let aborts = random.chance(5);
-        let think = random.chance(30).then(|| random.think());
+        let think = env.think_time(random, 30);
         env.transaction(station, |recorded| {
             let accounts = accounts(recorded)?;
             let account = |index| accounts.get(index).expect("an index below the length");

@@ -5,8 +5,9 @@
 use plurix::{Ptr, Result, Station};
 use plurix_protocol::Span;
 
-use super::program::{Program, ProgramRandom};
+use super::program::Program;
 use super::report::{Env, RecordedTx};
+use crate::random::Random;
 
 const ORACLE: &str = "fairness";
 const WORDS: &str = "contended words";
@@ -24,9 +25,11 @@ const ROUNDS_MIN: u64 = 2;
 
 /// A program that runs the long transaction on the first station, and short ones on all others.
 #[derive(Debug)]
-pub(super) struct Fairness {
-    /// Whether this station runs the long transaction.
-    pub(super) is_long: bool,
+pub(super) struct Fairness;
+
+/// Returns whether this station runs the long transaction.
+fn is_long(env: &Env) -> bool {
+    env.config.participants.first() == Some(&env.config.index)
 }
 
 fn words(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<[u64]>> {
@@ -36,10 +39,6 @@ fn words(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<[u64]>> {
 fn word(words: Ptr<[u64]>, at: usize) -> Ptr<u64> {
     let word = words.get(at * WORDS_PER_CACHE_LINE);
     word.expect("an index below COUNT")
-}
-
-fn rounds(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<u64>> {
-    Ok(Ptr::at(recorded.root(ROUNDS, &[0])?.offset()))
 }
 
 /// Runs the long transaction, which slowly increments every word and optionally the round counter.
@@ -53,7 +52,7 @@ fn change_all(station: &mut Station, env: &Env, count_round: bool) -> Result<()>
             recorded.set(word, value + 1)?;
         }
         if count_round {
-            let rounds = rounds(recorded)?;
+            let rounds = recorded.counter(ROUNDS)?;
             recorded.add(rounds, 1)?;
         }
         Ok(())
@@ -65,21 +64,21 @@ fn change_one(station: &mut Station, env: &Env, at: usize) -> Result<u64> {
     env.transaction(station, |recorded| {
         let word = word(words(recorded)?, at);
         recorded.add(word, 1)?;
-        let rounds = rounds(recorded)?;
+        let rounds = recorded.counter(ROUNDS)?;
         recorded.get(rounds)
     })
 }
 
 impl Program for Fairness {
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
-        if self.is_long {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
+        if is_long(env) {
             return change_all(station, env, false);
         }
         change_one(station, env, random.index(COUNT)).map(drop)
     }
 
     fn finish(&mut self, station: &mut Station, env: &Env) -> Result<()> {
-        if self.is_long {
+        if is_long(env) {
             return (0..ROUNDS_MIN).try_for_each(|_| change_all(station, env, true));
         }
         let mut at = 0;
@@ -92,13 +91,11 @@ impl Program for Fairness {
 
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let done = env.transaction(station, |recorded| {
-            let rounds = rounds(recorded)?;
+            let rounds = recorded.counter(ROUNDS)?;
             recorded.get(rounds)
         })?;
-        if done < ROUNDS_MIN {
-            let message = format!("the long transaction committed only {done} times");
-            env.report_violation(ORACLE, message);
-        }
+        let message = format_args!("the long transaction committed only {done} times");
+        env.require(done >= ROUNDS_MIN, ORACLE, message);
         Ok(())
     }
 }

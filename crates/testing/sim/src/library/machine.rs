@@ -60,19 +60,20 @@ pub(super) enum Effect {
 pub(super) struct Machine(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
-struct State {
+pub(super) struct State {
     now: Time,
     polls_this_instant: u32,
     is_killed: bool,
     /// Whether the page server accepts connections.
     server_is_up: bool,
-    phase: Phase,
+    pub(super) phase: Phase,
     connection_count: u64,
     /// The process-local id of the open connection, whose unread frames are in `input`.
     open: Option<u64>,
     input: VecDeque<Vec<u8>>,
     effects: VecDeque<Effect>,
-    service: Option<Service>,
+    /// The background service that keeps the session alive, until the simulator takes it.
+    pub(super) service: Option<Service>,
 }
 
 /// The instant that corresponds to virtual time zero. Only differences are meaningful.
@@ -83,7 +84,7 @@ struct State {
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 impl Machine {
-    fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -108,10 +109,6 @@ impl Machine {
         self.state().is_killed
     }
 
-    pub(super) fn phase(&self) -> Phase {
-        self.state().phase
-    }
-
     /// Queues a received frame if `connection` is still open.
     pub(super) fn receive(&self, connection: u64, frame: Vec<u8>) {
         let mut state = self.state();
@@ -122,19 +119,11 @@ impl Machine {
 
     /// Records that `connection` was closed. Frames already received remain readable.
     pub(super) fn closed(&self, connection: u64) {
-        let mut state = self.state();
-        if state.open == Some(connection) {
-            state.open = None;
-        }
+        self.state().open.take_if(|open| *open == connection);
     }
 
     pub(super) fn next_effect(&self) -> Option<Effect> {
         self.state().effects.pop_front()
-    }
-
-    /// Takes the background service that keeps the session alive, if the station has started one.
-    pub(super) fn take_service(&self) -> Option<Service> {
-        self.state().service.take()
     }
 
     pub(super) fn report(&self, report: Report) {
@@ -162,17 +151,12 @@ impl Machine {
     }
 }
 
-/// Simulates a computation that takes `span` of virtual time.
-pub(super) fn compute(span: Span) {
-    yield_to_simulator(Pause::Sleep(span));
-}
-
 #[expect(
     deprecated,
     reason = "the replacement API needs the coroutine's scope, which is not available to \
               blocking calls deep inside the library"
 )]
-fn yield_to_simulator(pause: Pause) {
+pub(super) fn yield_to_simulator(pause: Pause) {
     generator::yield_with(pause);
 }
 
@@ -268,10 +252,8 @@ impl Link for SimulatedLink {
     }
 
     fn next(&mut self) -> Result<Option<ToStation>, NetError> {
-        let Some(bytes) = self.received.pop_front() else {
-            return Ok(None);
-        };
-        Ok(Some(frame::decode(&bytes)?))
+        let bytes = self.received.pop_front();
+        Ok(bytes.map(|bytes| frame::decode(&bytes)).transpose()?)
     }
 
     fn check_closed(&mut self) -> Result<(), NetError> {

@@ -7,8 +7,9 @@ use std::time::Duration;
 use plurix::{ErrorKind, Ptr, Result, Station};
 use plurix_protocol::Span;
 
-use super::program::{Program, ProgramRandom};
+use super::program::Program;
 use super::report::{Env, RecordedTx};
+use crate::random::Random;
 
 const ORACLE: &str = "waiting";
 const MAILBOXES: &str = "letter boxes";
@@ -24,89 +25,78 @@ const DELAY_BEFORE_WAIT: Span = Span::from_millis(60);
 
 /// A program that sends messages through the heap and waits for them.
 #[derive(Debug)]
-pub(super) struct Mailbox {
-    pub(super) index: usize,
-    pub(super) participants: Vec<usize>,
+pub(super) struct Mailbox;
+
+/// Returns the counters of messages sent to and received by `station`.
+fn counters(recorded: &mut RecordedTx<'_, '_>, station: usize) -> Result<[Ptr<u64>; WORDS]> {
+    let boxes = recorded.root(MAILBOXES, &[0; MAILBOXES_MAX * WORDS])?;
+    Ok([0, 1].map(|at| boxes.get(station * WORDS + at).expect("one per station")))
 }
 
-impl Mailbox {
-    /// Returns the counters of messages sent to and received by `station`.
-    fn counters(recorded: &mut RecordedTx<'_, '_>, station: usize) -> Result<[Ptr<u64>; WORDS]> {
-        let boxes = recorded.root(MAILBOXES, &[0; MAILBOXES_MAX * WORDS])?;
-        Ok([0, 1].map(|at| boxes.get(station * WORDS + at).expect("one per station")))
-    }
+/// Returns this station's counter of received messages, and the number of unread messages.
+fn unread(recorded: &mut RecordedTx<'_, '_>, env: &Env) -> Result<(Ptr<u64>, u64)> {
+    let [sent, received] = counters(recorded, env.config.index)?;
+    let (sent, count) = (recorded.get(sent)?, recorded.get(received)?);
+    let message = format_args!("received {count} of {sent} messages");
+    env.require(count <= sent, ORACLE, message);
+    Ok((received, sent.saturating_sub(count)))
+}
 
-    fn send(&self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
-        let to = random.pick(&self.participants);
-        let is_durable = random.chance(20);
-        env.transaction(station, |recorded| {
-            if is_durable {
-                recorded.tx.durable();
-            }
-            let [sent, _] = Self::counters(recorded, to)?;
-            recorded.add(sent, 1)
-        })?;
-        let commit = station.statistics().last_commit;
-        if is_durable && station.durable() < commit {
-            let message = format!("{commit} was acknowledged but is not durable");
-            env.report_violation("durability", message);
+fn send(station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
+    let to = random.pick(&env.config.participants);
+    let is_durable = random.chance(20);
+    env.transaction(station, |recorded| {
+        if is_durable {
+            recorded.tx.durable();
         }
-        Ok(())
-    }
+        let [sent, _] = counters(recorded, to)?;
+        recorded.add(sent, 1)
+    })?;
+    let commit = station.statistics().last_commit;
+    let message = format_args!("{commit} was acknowledged but is not durable");
+    let is_valid = !is_durable || station.durable() >= commit;
+    env.require(is_valid, "durability", message);
+    Ok(())
+}
 
-    /// Checks this station's mailbox, and requests the latest snapshot after reading it. With
-    /// `refresh_first`, also requests the latest snapshot before reading.
-    fn check_latest(&self, station: &mut Station, env: &Env, refresh_first: bool) -> Result<()> {
-        env.transaction(station, |recorded| {
-            if refresh_first {
-                recorded.latest()?;
-            }
-            let [sent, taken] = Self::counters(recorded, self.index)?;
-            let (sent, taken) = (recorded.get(sent)?, recorded.get(taken)?);
-            if taken > sent {
-                env.report_violation(ORACLE, format!("received {taken} of {sent} messages"));
-            }
-            recorded.latest()
-        })
-    }
+/// Checks this station's mailbox, and requests the latest snapshot after reading it. With
+/// `refresh_first`, also requests the latest snapshot before reading.
+fn check_latest(station: &mut Station, env: &Env, refresh_first: bool) -> Result<()> {
+    env.transaction(station, |recorded| {
+        if refresh_first {
+            recorded.latest()?;
+        }
+        unread(recorded, env)?;
+        recorded.latest()
+    })
+}
 
-    /// Waits for messages. The wait has a timeout because their sender may have failed.
-    fn receive(
-        &self,
-        station: &mut Station,
-        env: &Env,
-        limit: Duration,
-        think: Span,
-    ) -> Result<()> {
-        env.transaction(station, |recorded| {
-            let [sent, taken] = Self::counters(recorded, self.index)?;
-            let (count, before) = (recorded.get(sent)?, recorded.get(taken)?);
-            if before > count {
-                let message = format!("received {before} of {count} messages");
-                env.report_violation(ORACLE, message);
-            }
-            match count - before {
-                0 if recorded.tx.has_timed_out() => Ok(()),
-                0 => {
-                    // Updates that arrive during this delay are already queued when the wait
-                    // begins.
-                    env.think(think);
-                    Err(recorded.tx.wait_for_change_for(limit))
-                }
-                _ => recorded.set(taken, count),
-            }
-        })
-    }
+/// Waits for messages. The wait has a timeout because their sender may have failed.
+fn receive(station: &mut Station, env: &Env, limit: Duration, think: Span) -> Result<()> {
+    env.transaction(station, |recorded| match unread(recorded, env)? {
+        (_, 0) if recorded.tx.has_timed_out() => Ok(()),
+        (_, 0) => {
+            // Updates that arrive during this delay are already queued when the wait begins.
+            env.think(think);
+            Err(recorded.tx.wait_for_change_for(limit))
+        }
+        (received, count) => recorded.add(received, count),
+    })
 }
 
 impl Program for Mailbox {
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
         match random.below(10) {
-            0..6 => self.send(station, env, random),
-            6 => self.check_latest(station, env, random.chance(50)),
+            0..6 => send(station, env, random),
+            6 => check_latest(station, env, random.chance(50)),
             _ => {
                 let limit = Duration::from_micros(random.log_uniform(1..50_000));
-                self.receive(station, env, limit, random.think())
+                receive(
+                    station,
+                    env,
+                    limit,
+                    random.micros(env.config.think_us.clone()),
+                )
             }
         }
     }
@@ -115,13 +105,15 @@ impl Program for Mailbox {
     fn finish(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         env.transaction(station, |recorded| {
             let rendezvous = recorded.root(RENDEZVOUS, &[0; MAILBOXES_MAX])?;
-            let own = rendezvous.get(self.index).expect("one word per station");
+            let own = rendezvous
+                .get(env.config.index)
+                .expect("one word per station");
             recorded.set(own, 1)
         })?;
         env.transaction(station, |recorded| {
             let rendezvous = recorded.root(RENDEZVOUS, &[0; MAILBOXES_MAX])?;
             let present = recorded.slice(rendezvous)?;
-            if self.participants.iter().all(|&index| present[index] == 1) {
+            if env.config.participants.iter().all(|&it| present[it] == 1) {
                 return Ok(());
             }
             env.think(DELAY_BEFORE_WAIT);
@@ -130,9 +122,9 @@ impl Program for Mailbox {
     }
 
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
-        match self.receive(station, env, Duration::ZERO, Span(0)) {
+        match receive(station, env, Duration::ZERO, Span(0)) {
             Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
-                env.report_violation(ORACLE, "a transaction did not see its wait time out".into());
+                env.report_violation(ORACLE, "a transaction did not see its wait time out");
                 Ok(())
             }
             other => other,

@@ -32,12 +32,12 @@ use plurix_wire::{CommitId, Incarnation, PAGE_BYTES, PageNumber};
 use crate::event_queue::Timer;
 use crate::network::{Endpoints, Side};
 use crate::oracle::session::SessionTracker;
-use crate::oracle::{Attempt, CommitPoint, Result, Violation, opacity, require};
-use crate::trace::{self, AttemptResult, Lane};
+use crate::oracle::{Attempt, CommitPoint, Result, opacity, require};
+use crate::trace::Lane;
 use crate::world::{Phase, World};
 use machine::{Effect, Machine, Pause};
 pub(crate) use program::Kind;
-use report::{Report, range};
+use report::Report;
 
 const ORACLE: &str = "library";
 /// Size of a coroutine's stack, in words.
@@ -125,12 +125,12 @@ impl World {
         let participants = (0..self.members.len()).filter(|it| self.mask.has_station(*it));
         let participants = participants.collect();
         let member = &mut self.members[index];
-        member.process_id += 1;
+        member.cpu.process_id += 1;
         let start = program::ProgramConfig {
             kind,
             index,
             participants,
-            incarnation: member.process_id,
+            incarnation: member.cpu.process_id,
             options,
             seed: member.random.below(u64::MAX),
             think_us: self.plan.workload.think_us.clone(),
@@ -138,8 +138,7 @@ impl World {
             task_ms_max: self.plan.task_ms_max,
         };
         member.library = Some(Library::new(start));
-        let starts = trace::EntryKind::Started(Lane::Station(index));
-        self.record(starts, format_args!(": {kind:?}"));
+        self.note_at(Lane::Station(index), format_args!("starts {kind:?}"));
         self.schedule_library_service(index);
         self.resume_library(index)
     }
@@ -231,7 +230,7 @@ impl World {
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
-        if let Some(service) = library.machine.take_service() {
+        if let Some(service) = library.machine.state().service.take() {
             library.service = Some(service);
         }
         if library.service.as_ref().is_some_and(|it| !it.poll()) {
@@ -294,18 +293,16 @@ impl World {
         if library.commit_requested {
             let attempt = std::mem::take(&mut library.attempt);
             library.session_oracle.on_commit(at);
-            self.oracles.on_library_commit(&attempt, at)?;
-            self.stats.acknowledged += 1;
+            self.oracles.on_acknowledged(&attempt, at, false)?;
             member.liveness_commits += u32::from(self.phase == Phase::Liveness);
-            self.trace_finished(index, AttemptResult::Committed(at.number));
+            self.note_at(Lane::Station(index), format_args!("commits {at}"));
             return Ok(());
         }
         let attempt = &library.attempt;
         if let Some(id) = attempt.id.filter(|_| !attempt.is_rolled_back) {
             self.oracles.collections.on_read_only(id, attempt.at);
         }
-        self.stats.read_only += 1;
-        self.trace_finished(index, AttemptResult::ReadOnly);
+        self.note_at(Lane::Station(index), "ends a read-only transaction");
         Ok(())
     }
 
@@ -313,12 +310,11 @@ impl World {
     fn check_report(&mut self, index: usize, report: Report) -> Result<()> {
         let answered_before = self.oracles.last_acknowledged;
         let library = self.members[index].library.as_mut().expect("running");
-        if matches!(report, Report::Done(_) | Report::Aborted | Report::Unknown) {
+        if matches!(report, Report::Joined | Report::Done(_) | Report::Failed) {
             library.latest_requested_at = None;
         }
         match report {
             Report::Joined => {
-                library.latest_requested_at = None;
                 library.session_oracle = SessionTracker::default();
                 self.note_at(Lane::Station(index), "has joined");
             }
@@ -327,36 +323,27 @@ impl World {
                 library.attempt = self.oracles.begin_attempt(at, Some(id.incarnation));
                 library.attempt.id = Some(id);
                 library.commit_requested = false;
-                self.trace_began(index, at, "a transaction");
+                self.note_at(Lane::Station(index), format_args!("begins at {at}"));
             }
             Report::LatestRequested => {
                 library.latest_requested_at.get_or_insert(answered_before);
             }
             Report::LatestObtained(at, id) => library.moved_to_latest(at, id)?,
             Report::Read(offset, bytes) => {
-                let range = range(offset, &bytes);
+                let range = offset..offset + bytes.len() as u64;
                 opacity::check_read(&self.oracles.model, &library.attempt, range.clone(), &bytes)?;
                 library.attempt.reads.push(range);
             }
-            Report::Wrote(offset, bytes) => {
-                let range = range(offset, &bytes);
-                library.attempt.writes.extend(range.zip(bytes));
-            }
+            Report::Wrote(offset, bytes) => library.attempt.writes.extend((offset..).zip(bytes)),
             Report::Done(at) => self.on_transaction_done(index, at)?,
-            Report::Aborted => {
-                self.stats.aborts += 1;
-                self.trace_finished(index, AttemptResult::Aborted);
+            Report::Failed => self.note_at(Lane::Station(index), "fails a transaction"),
+            Report::Heap(at, offset, bytes) => {
+                let page = PageNumber::containing(offset);
+                let is_same = self.oracles.model.page(page, at).ends_with(&bytes);
+                require!(is_same, in "convergence", "{page} at {at} differs at station {index}");
             }
-            Report::Unknown => {
-                self.stats.unknown += 1;
-                let id = library.attempt.id;
-                let number = id.and_then(|id| self.oracles.model.number_of(id));
-                self.trace_finished(index, AttemptResult::Unknown(number));
-            }
-            Report::Heap(at, offset, bytes) => self.check_page(index, at, offset, &bytes)?,
             Report::Delivered(number, value) => {
                 self.oracles.outbox.on_delivery(number, value)?;
-                self.stats.delivered += 1;
                 let text = format_args!("delivers entry {number}: {value:#x}");
                 self.note_at(Lane::Station(index), text);
             }
@@ -366,30 +353,11 @@ impl World {
                     self.oracles.collections.on_attempt(id, answers);
                 }
             }
-            Report::Replay => {
-                let operations = self.oracles.collections.replay(&self.oracles.model)?;
-                self.stats.operations = self.stats.operations.max(operations as u64);
-            }
+            Report::Replay => _ = self.oracles.collections.replay(&self.oracles.model)?,
             Report::FinalCheckDone => library.is_done = true,
             Report::Violation(violation) => return Err(violation),
-            Report::Note(message) => {
-                // Hash the note, because it is the only record of this event in the trace.
-                self.trace.hash_frame(message.as_bytes());
-                self.note_at(Lane::Station(index), message);
-            }
+            Report::Note(message) => self.note(format_args!("station {index} {message}")),
         }
         Ok(())
-    }
-
-    /// Checks that the bytes that a station reads at the end of the run match the reference model.
-    fn check_page(&self, index: usize, at: CommitPoint, offset: u64, bytes: &[u8]) -> Result<()> {
-        let page = PageNumber::containing(offset);
-        let expected = self.oracles.model.page(page, at);
-        let start = (offset - page.offset()) as usize;
-        if expected[start..start + bytes.len()] == *bytes {
-            return Ok(());
-        }
-        let message = format!("station {index}: page {page} at {at} differs from the WAL");
-        Err(Violation::new("convergence", message))
     }
 }

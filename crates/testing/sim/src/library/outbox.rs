@@ -8,8 +8,9 @@ use std::io;
 use plurix::outbox::{Delivery, Entry};
 use plurix::{ErrorKind, Ptr, Result, Station};
 
-use super::program::{Program, ProgramRandom};
+use super::program::Program;
 use super::report::{Env, Report};
+use crate::random::Random;
 
 const ORACLE: &str = "outbox";
 const NAME: &str = "receipts";
@@ -37,13 +38,13 @@ fn value(bytes: &[u8]) -> Option<u64> {
     (bytes == content(value, rest.len())).then_some(value)
 }
 
-fn push(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+fn push(station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
     let count = random.log_uniform(1..6);
     let entries: Vec<(u64, usize)> = (0..count)
-        .map(|_| (random.unique(), random.below(BYTES_MAX) as usize))
+        .map(|_| (env.unique(), random.below(BYTES_MAX) as usize))
         .collect();
     let aborts = random.chance(5);
-    let think = random.chance(20).then(|| random.think());
+    let think = env.think_time(random, 20);
     env.transaction(station, |recorded| {
         let ledger = recorded.root(LEDGER, &[0; ENTRIES_MAX])?;
         for &(value, length) in &entries {
@@ -64,7 +65,7 @@ fn push(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<
 }
 
 /// Delivers the pending entries to a sink that is sometimes slow and sometimes fails.
-fn deliver(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<Delivery> {
+fn deliver(station: &mut Station, env: &Env, random: &mut Random) -> Result<Delivery> {
     let mut until_failure = match random.chance(10) {
         true => random.below(4),
         false => u64::MAX,
@@ -75,9 +76,7 @@ fn deliver(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Resu
         }
         until_failure -= 1;
         report_delivery(env, entry);
-        if random.chance(10) {
-            env.think(random.think());
-        }
+        env.maybe_think(env.think_time(random, 10));
         Ok(())
     })
 }
@@ -91,7 +90,7 @@ fn report_delivery(env: &Env, entry: &Entry) {
 }
 
 impl Program for Outbox {
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
         match random.below(10) {
             0..=4 => push(station, env, random),
             5 => station.release_outbox(NAME),
@@ -121,10 +120,8 @@ impl Program for Outbox {
             let outbox = recorded.tx.outbox(NAME)?;
             Ok((words, outbox.pushed()?, outbox.removed()?))
         })?;
-        if removed != pushed {
-            let message = format!("only {removed} of {pushed} entries were removed");
-            env.report_violation(ORACLE, message);
-        }
+        let message = format_args!("only {removed} of {pushed} entries were removed");
+        env.require(removed == pushed, ORACLE, message);
         let entries = words.into_iter().take(pushed as usize);
         env.report(Report::Pushed(entries.collect()));
         Ok(())

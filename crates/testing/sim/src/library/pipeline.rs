@@ -3,13 +3,16 @@
 //! Audit transactions check that they see a consistent snapshot, even in attempts that later abort.
 //! Each submission must take effect exactly once.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use plurix::{Commit, ErrorKind, Ptr, Result, Station, Transaction};
 
-use super::program::{Program, ProgramRandom};
-use super::report::Env;
+use super::machine::Machine;
+use super::program::Program;
+use super::report::{Env, Report};
+use crate::oracle::Violation;
+use crate::random::Random;
 
 const ORACLE: &str = "pipeline";
 const SLOTS: &str = "slots";
@@ -23,7 +26,6 @@ const BURST_MAX: u64 = 12;
 /// A program that submits transactions without waiting for their outcomes.
 #[derive(Debug, Default)]
 pub(super) struct Pipeline {
-    index: usize,
     submissions: Option<Submissions>,
     commits: Vec<Commit<()>>,
 }
@@ -38,8 +40,8 @@ struct Submissions {
     committed: Arc<AtomicU64>,
     /// Whether a submission may have committed although it returned an error or no result.
     has_unknown_outcomes: bool,
-    /// The first inconsistency that an attempt observed.
-    anomaly: Arc<Mutex<Option<String>>>,
+    /// Receives the inconsistencies that attempts observe.
+    machine: Machine,
 }
 
 /// The words that all stations share.
@@ -102,19 +104,19 @@ impl Tables {
 }
 
 impl Submissions {
-    fn new(station: &mut Station) -> Result<Self> {
+    fn new(station: &mut Station, env: &Env) -> Result<Self> {
         Ok(Self {
             counts: station.transaction(|tx| tx.alloc_slice_from(&[0, 0]))?,
             submitted: 0,
             committed: Arc::default(),
             has_unknown_outcomes: false,
-            anomaly: Arc::default(),
+            machine: env.machine.clone(),
         })
     }
 
-    /// Runs the body of the submission with sequence number `number`.
-    fn execute(&self, tx: &mut Transaction<'_>, station: usize, number: u64, op: Op) -> Result<()> {
-        let tables = Tables::of(tx)?;
+    /// Runs the body of the latest submission.
+    fn execute(&self, tx: &mut Transaction<'_>, station: usize, op: Op) -> Result<()> {
+        let (tables, number) = (Tables::of(tx)?, self.submitted);
         match op {
             Op::Audit => {
                 let anomaly = tables.audit(tx)?;
@@ -146,8 +148,10 @@ impl Submissions {
     }
 
     fn record_anomaly(&self, message: Option<String>) {
-        let mut first = self.anomaly.lock().expect("lock poisoned");
-        *first = first.take().or(message);
+        if let Some(message) = message {
+            let violation = Violation::new(ORACLE, message);
+            self.machine.report(Report::Violation(violation));
+        }
     }
 
     /// Checks that each submission took effect once. No transaction may be in flight.
@@ -155,36 +159,24 @@ impl Submissions {
         let count = station.transaction(|tx| Ok(tx.get(self.counts)?[0]))?;
         let committed = self.committed.load(Ordering::Relaxed);
         let submitted = self.submitted;
-        let has_extra_commits = !self.has_unknown_outcomes && count > committed;
-        if !(committed..=submitted).contains(&count) || has_extra_commits {
-            let message =
-                format!("{committed} of {submitted} committed, but the heap counts {count}");
-            env.report_violation(ORACLE, message);
-        }
+        let most = if self.has_unknown_outcomes {
+            submitted
+        } else {
+            committed.min(submitted)
+        };
+        let message = format_args!("{committed} of {submitted} committed, but {count} took effect");
+        env.require((committed..=most).contains(&count), ORACLE, message);
         Ok(())
-    }
-
-    fn report_anomaly(&self, env: &Env) {
-        if let Some(message) = self.anomaly.lock().expect("lock poisoned").take() {
-            env.report_violation(ORACLE, message);
-        }
     }
 }
 
 impl Pipeline {
-    pub(super) fn new(index: usize) -> Self {
-        Self {
-            index,
-            ..Self::default()
-        }
-    }
-
-    fn submit(&mut self, station: &mut Station, random: &mut ProgramRandom) {
+    fn submit(&mut self, station: &mut Station, env: &Env, random: &mut Random) {
         let submissions = self.submissions.as_mut().expect("initialized");
         let slot = random.index(SLOTS_MAX);
         let op = match random.below(10) {
             0..3 => Op::Count(slot),
-            3..5 => Op::Overwrite(slot, random.unique()),
+            3..5 => Op::Overwrite(slot, env.unique()),
             5..7 => Op::ReadAndCount(slot),
             7..9 => Op::Audit,
             _ => Op::Abort(slot),
@@ -192,8 +184,8 @@ impl Pipeline {
         if !matches!(op, Op::Audit | Op::Abort(_)) {
             submissions.submitted += 1;
         }
-        let (shared, index, number) = (submissions.clone(), self.index, submissions.submitted);
-        let commit = station.submit(move |tx| shared.execute(tx, index, number, op));
+        let (shared, index) = (submissions.clone(), env.config.index);
+        let commit = station.submit(move |tx| shared.execute(tx, index, op));
         if random.chance(30) {
             self.commits.push(commit);
         }
@@ -208,7 +200,6 @@ impl Pipeline {
         let last_error = errors.rfind(|error| !matches!(error.kind(), ErrorKind::Aborted(_)));
         let submissions = self.submissions.as_mut().expect("initialized");
         submissions.has_unknown_outcomes |= last_error.is_some();
-        submissions.report_anomaly(env);
         submissions.check(station, env)?;
         last_error.map_or(Ok(()), Err)
     }
@@ -220,18 +211,14 @@ impl Program for Pipeline {
         self.commits.clear();
     }
 
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
         if self.submissions.is_none() {
-            self.submissions = Some(Submissions::new(station)?);
+            self.submissions = Some(Submissions::new(station, env)?);
         }
         for _ in 0..random.within(1..BURST_MAX) {
-            self.submit(station, random);
-            if random.chance(20) {
-                env.think(random.think());
-            }
+            self.submit(station, env, random);
+            env.maybe_think(env.think_time(random, 20));
         }
-        let submissions = self.submissions.as_ref().expect("initialized");
-        submissions.report_anomaly(env);
         if random.chance(40) {
             return self.drain(station, env);
         }

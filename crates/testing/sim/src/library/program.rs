@@ -1,7 +1,7 @@
 //! The main loop of every workload that runs on the real library: join, run steps, rejoin when the
 //! `Station` handle becomes unusable, and finally read the whole heap.
 
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::Range;
 
 use plurix::error::SessionRejection;
 use plurix::{ErrorKind, Options, Ptr, Result, Station};
@@ -11,6 +11,7 @@ use plurix_wire::PAGE_BYTES;
 use super::machine::Machine;
 use super::report::{Env, Report};
 use super::{allocator, bank, collections, fairness, mailbox, outbox, pipeline, tasks};
+use crate::grouped_enum::grouped;
 use crate::oracle::CommitPoint;
 use crate::random::{Random, RandomStream};
 use crate::world::Phase;
@@ -22,38 +23,29 @@ const MIN_ITERATION_TIME: Span = Span::from_micros(50);
 /// Sleep time of an idle program.
 const IDLE: Span = Span::from_millis(20);
 
+grouped! {
 /// The workload that the programs of a run execute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Kind {
-    /// Transfers between accounts, which preserve the total balance.
-    Bank,
-    /// Allocates, fills, checks and frees blocks.
-    Allocator,
-    /// Spawns tasks that spawn further tasks.
-    Tasks,
-    /// Pushes entries into an outbox, and delivers them.
-    Outbox,
-    /// Waits for messages, and finally for all other stations.
-    Mailbox,
-    /// Keeps many transactions in flight.
-    Pipeline,
-    /// A long transaction that must commit despite contention from short ones.
-    Fairness,
-    /// Random operations on vectors, maps, queues and registers.
-    Collections,
+    ALL {
+        /// Transfers between accounts, which preserve the total balance.
+        Bank,
+        /// Allocates, fills, checks and frees blocks.
+        Allocator,
+        /// Spawns tasks that spawn further tasks.
+        Tasks,
+        /// Pushes entries into an outbox, and delivers them.
+        Outbox,
+        /// Waits for messages, and finally for all other stations.
+        Mailbox,
+        /// Keeps many transactions in flight.
+        Pipeline,
+        /// A long transaction that must commit despite contention from short ones.
+        Fairness,
+        /// Random operations on vectors, maps, queues and registers.
+        Collections,
+    }
 }
-
-impl Kind {
-    pub(crate) const ALL: [Self; 8] = [
-        Self::Bank,
-        Self::Allocator,
-        Self::Tasks,
-        Self::Outbox,
-        Self::Mailbox,
-        Self::Pipeline,
-        Self::Fairness,
-        Self::Collections,
-    ];
 }
 
 /// The parameters of one program instance.
@@ -71,63 +63,13 @@ pub(super) struct ProgramConfig {
     pub(super) task_ms_max: u64,
 }
 
-/// A program's source of random choices, delays and unique values.
-#[derive(Debug)]
-pub(super) struct ProgramRandom {
-    random: Random,
-    think_us: Range<u64>,
-    pause_us: Range<u64>,
-    /// The last value returned by `unique`.
-    unique: u64,
-}
-
-impl Deref for ProgramRandom {
-    type Target = Random;
-
-    fn deref(&self) -> &Random {
-        &self.random
-    }
-}
-
-impl DerefMut for ProgramRandom {
-    fn deref_mut(&mut self) -> &mut Random {
-        &mut self.random
-    }
-}
-
-impl ProgramRandom {
-    fn new(config: &ProgramConfig) -> Self {
-        Self {
-            random: Random::new(config.seed, RandomStream::Program(config.index)),
-            think_us: config.think_us.clone(),
-            pause_us: config.pause_us.clone(),
-            unique: (config.index as u64 + 1) << 48 | config.incarnation << 32,
-        }
-    }
-
-    /// Returns a random compute time for the middle of a transaction.
-    pub(super) fn think(&mut self) -> Span {
-        self.random.micros(self.think_us.clone())
-    }
-
-    fn pause(&mut self) -> Span {
-        Span(self.random.micros(self.pause_us.clone()).0 + MIN_ITERATION_TIME.0)
-    }
-
-    /// Returns a value that no other call on any station returns.
-    pub(super) fn unique(&mut self) -> u64 {
-        self.unique += 1;
-        self.unique
-    }
-}
-
 /// A workload that runs on the real library.
 pub(super) trait Program {
     /// Prepares a new `Station` handle. Called after each join.
     fn open(&mut self, _: &mut Station) {}
 
     /// Performs one random operation.
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()>;
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()>;
 
     /// Completes outstanding work after the faults have ended.
     fn finish(&mut self, _: &mut Station, _: &Env) -> Result<()> {
@@ -140,33 +82,24 @@ pub(super) trait Program {
 
 /// Runs a program until its process is killed.
 pub(super) fn run(machine: Machine, config: ProgramConfig) {
-    let env = Env { machine };
     let program: Box<dyn Program> = match config.kind {
         Kind::Bank => Box::new(bank::Bank),
-        Kind::Allocator => {
-            let root = format!("blocks of {}", config.index);
-            Box::new(allocator::AllocatorChurn { root })
-        }
-        Kind::Tasks => Box::new(tasks::Tasks::new(&config)),
+        Kind::Allocator => Box::new(allocator::AllocatorChurn),
+        Kind::Tasks => Box::new(tasks::Tasks::default()),
         Kind::Outbox => Box::new(outbox::Outbox),
-        Kind::Fairness => {
-            let is_long = config.participants.first() == Some(&config.index);
-            Box::new(fairness::Fairness { is_long })
-        }
-        Kind::Mailbox => Box::new(mailbox::Mailbox {
-            index: config.index,
-            participants: config.participants.clone(),
-        }),
-        Kind::Pipeline => Box::new(pipeline::Pipeline::new(config.index)),
+        Kind::Fairness => Box::new(fairness::Fairness),
+        Kind::Mailbox => Box::new(mailbox::Mailbox),
+        Kind::Pipeline => Box::new(pipeline::Pipeline::default()),
         Kind::Collections => Box::new(collections::Collections),
     };
     let mut runner = Runner {
         program,
-        random: ProgramRandom::new(&config),
+        random: Random::nth(config.seed, RandomStream::Program, config.index as u64),
         final_commits: 0,
         is_checked: false,
     };
-    let mut options = config.options;
+    let mut options = config.options.clone();
+    let env = Env::new(machine, config);
     while !env.machine.is_killed() {
         let platform = Box::new(env.machine.clone());
         match Station::join_on(platform, options.clone()) {
@@ -189,7 +122,7 @@ pub(super) fn run(machine: Machine, config: ProgramConfig) {
 /// A program and its progress through the final stages of the run.
 struct Runner {
     program: Box<dyn Program>,
-    random: ProgramRandom,
+    random: Random,
     final_commits: u32,
     is_checked: bool,
 }
@@ -199,7 +132,8 @@ impl Runner {
     fn run_session(&mut self, station: &mut Station, env: &Env) {
         self.program.open(station);
         while !env.machine.is_killed() {
-            let result = match env.machine.phase() {
+            let phase = env.machine.state().phase;
+            let result = match phase {
                 Phase::Chaos => self.program.step(station, env, &mut self.random),
                 Phase::Liveness if self.final_commits < crate::world::LIVENESS_COMMITS => {
                     self.final_commit(station, env)
@@ -231,7 +165,8 @@ impl Runner {
                     other => env.report_violation("library", format!("unexpected error: {other}")),
                 }
             }
-            env.think(self.random.pause());
+            let pause = self.random.micros(env.config.pause_us.clone());
+            env.think(Span(pause.0 + MIN_ITERATION_TIME.0));
         }
     }
 
@@ -241,7 +176,7 @@ impl Runner {
             self.program.finish(station, env)?;
         }
         env.transaction(station, |recorded| {
-            let counter = Ptr::at(recorded.root(FINAL_COMMITS, &[0])?.offset());
+            let counter = recorded.counter(FINAL_COMMITS)?;
             recorded.add(counter, 1)
         })?;
         self.final_commits += 1;

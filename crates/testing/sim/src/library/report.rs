@@ -4,16 +4,19 @@
 //! A program checks only what the oracles cannot know, such as the contents of the blocks that it
 //! has allocated.
 
-use std::ops::Range;
+use std::cell::Cell;
+use std::fmt::Display;
 
 use plurix::zerocopy::IntoBytes as _;
-use plurix::{ErrorKind, Ptr, Result, Station, Transaction};
+use plurix::{Ptr, Result, Station, Transaction};
 use plurix_protocol::Span;
 use plurix_wire::CommitId;
 
 use super::machine::{Machine, Pause};
+use super::program::ProgramConfig;
 use crate::oracle::collections::OpLog;
 use crate::oracle::{CommitPoint, Violation};
+use crate::random::Random;
 
 /// An event that a program reports to the oracles.
 #[derive(Debug)]
@@ -32,10 +35,8 @@ pub(super) enum Report {
     Wrote(u64, Vec<u8>),
     /// The transaction succeeded. If it wrote anything, this is its commit.
     Done(CommitPoint),
-    /// The transaction did not commit and never will.
-    Aborted,
-    /// The outcome of the transaction is unknown to the station.
-    Unknown,
+    /// The transaction returned an error.
+    Failed,
     /// One page of the final heap scan: snapshot, offset and contents.
     Heap(CommitPoint, u64, Vec<u8>),
     /// The outbox entry with this number and value was delivered to the sink.
@@ -58,6 +59,9 @@ pub(super) enum Report {
 #[derive(Debug)]
 pub(super) struct Env {
     pub(super) machine: Machine,
+    pub(super) config: ProgramConfig,
+    /// The last value returned by `unique`.
+    unique: Cell<u64>,
 }
 
 /// A transaction that reports its reads and writes to the oracles.
@@ -67,6 +71,27 @@ pub(super) struct RecordedTx<'a, 's> {
 }
 
 impl Env {
+    pub(super) fn new(machine: Machine, config: ProgramConfig) -> Self {
+        let unique = Cell::new((config.index as u64 + 1) << 48 | config.incarnation << 32);
+        Self {
+            machine,
+            config,
+            unique,
+        }
+    }
+
+    /// Returns a value that no other call on any station returns.
+    pub(super) fn unique(&self) -> u64 {
+        self.unique.update(|last| last + 1);
+        self.unique.get()
+    }
+
+    /// With a probability of `percent` percent, returns a compute time for the middle of a
+    /// transaction.
+    pub(super) fn think_time(&self, random: &mut Random, percent: u64) -> Option<Span> {
+        (random.chance(percent)).then(|| random.micros(self.config.think_us.clone()))
+    }
+
     pub(super) fn report(&self, report: Report) {
         self.machine.report(report);
     }
@@ -100,33 +125,23 @@ impl Env {
                 let number = station.statistics().last_commit;
                 Report::Done(CommitPoint::new(station.generation(), number))
             }
-            Err(error) if is_definite_abort(error.kind()) => Report::Aborted,
-            Err(_) => Report::Unknown,
+            Err(_) => Report::Failed,
         };
         machine.report(end);
         result
     }
 
     /// Reports an invariant violation.
-    pub(super) fn report_violation(&self, oracle: &'static str, message: String) {
+    pub(super) fn report_violation(&self, oracle: &'static str, message: impl Display) {
         self.report(Report::Violation(Violation::new(oracle, message)));
     }
-}
 
-/// Returns whether the error guarantees that the transaction did not commit.
-fn is_definite_abort(kind: &ErrorKind) -> bool {
-    matches!(
-        kind,
-        ErrorKind::Aborted(_)
-            | ErrorKind::OutOfMemory { .. }
-            | ErrorKind::NoSuchRoot(_)
-            | ErrorKind::SnapshotTooOld { .. }
-            | ErrorKind::TooLong { .. }
-            | ErrorKind::LogFull
-            | ErrorKind::NotRun
-            | ErrorKind::Corrupt { .. }
-            | ErrorKind::InvalidFree { .. }
-    )
+    /// Reports an invariant violation unless the invariant `holds`.
+    pub(super) fn require(&self, holds: bool, oracle: &'static str, message: impl Display) {
+        if !holds {
+            self.report_violation(oracle, message);
+        }
+    }
 }
 
 impl RecordedTx<'_, '_> {
@@ -180,13 +195,13 @@ impl RecordedTx<'_, '_> {
         Ok(words)
     }
 
+    /// Returns the word under the root `name`, creating it on first use.
+    pub(super) fn counter(&mut self, name: &str) -> Result<Ptr<u64>> {
+        Ok(Ptr::at(self.root(name, &[0])?.offset()))
+    }
+
     fn wrote(&self, offset: u64, values: &[u64]) {
         let bytes = values.as_bytes().to_vec();
         self.machine.report(Report::Wrote(offset, bytes));
     }
-}
-
-/// Returns the range of heap offsets that `bytes` at `offset` cover.
-pub(super) fn range(offset: u64, bytes: &[u8]) -> Range<u64> {
-    offset..offset + bytes.len() as u64
 }

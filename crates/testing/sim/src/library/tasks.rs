@@ -5,9 +5,10 @@ use plurix::task::{Done, Task, TaskContext};
 use plurix::{ErrorKind, Ptr, Result, Station};
 use plurix_protocol::Span;
 
-use super::machine;
-use super::program::{Program, ProgramConfig, ProgramRandom};
+use super::machine::{Pause, yield_to_simulator};
+use super::program::Program;
 use super::report::{Env, Report};
+use crate::random::Random;
 
 const ORACLE: &str = "tasks";
 const ROOT: &str = "tasks";
@@ -46,7 +47,7 @@ impl Task for Node {
         let id = tree + position;
         if id.is_multiple_of(3) {
             // The station may crash or be falsely suspected during this computation.
-            machine::compute(Span::from_millis(id * 7 % ms_max));
+            yield_to_simulator(Pause::Sleep(Span::from_millis(id * 7 % ms_max)));
         }
         if id.is_multiple_of(5) {
             context.transaction(|tx| tx.get(completed(table, id)).copied())?;
@@ -65,25 +66,13 @@ impl Task for Node {
 }
 
 /// A program that spawns and runs task trees.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Tasks {
-    index: u64,
     /// Number of trees that this process has tried to spawn.
     trees: u64,
-    incarnation: u64,
-    ms_max: u64,
 }
 
 impl Tasks {
-    pub(super) fn new(start: &ProgramConfig) -> Self {
-        Self {
-            index: start.index as u64,
-            trees: 0,
-            incarnation: start.incarnation,
-            ms_max: start.task_ms_max,
-        }
-    }
-
     /// Returns the offset of the counter table, creating the table on first use.
     fn table(station: &mut Station, env: &Env) -> Result<u64> {
         env.transaction(station, |recorded| {
@@ -94,15 +83,17 @@ impl Tasks {
     /// Spawns the root of a tree, unless the ids of that tree are already in use.
     fn spawn_tree(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let table = Self::table(station, env)?;
-        let slots = IDS / TREE;
+        let (slots, config) = (IDS / TREE, &env.config);
         self.trees += 1;
-        let tree = (self.index * 11 + self.incarnation * 7 + self.trees) % slots * TREE;
+        let tree = (config.index as u64 * 11 + config.incarnation * 7 + self.trees) % slots * TREE;
         env.transaction(station, |recorded| {
             if *recorded.tx.get(spawned(table, tree))? > 0 {
                 return Ok(());
             }
             *recorded.tx.get_mut(spawned(table, tree))? += 1;
-            recorded.tx.spawn::<Node>([table, tree, 0, self.ms_max])?;
+            recorded
+                .tx
+                .spawn::<Node>([table, tree, 0, config.task_ms_max])?;
             Ok(())
         })
     }
@@ -118,18 +109,14 @@ fn check(station: &mut Station, env: &Env, at_end: bool) -> Result<()> {
     let mut missing = 0;
     for (id, pair) in counts.chunks(2).enumerate() {
         let [spawned, completed] = [pair[0], pair[1]];
-        if spawned > 1 || completed > spawned {
-            let message =
-                format!("task {id}: spawned {spawned} times, completed {completed} times");
-            env.report_violation(ORACLE, message);
-        }
+        let message = format_args!("task {id} was spawned {spawned}, completed {completed} times");
+        env.require(spawned <= 1 && completed <= spawned, ORACLE, message);
         missing += spawned.saturating_sub(completed);
     }
     let progress = station.task_counts()?;
-    if at_end && (missing != progress.failed || progress.outstanding() > 0) {
-        let message = format!("{missing} tasks did not complete; task counts: {progress:?}");
-        env.report_violation(ORACLE, message);
-    }
+    let is_complete = missing == progress.failed && progress.outstanding() == 0;
+    let message = format_args!("{missing} tasks did not complete; task counts: {progress:?}");
+    env.require(is_complete || !at_end, ORACLE, message);
     Ok(())
 }
 
@@ -138,7 +125,7 @@ impl Program for Tasks {
         station.register::<Node>();
     }
 
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
         match random.below(40) {
             0 => self.spawn_tree(station, env),
             1 => check(station, env, false),

@@ -27,10 +27,10 @@ impl World {
                 let timeout = self.plan.leader.failure_timeout;
                 let mean = [Span::from_millis(5), Span::from_millis(50), timeout];
                 let mean = self.rng.pick(&mean);
-                self.server.slow_sync = Some(self.rng.around(mean));
+                self.armed_faults.slow_sync = Some(self.rng.around(mean));
             }
             _ => {
-                self.server.pending_bit_rot = true;
+                self.armed_faults.bit_rot = true;
                 match self.rng.below(4) {
                     0 => {}
                     1 => self.end_leader(server::ExitCause::PowerFailure),

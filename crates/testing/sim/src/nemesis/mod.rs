@@ -7,151 +7,150 @@ mod network;
 mod process;
 mod silent;
 
-use plurix_protocol::Time;
+use plurix_protocol::Span;
 
 use crate::event_queue::Event;
-use crate::named_enum::named;
+use crate::grouped_enum::grouped;
 use crate::oracle::Result;
 use crate::random::{Random, RandomStream};
 use crate::server;
-use crate::trace::{EntryKind, Lane};
+use crate::trace::Lane;
 use crate::world::World;
-pub(crate) use network::ArmedFaults;
-pub(crate) use process::Slowdown;
+pub(crate) use process::Cpu;
 
-named! {
-/// A kind of fault. Its name appears in the trace and the summary.
+grouped! {
+/// A kind of fault in a cluster or a team.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Fault {
+pub enum Fault {
     /// Faults of the network between the stations and the leader.
     NETWORK {
         /// A connection breaks, and the frames in flight are lost.
-        BreakLink = "cut-link",
+        BreakLink,
         /// One direction of a connection stalls temporarily.
-        StallLink = "stall-link",
+        StallLink,
         /// Some stations are temporarily partitioned from the leader in one direction.
-        PartitionLeaderOneWay = "partition-leader-one-way",
+        PartitionLeaderOneWay,
         /// Some stations are temporarily partitioned from the leader in both directions.
-        PartitionLeader = "partition-leader",
+        PartitionLeader,
         /// A connection accepts frames but never delivers them.
-        BlackHole = "black-hole",
+        BlackHole,
         /// A connection breaks while a commit reply is in flight.
-        LoseReply = "lose-reply",
+        LoseReply,
         /// A connection breaks while a commit request is in flight.
-        LoseCommit = "lose-commit",
+        LoseCommit,
         /// Latency temporarily varies widely, which reorders frames across connections.
-        DelaySpike = "delay-spike",
+        DelaySpike,
     }
     /// Faults of station processes, or of several machines together.
     PROCESS {
         /// A station's process is killed, and a successor takes over its station ID.
-        CrashStation = "crash-station",
+        CrashStation,
         /// A station or the leader crashes while a session is being opened or resumed.
-        CrashOpening = "crash-opening",
+        CrashOpening,
         /// A station crashes several times in quick succession.
-        CrashLoop = "crash-loop",
+        CrashLoop,
         /// Several stations crash simultaneously.
-        CrashMany = "crash-many",
+        CrashMany,
         /// The leader and some stations crash simultaneously.
-        CrashWithLeader = "crash-with-leader",
+        CrashWithLeader,
         /// A station is paused temporarily without being aware of it.
-        FreezeStation = "freeze-station",
+        FreezeStation,
         /// A station temporarily handles every event slowly.
-        SlowStation = "slow-station",
+        SlowStation,
         /// A clock changes its rate and may jump forward.
-        SkewClock = "skew-clock",
+        SkewClock,
     }
     /// Faults of the leader's process and of its clients.
     LEADER {
         /// The leader's process is killed. The records that it appended survive.
-        KillLeader = "kill-leader",
+        KillLeader,
         /// The leader's process is killed in the middle of a disk write.
-        KillLeaderWriting = "kill-leader-writing",
+        KillLeaderWriting,
         /// The leader's machine loses power, and with it any unsynced data.
-        PowerFailure = "power-cut",
+        PowerFailure,
         /// The leader is paused temporarily without being aware of it.
-        FreezeLeader = "freeze-leader",
+        FreezeLeader,
         /// The leader temporarily handles every event slowly.
-        SlowLeader = "slow-leader",
+        SlowLeader,
         /// The leader is shut down gracefully.
-        StopLeader = "stop-leader",
+        StopLeader,
         /// An operator stops the leader and rolls the heap back to a checkpoint, possibly one on a
         /// previously abandoned timeline.
-        RollBack = "roll-back",
+        RollBack,
         /// A rogue client sends invalid messages to the leader.
-        RogueClient = "rogue-client",
+        RogueClient,
     }
     /// Faults of the leader's disk.
     DISK {
         /// The disk temporarily has little or no space for new log segments.
-        DiskFull = "disk-full",
+        DiskFull,
         /// The leader is killed, and its successor finds the disk full.
-        DiskFullAtStart = "disk-full-at-start",
+        DiskFullAtStart,
         /// Log syncs fail temporarily.
-        SyncError = "sync-error",
+        SyncError,
         /// No file can be created or replaced for a while.
-        WriteError = "write-error",
+        WriteError,
         /// The next log sync is slow.
-        SlowSync = "slow-sync",
+        SlowSync,
         /// Bits of the log flip while the leader is down.
-        FlipBits = "flip-bits",
+        FlipBits,
     }
     /// Faults that apply only to teams.
     TEAM {
         /// A connection between two stations of a team breaks. Both survive, but the team must
         /// re-form.
-        BreakTeamLink = "cut-team-link",
+        BreakTeamLink,
         /// The connection on which a station uploads its checkpoint shard breaks.
-        BreakCheckpointLink = "cut-checkpoint-link",
+        BreakCheckpointLink,
         /// A station aborts and notifies its team.
-        GiveUp = "give-up",
+        GiveUp,
         /// A station receives a message from a peer that violates the protocol.
-        ForgeMessage = "forge-message",
+        ForgeMessage,
     }
     /// Faults of the shard stores, which may also occur while a team recovers.
     STORE {
         /// A store's process is killed, or its host loses power. It restarts with its disk.
-        CrashStore = "crash-store",
+        CrashStore,
         /// A host of stores vanishes with its disks, and may be replaced with an empty one.
-        LoseStoreHost = "lose-store-host",
+        LoseStoreHost,
         /// A store is paused, often for longer than the failure timeout.
-        PauseStore = "pause-store",
+        PauseStore,
         /// A store's disk blocks all requests for a while, but the store keeps reporting.
-        StallStore = "stall-store",
+        StallStore,
         /// A store's disk temporarily has little or no space.
-        FillStore = "store-full",
+        FillStore,
         /// A store temporarily cannot sync its shards.
-        FailStoreSync = "store-sync-error",
+        FailStoreSync,
         /// A bit of a shard file flips.
-        CorruptShard = "corrupt-shard",
+        CorruptShard,
         /// All copies of the newest shard are lost, and a station crashes.
-        LoseShard = "lose-shard",
+        LoseShard,
         /// One of a store's connections breaks.
-        BreakStoreLink = "cut-store-link",
+        BreakStoreLink,
         /// An operator drains a store.
-        DrainStore = "drain-store",
+        DrainStore,
     }
     /// Faults of teams that close no connection.
     SILENT {
         /// A station's host loses power.
-        CrashHost = "silent-crash",
+        CrashHost,
         /// The leader's host vanishes, and another leader takes over its disk.
-        CrashLeaderHost = "silent-leader-crash",
+        CrashLeaderHost,
         /// A station is paused, often for longer than the failure timeout.
-        PauseHost = "pause",
+        PauseHost,
         /// A station is paused for much less than the failure timeout.
-        PauseBriefly = "brief-pause",
+        PauseBriefly,
         /// All stations and the leader are paused for the same time.
-        SuspendAll = "suspend-all",
+        SuspendAll,
         /// A session, checkpoint connection or team link stays open, but never delivers again in
         /// one or both directions.
-        HalfOpen = "half-open",
+        HalfOpen,
         /// A station reaches neither the leader nor its peers for a while.
-        IsolateHost = "isolate-host",
+        IsolateHost,
         /// Two stations reach the leader but not each other, temporarily or permanently.
-        PartitionPeers = "partition-peers",
+        PartitionPeers,
         /// Packets from one station to another are dropped, temporarily or permanently.
-        PartitionOneWay = "partition-peers-one-way",
+        PartitionOneWay,
     }
 }
 }
@@ -161,6 +160,23 @@ impl Fault {
     pub(crate) fn cluster_faults() -> Vec<Self> {
         [Self::NETWORK, Self::PROCESS, Self::LEADER, Self::DISK].concat()
     }
+}
+
+/// Pending faults that trigger at a critical point of the protocol.
+#[derive(Debug, Default)]
+pub(crate) struct ArmedFaults {
+    /// Number of upcoming commit replies to drop by breaking their connection.
+    replies: u32,
+    /// Number of upcoming commit requests to drop by breaking their connection.
+    commits: u32,
+    /// Number of upcoming session handshakes during which one side crashes.
+    openings: u32,
+    /// The duration of the next sync.
+    pub(crate) slow_sync: Option<Span>,
+    /// The next leader rolls the heap back to the checkpoint that this random number selects.
+    pub(crate) rollback: Option<u64>,
+    /// Whether bits flip on the disk before the next leader starts.
+    pub(crate) bit_rot: bool,
 }
 
 impl World {
@@ -175,7 +191,7 @@ impl World {
     /// Injects a fault unless it is masked, and schedules the next one of its kind. The time and
     /// the random parameters of a fault do not depend on which other faults are masked.
     pub(crate) fn on_fault_due(&mut self, fault: Fault) -> Result<()> {
-        if !self.faults_enabled {
+        if !self.faults_enabled() {
             return Ok(());
         }
         let mean = self.plan.faults.iter().find(|(kind, _)| *kind == fault);
@@ -183,34 +199,17 @@ impl World {
             let span = self.fault_schedule_rng.around(mean);
             self.queue.push(self.now + span, Event::Fault(fault));
         }
-        let index = self.fault_count;
-        self.fault_count += 1;
-        if !self.mask.has_fault(index) || !self.team_allows(fault) {
+        let index = self.stats.next_fault(&self.mask);
+        let Some(index) = index.filter(|_| self.team_allows(fault)) else {
             return Ok(());
-        }
-        self.record(EntryKind::Fault { index }, format_args!("{}", fault.name()));
-        self.stats.faults += 1;
-        *self.stats.faults_by_kind.entry(fault.name()).or_default() += 1;
-        let fault_rng = Random::new(self.seed, RandomStream::Fault(index));
+        };
+        self.note(format_args!("FAULT {index}: {fault:?}"));
+        self.stats.count_fault(fault);
+        let fault_rng = Random::nth(self.seed, RandomStream::Fault, index);
         let shared_rng = std::mem::replace(&mut self.rng, fault_rng);
-        let frozen = self.freeze_deadlines();
         let result = self.inject(fault);
         self.rng = shared_rng;
-        for ((lane, before), (_, until)) in frozen.into_iter().zip(self.freeze_deadlines()) {
-            if until > before {
-                self.record(EntryKind::Frozen { lane, until }, "");
-            }
-        }
         result
-    }
-
-    /// Returns the time until which each process is frozen.
-    fn freeze_deadlines(&self) -> Vec<(Lane, Time)> {
-        let members = self.members.iter().enumerate();
-        members
-            .map(|(index, member)| (Lane::Station(index), member.frozen_until))
-            .chain([(Lane::Leader, self.server.frozen_until)])
-            .collect()
     }
 
     fn inject(&mut self, fault: Fault) -> Result<()> {
@@ -218,9 +217,9 @@ impl World {
             match self.inject_silent_fault(fault) {
                 Some(end) => self.team.liveness.failure(end),
                 None => {
-                    let deadlines = self.freeze_deadlines().into_iter();
-                    let end = deadlines.map(|(_, until)| until).max();
-                    self.team.liveness.delay(self.now, end.unwrap_or_default());
+                    let ends = self.members.iter().map(|member| member.cpu.frozen_until);
+                    let end = ends.fold(self.server.cpu.frozen_until, Ord::max);
+                    self.team.liveness.delay(self.now, end);
                 }
             }
             return Ok(());
@@ -244,8 +243,8 @@ impl World {
                     self.end_team();
                 }
             }
-            Fault::FreezeLeader => self.server.frozen_until = self.now + self.freeze_duration(),
-            Fault::SlowLeader => self.server.slowdown = self.random_slowdown(500),
+            Fault::FreezeLeader => self.server.cpu.frozen_until = self.freeze_end(Lane::Leader),
+            Fault::SlowLeader => self.server.cpu.slowdown = self.random_slowdown(500),
             Fault::StopLeader => return self.stop_leader(),
             Fault::RollBack => return self.request_rollback(),
             Fault::RogueClient => return self.connect_rogue_client(),
@@ -260,9 +259,8 @@ impl World {
     /// Ends fault injection and repairs the network, the disk, the clocks, and frozen or slow
     /// processes.
     pub(crate) fn heal(&mut self) {
-        self.faults_enabled = false;
         self.begin_liveness_phase();
-        self.record(EntryKind::Healed, "");
+        self.note("FAULTS END");
         for connection in self.network.heal() {
             self.break_connection(connection);
         }
@@ -270,15 +268,8 @@ impl World {
         self.repair_disk();
         self.server.cancel_kill();
         self.restore_file();
-        self.server.slow_sync = None;
-        self.server.pending_bit_rot = false;
-        self.server.pending_rollback = None;
-        self.server.frozen_until = Time(0);
-        self.server.slowdown = Slowdown::default();
-        for member in &mut self.members {
-            member.frozen_until = Time(0);
-            member.slowdown = Slowdown::default();
-        }
+        self.server.cpu.heal();
+        self.members.iter_mut().for_each(|it| it.cpu.heal());
         self.restore_clock_rates();
         (0..self.members.len()).for_each(|member| self.wake_workers(member));
     }

@@ -3,23 +3,12 @@
 
 use plurix_protocol::{ConnectionId, Span};
 use plurix_wire::message::StreamItem::{Committed, Rejected};
-use plurix_wire::message::{Request, ToLeader, ToStation};
+use plurix_wire::message::{ToLeader, ToStation};
 
-use super::Fault;
+use super::{ArmedFaults, Fault};
 use crate::event_queue::Event;
 use crate::network::Side;
 use crate::world::World;
-
-/// Pending faults that trigger at a critical point of the protocol.
-#[derive(Debug, Default)]
-pub(crate) struct ArmedFaults {
-    /// Number of upcoming commit replies to drop by breaking their connection.
-    replies: u32,
-    /// Number of upcoming commit requests to drop by breaking their connection.
-    commits: u32,
-    /// Number of upcoming session handshakes during which one side crashes.
-    pub(crate) openings: u32,
-}
 
 impl World {
     pub(super) fn inject_network_fault(&mut self, fault: Fault) {
@@ -35,21 +24,20 @@ impl World {
             Fault::LoseCommit => self.armed_faults.commits = self.rng.within(1..5) as u32,
             Fault::DelaySpike => {
                 let span = self.rng.around(Span::from_millis(50));
-                self.network.delay_spike(self.now + span);
+                self.network.delay_spike_until = self.now + span;
             }
             _ => self.break_one_of(self.network.open_connections(Side::Client)),
         }
     }
 
     fn random_link(&mut self) -> Option<ConnectionId> {
-        let open = self.network.open_connections(Side::Client);
-        (!open.is_empty()).then(|| self.rng.pick(&open))
+        self.rng
+            .pick_any(&self.network.open_connections(Side::Client))
     }
 
     /// Breaks a random one of `connections`, if there are any.
     pub(crate) fn break_one_of(&mut self, connections: Vec<ConnectionId>) {
-        if !connections.is_empty() {
-            let connection = self.rng.pick(&connections);
+        if let Some(connection) = self.rng.pick_any(&connections) {
             self.break_connection(connection);
         }
     }
@@ -82,7 +70,7 @@ impl World {
         let until = self.now + self.rng.around(mean);
         let text = format_args!("{members:?} partitioned, {sides:?} receives nothing");
         self.note(text);
-        self.network.partition(self.now, members, sides, until);
+        self.network.partition(&members, sides, until);
         self.team.liveness.failure(until);
     }
 
@@ -107,31 +95,25 @@ impl World {
     /// Breaks the connection if `message` contains a commit reply and such a fault is armed, which
     /// forces the station to resend the commit under the same ID. Returns whether it did.
     pub(crate) fn drop_commit_reply(&mut self, id: ConnectionId, message: &ToStation) -> bool {
-        if self.armed_faults.replies == 0 || !is_commit_reply(message) {
-            return false;
-        }
-        self.armed_faults.replies -= 1;
-        self.note(format_args!("the commit reply on {id:?} is lost"));
-        self.break_connection(id);
-        true
+        let is_outcome = |item: &_| matches!(item, Committed { .. } | Rejected { .. });
+        let is_reply = matches!(message, ToStation::Batch(it) if it.items.iter().any(is_outcome));
+        is_reply && self.fire(id, |armed| &mut armed.replies)
     }
 
     /// Breaks the connection if `message` is a commit request and such a fault is armed. Returns
     /// whether it did.
     pub(crate) fn drop_commit_request(&mut self, id: ConnectionId, message: &ToLeader) -> bool {
-        let is_commit = matches!(message, ToLeader::Request(_, Request::Commit(_)));
-        if self.armed_faults.commits == 0 || !is_commit {
+        message.commit().is_some() && self.fire(id, |armed| &mut armed.commits)
+    }
+
+    /// Breaks the connection if any of the `armed` faults remains. Returns whether it did.
+    fn fire(&mut self, id: ConnectionId, armed: fn(&mut ArmedFaults) -> &mut u32) -> bool {
+        let Some(remaining) = armed(&mut self.armed_faults).checked_sub(1) else {
             return false;
-        }
-        self.armed_faults.commits -= 1;
-        self.note(format_args!("the commit on {id:?} is lost"));
+        };
+        *armed(&mut self.armed_faults) = remaining;
+        self.note(format_args!("a commit or its reply is lost on {id:?}"));
         self.break_connection(id);
         true
     }
-}
-
-/// Returns whether `message` reports the outcome of a commit request.
-fn is_commit_reply(message: &ToStation) -> bool {
-    let is_outcome = |item: &_| matches!(item, Committed { .. } | Rejected { .. });
-    matches!(message, ToStation::Batch(batch) if batch.items.iter().any(is_outcome))
 }

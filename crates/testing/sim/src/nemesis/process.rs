@@ -11,6 +11,23 @@ use crate::world::World;
 /// Range of the rate of a skewed clock, in thousandths.
 const SKEWED_RATE_PERMILLE: std::ops::Range<u64> = 500..2001;
 
+/// The processor of a simulated machine, which determines when its process handles events.
+#[derive(Debug, Default)]
+pub(crate) struct Cpu {
+    /// Incremented when a process starts or ends, so that the timers of earlier processes are
+    /// ignored.
+    pub(crate) process_id: u64,
+    pub(crate) frozen_until: Time,
+    pub(crate) slowdown: Slowdown,
+}
+
+impl Cpu {
+    /// Ends a freeze or a slowdown.
+    pub(crate) fn heal(&mut self) {
+        (self.frozen_until, self.slowdown) = Default::default();
+    }
+}
+
 /// A temporary slowdown of a process, during which every event takes a fixed time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Slowdown {
@@ -41,25 +58,27 @@ impl World {
                 self.end_leader(server::ExitCause::Kill);
             }
             Fault::FreezeStation => {
-                self.members[member].frozen_until = self.now + self.freeze_duration();
+                self.members[member].cpu.frozen_until = self.freeze_end(Lane::Station(member));
             }
-            Fault::SlowStation => self.members[member].slowdown = self.random_slowdown(5_000),
+            Fault::SlowStation => self.members[member].cpu.slowdown = self.random_slowdown(5_000),
             Fault::SkewClock => self.skew_clock(member),
             _ => self.crash_member(member),
         }
     }
 
-    /// Returns a random freeze duration: up to twice the failure timeout, or very close to the
-    /// timeout. Teams use short freezes.
-    pub(super) fn freeze_duration(&mut self) -> Span {
-        if self.has_team() {
-            return Span::from_micros(self.rng.log_uniform(10..50_000));
-        }
+    /// Draws the end of a freeze of `lane`. It lasts up to twice the failure timeout, or very close
+    /// to the timeout. Teams use short freezes.
+    pub(super) fn freeze_end(&mut self, lane: Lane) -> Time {
         let timeout = self.plan.leader.failure_timeout;
-        if self.rng.chance(50) {
-            return self.rng.around(timeout);
-        }
-        Span(timeout.0 / 100 * self.rng.within(95..106))
+        let span = if self.has_team() {
+            Span::from_micros(self.rng.log_uniform(10..50_000))
+        } else if self.rng.chance(50) {
+            self.rng.around(timeout)
+        } else {
+            Span(timeout.0 / 100 * self.rng.within(95..106))
+        };
+        self.note_at(lane, format_args!("freezes for {span:?}"));
+        self.now + span
     }
 
     pub(super) fn random_slowdown(&mut self, max_us: u64) -> Slowdown {
@@ -138,7 +157,10 @@ impl World {
     /// forward.
     fn reschedule_ticks(&mut self) {
         for member in 0..self.members.len() {
-            self.reschedule_station_tick(member);
+            if let Some(process) = &mut self.members[member].process {
+                process.tick_at = None;
+                self.schedule_timer(self.now, Lane::Station(member), Timer::Tick);
+            }
         }
         if let Some(process) = &mut self.server.process {
             process.tick_at = None;

@@ -30,8 +30,7 @@ impl World {
             }
             Fault::HalfOpen => {
                 let connections = self.network.open_ends(Lane::Station(host));
-                if !connections.is_empty() {
-                    let (connection, _) = self.rng.pick(&connections);
+                if let Some((connection, _)) = self.rng.pick_any(&connections) {
                     let both = [Side::Server, Side::Client];
                     for side in self.rng.pick(&[&both[..1], &both[1..], &both]) {
                         self.network.black_hole(connection, *side);
@@ -40,14 +39,14 @@ impl World {
             }
             Fault::PauseBriefly => {
                 let until = self.now + self.rng.around(Span(timeout.0 / 8));
-                let was_paused = self.members[host].frozen_until > self.now;
+                let was_paused = self.members[host].cpu.frozen_until > self.now;
                 self.pause(host, until);
                 return was_paused.then_some(until);
             }
             Fault::SuspendAll => {
-                let was_paused = self.members.iter().any(|it| it.frozen_until > self.now);
+                let was_paused = self.members.iter().any(|it| it.cpu.frozen_until > self.now);
                 (0..self.members.len()).for_each(|host| self.pause(host, until));
-                self.server.frozen_until = self.server.frozen_until.max(until);
+                self.server.cpu.frozen_until = self.server.cpu.frozen_until.max(until);
                 return was_paused.then_some(until);
             }
             Fault::PauseHost => {
@@ -57,7 +56,7 @@ impl World {
             }
             Fault::IsolateHost => {
                 let both = [Side::Server, Side::Client];
-                self.network.partition(self.now, vec![host], &both, until);
+                self.network.partition(&[host], &both, until);
                 for other in 0..self.members.len() {
                     self.network.block([host, other], until);
                     self.network.block([other, host], until);
@@ -83,8 +82,9 @@ impl World {
     }
 
     fn pause(&mut self, host: usize, until: Time) {
-        let member = &mut self.members[host];
-        member.frozen_until = member.frozen_until.max(until);
+        let cpu = &mut self.members[host].cpu;
+        cpu.frozen_until = cpu.frozen_until.max(until);
+        self.note_at(Lane::Station(host), format_args!("pauses until {until:?}"));
     }
 
     /// With a probability of one half, schedules a spare host to take over after the cluster has

@@ -2,7 +2,7 @@
 
 use plurix_protocol::{ConnectionId, Time};
 
-use super::{Endpoints, Network, Side};
+use super::{Network, Side};
 use crate::trace::Lane;
 
 const SIDES: [Side; 2] = [Side::Server, Side::Client];
@@ -28,15 +28,6 @@ impl Network {
     /// Whether any two stations are partitioned permanently.
     pub(crate) fn has_permanent_partition(&self) -> bool {
         self.blocks.values().any(|until| *until == Time(u64::MAX))
-    }
-
-    /// Returns the time until which a partition delays delivery to this end of a team link.
-    pub(super) fn blocked_until(&self, now: Time, id: ConnectionId, at: Side) -> Option<Time> {
-        let Endpoints::Team(stations) = self.endpoints(id)? else {
-            return None;
-        };
-        let from_to = [at.other(), at].map(|side| stations[side as usize]);
-        self.blocks.get(&from_to).copied().filter(|end| *end > now)
     }
 
     /// Returns the connection ends that a process has open.

@@ -27,7 +27,7 @@ use shm_link::ShmLink;
 const SPIKE_DELAY_US_MAX: u64 = 20_000;
 
 /// One end of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Side {
     /// The leader, a shard store, or the lower-numbered of two stations.
     Server,
@@ -135,37 +135,28 @@ struct Link {
     black_holed: [bool; 2],
 }
 
-/// A temporary partition between some stations and the leader.
-#[derive(Debug)]
-struct Partition {
-    members: Vec<usize>,
-    /// The ends that receive nothing.
-    sides: Vec<Side>,
-    until: Time,
-}
-
 /// All simulated connections and partitions.
 #[derive(Debug)]
 pub(crate) struct Network {
     conditions: NetworkConditions,
     links: BTreeMap<ConnectionId, Link>,
     connections: u64,
-    partitions: Vec<Partition>,
+    /// End time of the partition between a station and the leader in which one side receives
+    /// nothing.
+    partitions: BTreeMap<(usize, Side), Time>,
     /// End time of the partition that drops packets from one station to another, by `[from, to]`.
     blocks: BTreeMap<[usize; 2], Time>,
     /// End of the current delay spike, during which each frame's latency is drawn from a wide
     /// range.
-    delay_spike_until: Time,
+    pub(crate) delay_spike_until: Time,
     seed: u64,
     /// Random stream for stores and rogue clients. The links of each station have their own stream.
     random: Random,
     randoms: BTreeMap<usize, Random>,
-    frames: u64,
+    /// The number of the next frame in the trace.
+    pub(crate) next_frame: u64,
     /// Number of frames in flight on team links. A large team has too many links to scan.
     team_frames: usize,
-    /// Numbers of the frames that were in flight when their connection broke. The event loop takes
-    /// them for the trace.
-    pub(crate) dropped: Vec<u64>,
     /// Ends of shared-memory links that the event loop must poll.
     pub(crate) woken: Vec<(ConnectionId, Side)>,
 }
@@ -176,15 +167,14 @@ impl Network {
             conditions,
             links: BTreeMap::new(),
             connections: 0,
-            partitions: Vec::new(),
+            partitions: BTreeMap::new(),
             blocks: BTreeMap::new(),
             delay_spike_until: Time(0),
             seed,
             random: Random::new(seed, RandomStream::Network),
             randoms: BTreeMap::new(),
-            frames: 0,
+            next_frame: 0,
             team_frames: 0,
-            dropped: Vec::new(),
             woken: Vec::new(),
         }
     }
@@ -210,7 +200,7 @@ impl Network {
         let Some(member) = member else {
             return &mut self.random;
         };
-        let fresh = || Random::new(self.seed, RandomStream::Links(member));
+        let fresh = || Random::nth(self.seed, RandomStream::Links, member as u64);
         self.randoms.entry(member).or_insert_with(fresh)
     }
 
@@ -228,26 +218,24 @@ impl Network {
         })
     }
 
-    /// Returns the current partitions between a station and the leader.
-    fn partitions_of(&self, now: Time, member: usize) -> impl Iterator<Item = &Partition> {
-        let partitions = self.partitions.iter();
-        partitions.filter(move |it| it.until > now && it.members.contains(&member))
-    }
-
     /// Returns the end of the partition between a station and the leader, if there is one.
     pub(crate) fn leader_unreachable_until(&self, now: Time, member: usize) -> Option<Time> {
-        self.partitions_of(now, member).map(|it| it.until).max()
+        let until = |side| self.partitions.get(&(member, side)).copied();
+        let end = until(Side::Server).max(until(Side::Client));
+        end.filter(|end| *end > now)
     }
 
     /// Returns the time until which a partition holds back frames for this end.
     pub(crate) fn held_until(&self, now: Time, id: ConnectionId, at: Side) -> Option<Time> {
         let link = self.links.get(&id).filter(|link| link.shm.is_none())?;
-        let Some(member) = link.endpoints.member() else {
-            return self.blocked_until(now, id, at);
+        let until = match link.endpoints {
+            Endpoints::Team(stations) => {
+                let from_to = [at.other(), at].map(|side| stations[side as usize]);
+                self.blocks.get(&from_to)
+            }
+            other => self.partitions.get(&(other.member()?, at)),
         };
-        let partitions = self.partitions_of(now, member);
-        let own = partitions.filter(|it| it.sides.contains(&at));
-        own.map(|partition| partition.until).max()
+        until.copied().filter(|end| *end > now)
     }
 
     pub(crate) fn connect(&mut self, endpoints: Endpoints) -> ConnectionId {
@@ -272,15 +260,17 @@ impl Network {
         id
     }
 
-    /// Sends a frame without inspecting it. Returns its number and, if a delivery must be
-    /// scheduled, its arrival time.
+    /// Sends a frame without inspecting it. Returns its arrival time if a delivery must be
+    /// scheduled.
     pub(crate) fn send(
         &mut self,
         now: Time,
         id: ConnectionId,
         to: Side,
         bytes: Vec<u8>,
-    ) -> Option<(u64, Option<Time>)> {
+    ) -> Option<Time> {
+        let number = self.next_frame;
+        self.next_frame += 1;
         let delay = self.delay(now, id)?;
         let link = self.links.get_mut(&id)?;
         if link.severed || !link.open[to as usize] {
@@ -291,15 +281,14 @@ impl Network {
         pipe.departed = now.max(pipe.departed) + Span(link.byte_ns * bytes.len() as u64);
         pipe.arrived = pipe.arrived.max(pipe.departed + delay);
         pipe.bytes += bytes.len();
-        self.frames += 1;
         let mut arrival = (!link.black_holed[to as usize]).then_some(pipe.arrived);
         if let (Some(shared), Some(_)) = (&mut link.shm, arrival) {
             // Schedule a delivery only if the receiver sleeps. Otherwise its next poll finds the
             // frame.
             arrival = arrival.filter(|_| shared.send(to, &bytes));
         }
-        pipe.frames.push_back((self.frames, bytes));
-        Some((self.frames, arrival))
+        pipe.frames.push_back((number, bytes));
+        arrival
     }
 
     /// Returns the next frame at this end and its number, unless it was lost.
@@ -321,11 +310,7 @@ impl Network {
         };
         pipe.bytes -= bytes.len();
         self.team_frames -= usize::from(link.is_team_link());
-        if !link.open[at as usize] {
-            self.dropped.push(frame);
-            return None;
-        }
-        Some((frame, bytes))
+        link.open[at as usize].then_some((frame, bytes))
     }
 
     /// Returns whether this end has unread input in its shared-memory ring.
@@ -360,8 +345,7 @@ impl Network {
         let link = self.links.get_mut(&id)?;
         link.open[side as usize] = false;
         if lossy {
-            self.team_frames -= link.team_frames();
-            self.dropped.extend(sever(link));
+            self.team_frames -= link.sever();
         }
         let other = side.other() as usize;
         let is_notified = link.open[other] && !link.black_holed[other];
@@ -384,36 +368,25 @@ impl Network {
         let random = self.random(endpoints);
         let spans = [random.micros(detection.clone()), random.micros(detection)];
         let link = self.links.get_mut(&id)?;
-        self.team_frames -= link.team_frames();
-        self.dropped.extend(sever(link));
+        self.team_frames -= link.sever();
         Some(spans.map(|span| now + span))
     }
 
     /// Partitions `members` from the leader until `until`. Frames toward `sides` are held back, and
     /// the stations cannot connect.
-    pub(crate) fn partition(
-        &mut self,
-        now: Time,
-        members: Vec<usize>,
-        sides: &[Side],
-        until: Time,
-    ) {
-        self.partitions.retain(|partition| partition.until > now);
-        for link in self.links.values_mut() {
-            let member = link.endpoints.member();
-            if member.is_some_and(|member| members.contains(&member)) {
-                for side in sides {
-                    let pipe = &mut link.pipes[*side as usize];
-                    pipe.arrived = pipe.arrived.max(until);
-                }
+    pub(crate) fn partition(&mut self, members: &[usize], sides: &[Side], until: Time) {
+        for (&member, &side) in members
+            .iter()
+            .flat_map(|it| std::iter::repeat(it).zip(sides))
+        {
+            let end = self.partitions.entry((member, side)).or_default();
+            *end = until.max(*end);
+            let links = self.links.values_mut();
+            for link in links.filter(|link| link.endpoints.member() == Some(member)) {
+                let pipe = &mut link.pipes[side as usize];
+                pipe.arrived = pipe.arrived.max(until);
             }
         }
-        let sides = sides.to_vec();
-        self.partitions.push(Partition {
-            members,
-            sides,
-            until,
-        });
     }
 
     /// Silently drops all further frames toward this end, as well as the notification of a close.
@@ -421,11 +394,6 @@ impl Network {
         if let Some(link) = self.links.get_mut(&id) {
             link.black_holed[to as usize] = true;
         }
-    }
-
-    /// Varies latency widely until `until`, which reorders frames across connections.
-    pub(crate) fn delay_spike(&mut self, until: Time) {
-        self.delay_spike_until = until;
     }
 
     /// Delays all further frames toward this end until `until`.
@@ -463,15 +431,12 @@ impl Network {
     /// Removes all links of a team that has ended, and drops their frames in flight.
     pub(crate) fn remove_team_links(&mut self) {
         self.team_frames = 0;
-        let removed = self.links.extract_if(.., |_, link| link.is_team_link());
-        for (_, mut link) in removed {
-            self.dropped.extend(sever(&mut link));
-        }
+        self.links.retain(|_, link| !link.is_team_link());
     }
 
     fn remove_if_closed(&mut self, id: ConnectionId) {
-        if let Some(link) = self.links.get(&id).filter(|it| it.open == [false; 2]) {
-            self.team_frames -= link.team_frames();
+        if let Some(link) = self.links.get_mut(&id).filter(|it| it.open == [false; 2]) {
+            self.team_frames -= link.sever();
             self.links.remove(&id);
         }
     }
@@ -482,21 +447,15 @@ impl Link {
         matches!(self.endpoints, Endpoints::Team(_))
     }
 
-    /// Returns this link's share of [`Network::team_frames`].
-    fn team_frames(&self) -> usize {
-        let pipes = self.pipes.iter().filter(|_| self.is_team_link());
-        pipes.map(|pipe| pipe.frames.len()).sum()
+    /// Breaks the link and drops its frames in flight. Returns their share of
+    /// [`Network::team_frames`].
+    fn sever(&mut self) -> usize {
+        (self.severed, self.shm) = (true, None);
+        let mut dropped = 0;
+        for pipe in &mut self.pipes {
+            dropped += pipe.frames.drain(..).count();
+            pipe.bytes = 0;
+        }
+        if self.is_team_link() { dropped } else { 0 }
     }
-}
-
-/// Breaks the link and returns the numbers of the frames that were in flight.
-fn sever(link: &mut Link) -> Vec<u64> {
-    link.severed = true;
-    link.shm = None;
-    let mut dropped = Vec::new();
-    for pipe in &mut link.pipes {
-        dropped.extend(pipe.frames.drain(..).map(|(frame, _)| frame));
-        pipe.bytes = 0;
-    }
-    dropped
 }

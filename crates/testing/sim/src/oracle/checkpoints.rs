@@ -5,22 +5,13 @@
 
 use std::sync::Arc;
 
-use plurix_store::{RecoveryBase, StoreError, StoredPages};
+use plurix_store::StoredPages;
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use super::{CommitPoint, Model, Result, fail, require};
+use super::{CommitPoint, Model, Result, require};
 
-const ORACLE: &str = "checkpoints";
-
-/// Checks that recovery skipped no checkpoint, unless bits were flipped on the disk.
-pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Result<()> {
-    if !has_bit_rot && let Some(skipped) = base.skipped.first() {
-        let (id, reason) = (skipped.checkpoint, &skipped.reason);
-        fail!("recovery skipped {id:?} on a healthy disk: {reason}");
-    }
-    Ok(())
-}
+pub(crate) const ORACLE: &str = "checkpoints";
 
 /// Checks the pages of a checkpoint against the log.
 pub(crate) fn check_contents(
@@ -43,16 +34,5 @@ pub(crate) fn check_contents(
             "the checkpoint at {at} differs from the log in {page}, first at byte {differs:?}"
         );
     }
-    Ok(())
-}
-
-/// Checks that a checkpoint failed only because the disk was full, or because a disk fault is
-/// active (`may_fail`).
-pub(crate) fn check_failure(error: &StoreError, may_fail: bool) -> Result<()> {
-    let is_expected = may_fail || matches!(error, StoreError::NoSpace(_));
-    require!(
-        is_expected,
-        "a checkpoint failed on a healthy disk: {error}"
-    );
     Ok(())
 }

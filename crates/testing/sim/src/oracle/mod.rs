@@ -32,7 +32,6 @@
 //! # Ok::<(), oracle::Violation>(())
 //! ```
 
-pub(crate) mod bank;
 pub(crate) mod bit_rot;
 pub mod blackbox;
 pub(crate) mod checkpoints;
@@ -73,25 +72,42 @@ pub struct Violation {
     pub oracle: &'static str,
     /// Description of the violation.
     pub what: String,
+    /// The source location, if the code under test panicked and
+    /// [`install_quiet_panic_hook`](crate::install_quiet_panic_hook) had been called.
+    pub location: Option<String>,
 }
 
 impl Violation {
     /// Creates a violation reported by `oracle`.
     #[must_use]
     pub fn new(oracle: &'static str, what: impl Display) -> Self {
-        let what = what.to_string();
-        Self { oracle, what }
+        Self {
+            oracle,
+            what: what.to_string(),
+            location: None,
+        }
+    }
+
+    /// Returns whether both violations appear to have the same cause.
+    #[must_use]
+    pub fn is_same_bug(&self, other: &Self) -> bool {
+        (self.oracle, &self.location) == (other.oracle, &other.location)
     }
 }
 
-/// Returns a violation attributed to the module's `ORACLE`.
+/// Returns a violation attributed to the calling module's `ORACLE`, or to the oracle after `in`.
+#[macro_export]
 macro_rules! fail {
+    (in $oracle:expr, $($what:tt)+) => {
+        return Err($crate::oracle::Violation::new($oracle, format_args!($($what)+)))
+    };
     ($($what:tt)+) => {
-        return Err($crate::oracle::Violation::new(ORACLE, format_args!($($what)+)))
+        $crate::oracle::fail!(in ORACLE, $($what)+)
     };
 }
 
-/// Returns a violation attributed to the module's `ORACLE` unless the condition holds.
+/// Like [`fail!`], unless the condition holds.
+#[macro_export]
 macro_rules! require {
     ($condition:expr, $($what:tt)+) => {
         if !$condition {
@@ -99,7 +115,7 @@ macro_rules! require {
         }
     };
 }
-pub(crate) use {fail, require};
+pub use {fail, require};
 
 /// Returns the offset of the first byte in which two pages differ.
 pub(crate) fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
@@ -205,19 +221,19 @@ impl Oracles {
         self.rolled_back_incarnations.insert(incarnation);
     }
 
-    /// Checks a commit that was acknowledged to a program.
-    pub(crate) fn on_acknowledged(&mut self, attempt: &Attempt, at: CommitPoint) -> Result<()> {
+    /// Checks a commit that was acknowledged to a program. If `is_complete`, the attempt lists all
+    /// of its writes. Otherwise, the library may also have changed its own data in the heap.
+    pub(crate) fn on_acknowledged(
+        &mut self,
+        attempt: &Attempt,
+        at: CommitPoint,
+        is_complete: bool,
+    ) -> Result<()> {
         if !attempt.is_rolled_back {
-            self.unless_black_box_only(serializability::check_commit(&self.model, attempt, at))?;
-            self.last_acknowledged = self.last_acknowledged.max(at);
-        }
-        Ok(())
-    }
-
-    /// Checks an acknowledged commit that may also have changed the library's own data in the heap.
-    pub(crate) fn on_library_commit(&mut self, attempt: &Attempt, at: CommitPoint) -> Result<()> {
-        if !attempt.is_rolled_back {
-            serializability::check_serial_position(&self.model, attempt, at)?;
+            self.unless_black_box_only(match is_complete {
+                true => serializability::check_commit(&self.model, attempt, at),
+                false => serializability::check_serial_position(&self.model, attempt, at),
+            })?;
             self.last_acknowledged = self.last_acknowledged.max(at);
         }
         Ok(())

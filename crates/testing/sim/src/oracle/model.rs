@@ -174,43 +174,42 @@ impl Model {
     /// Starts `generation` at `rollback_point`. Later commits stay visible only to older
     /// generations.
     pub fn begin_generation(&mut self, generation: Generation, rollback_point: CommitNumber) {
-        let previous = self.newest.generation;
-        self.branch(generation, previous, rollback_point);
-        for (at, logged) in &self.commits {
-            if at.number > rollback_point && self.sees(previous, *at) {
-                self.ids.remove(&logged.id);
-            }
-        }
+        self.roll_back(
+            generation,
+            CommitPoint::new(self.newest.generation, rollback_point),
+        );
     }
 
     /// Starts `generation` at `rollback_point`, which may be on an abandoned timeline. Exactly the
     /// commits that were visible at that point are visible in the new generation.
     pub fn roll_back(&mut self, generation: Generation, rollback_point: CommitPoint) {
-        self.branch(generation, rollback_point.generation, rollback_point.number);
+        let CommitPoint {
+            generation: from,
+            number,
+        } = rollback_point;
+        let mut ancestors = self.ancestry.get(&from).cloned().unwrap_or_default();
+        for through in ancestors.values_mut() {
+            *through = number.min(*through);
+        }
+        ancestors.insert(from, number);
+        self.ancestry.insert(generation, ancestors);
+        self.newest = CommitPoint::new(generation, number);
         let all = self.commits.iter();
         let seen = all.filter(|(at, _)| self.sees(generation, **at));
         self.ids = seen.map(|(at, logged)| (logged.id, at.number)).collect();
     }
 
-    /// Makes `generation` inherit the timeline of `from` through `rollback_point`.
-    fn branch(&mut self, generation: Generation, from: Generation, rollback_point: CommitNumber) {
-        let mut ancestors = self.ancestry.get(&from).cloned().unwrap_or_default();
-        for through in ancestors.values_mut() {
-            *through = rollback_point.min(*through);
-        }
-        ancestors.insert(from, rollback_point);
-        self.ancestry.insert(generation, ancestors);
-        self.newest = CommitPoint::new(generation, rollback_point);
-    }
-
     /// Removes the commits of `incarnation` from `first` on. No other station may have observed
     /// them.
     pub(crate) fn undo(&mut self, incarnation: Incarnation, first: CommitNumber) {
+        self.remove(|number, id| number >= first && id.incarnation == incarnation);
+    }
+
+    /// Removes the commits of the current timeline that `is_lost` selects.
+    fn remove(&mut self, is_lost: impl Fn(CommitNumber, CommitId) -> bool) {
         let (ancestry, current) = (&self.ancestry, self.newest.generation);
         let lost = self.commits.extract_if(.., |at, logged| {
-            at.number >= first
-                && logged.id.incarnation == incarnation
-                && sees(ancestry, current, *at)
+            is_lost(at.number, logged.id) && sees(ancestry, current, *at)
         });
         for (written, logged) in lost {
             self.ids.remove(&logged.id);
@@ -227,21 +226,7 @@ impl Model {
     /// Removes the commits after `number` from the current timeline. No station may have observed
     /// them.
     pub(crate) fn truncate_after(&mut self, number: CommitNumber) {
-        let (ancestry, current) = (&self.ancestry, self.newest.generation);
-        let is_lost = |at: &CommitPoint| at.number > number && sees(ancestry, current, *at);
-        for (_, logged) in self.commits.extract_if(.., |at, _| is_lost(at)) {
-            self.ids.remove(&logged.id);
-        }
-        for versions in self.cache_lines.values_mut() {
-            // The removed versions are the last ones of their generation, so searching from the end
-            // examines few others.
-            let last = versions.iter().rposition(|(written, _)| {
-                sees(ancestry, current, *written) && written.number <= number
-            });
-            let later = versions.split_off(last.map_or(0, |last| last + 1));
-            let lost = later.into_iter();
-            versions.extend(lost.filter(|(written, _)| !sees(ancestry, current, *written)));
-        }
+        self.remove(|written, _| written > number);
         self.newest.number = self.newest.number.min(number);
     }
 

@@ -10,9 +10,9 @@ use std::fmt;
 use plurix_protocol::Span;
 use plurix_protocol::station::State;
 
-use super::{Result, Violation, require};
+use super::{Result, require};
 
-const ORACLE: &str = "progress";
+pub(crate) const ORACLE: &str = "progress";
 /// Number of events at one virtual time that counts as a livelock.
 const EVENTS_PER_INSTANT_MAX: u32 = 100_000;
 
@@ -25,11 +25,6 @@ pub(crate) fn check_time_advances(events_at_instant: u32, event: &impl fmt::Debu
     Ok(())
 }
 
-/// Returns the violation for a run whose event queue is empty before the run is complete.
-pub(crate) fn deadlock() -> Violation {
-    Violation::new(ORACLE, "deadlock: no events are pending")
-}
-
 /// Checks that every station has completed `required` commits within `span` after faults ended.
 pub(crate) fn check_commits(done: &[u32], required: u32, span: Span) -> Result<()> {
     require!(
@@ -38,11 +33,6 @@ pub(crate) fn check_commits(done: &[u32], required: u32, span: Span) -> Result<(
         span.as_millis()
     );
     Ok(())
-}
-
-/// Returns the violation for a cluster that has no leader after it has quiesced.
-pub(crate) fn no_leader() -> Violation {
-    Violation::new(ORACLE, "the leader is down long after the faults")
 }
 
 /// Checks that a station is running, has a session and is idle after the cluster has quiesced.

@@ -3,8 +3,8 @@
 //!
 //! Source: ARCHITECTURE.md, invariant 5.
 
-use plurix_wire::Incarnation;
-use plurix_wire::message::{Join, SessionRejection, Status, ToStation, Violation as Breach};
+use plurix_wire::message::{Join, SessionRejection, Status, ToStation};
+use plurix_wire::{Incarnation, StationId};
 
 use super::{Result, require};
 
@@ -16,12 +16,7 @@ pub(crate) enum Reply {
     Nothing,
     Welcome,
     Status,
-    UnknownIncarnation,
-    StationTaken,
-    Full,
-    Violation(Breach),
-    ShuttingDown,
-    RolledBack,
+    Rejected(SessionRejection),
 }
 
 /// Classifies a message from the leader. Returns `None` for batches and other messages that are not
@@ -30,21 +25,8 @@ pub(crate) fn classify(message: &ToStation) -> Option<Reply> {
     Some(match message {
         ToStation::Welcome(_) => Reply::Welcome,
         ToStation::Status(_) => Reply::Status,
-        ToStation::Rejected(rejection) => match rejection {
-            SessionRejection::UnknownIncarnation => Reply::UnknownIncarnation,
-            SessionRejection::StationTaken(_) => Reply::StationTaken,
-            SessionRejection::Full(_) => Reply::Full,
-            SessionRejection::Violation(violation) => Reply::Violation(*violation),
-            SessionRejection::ShuttingDown => Reply::ShuttingDown,
-            SessionRejection::RolledBack { .. } => Reply::RolledBack,
-        },
-        ToStation::Batch(_)
-        | ToStation::Stopping
-        | ToStation::Checkpointed(_)
-        | ToStation::TeamCheckpoint(_)
-        | ToStation::StoreOrders(_)
-        | ToStation::Holders(_)
-        | ToStation::QueryResponse(_) => return None,
+        ToStation::Rejected(rejection) => Reply::Rejected(*rejection),
+        _ => return None,
     })
 }
 
@@ -58,22 +40,15 @@ pub(crate) fn expected_join_reply(
     let is_wanted = |number: u32| join.station.is_some_and(|wanted| wanted.0 == number);
     let mut stations = before.stations.iter();
     let holder = stations.find(|station| is_wanted(station.station));
-    if holder.is_some_and(|holder| holder.connected) {
-        return (Reply::StationTaken, None);
+    if let Some(holder) = holder.filter(|holder| holder.connected) {
+        let taken = SessionRejection::StationTaken(StationId(holder.station));
+        return (Reply::Rejected(taken), None);
     }
     let others = before.stations.len() - usize::from(holder.is_some());
     let ended = holder.map(|holder| Incarnation(holder.incarnation));
     let is_full = others >= stations_max as usize;
-    (if is_full { Reply::Full } else { Reply::Welcome }, ended)
-}
-
-/// Checks the leader's reply.
-pub(crate) fn check_reply(expected: Reply, actual: Reply) -> Result<()> {
-    require!(
-        actual == expected,
-        "a rogue client received {actual:?}, expected {expected:?}"
-    );
-    Ok(())
+    let full = Reply::Rejected(SessionRejection::Full(stations_max));
+    (if is_full { full } else { Reply::Welcome }, ended)
 }
 
 /// Compares the leader's status `before` and `after` a rogue client's message. Only the

@@ -229,7 +229,7 @@ impl Plan {
         let mix = FaultMix::draw(random);
         let stations = mix.stations(random);
         let heartbeat = Span::from_millis(random.within(5..30));
-        let library = random.chance(35).then(|| random.pick(&library::Kind::ALL));
+        let library = random.chance(35).then(|| random.pick(library::Kind::ALL));
         let scenario = Scenario::draw(library, scenario_rng);
         let leader = draw_leader_settings(stations, heartbeat, library.is_some(), random);
         let station = station::Settings {
@@ -451,7 +451,7 @@ mod tests {
     fn library_programs_are_drawn_uniformly() {
         let plans = (1..4000).map(|seed| Plan::from_seed(seed, Target::Cluster, None));
         let drawn: Vec<_> = plans.filter_map(|plan| plan.library).collect();
-        for kind in library::Kind::ALL {
+        for &kind in library::Kind::ALL {
             let count = drawn.iter().filter(|drawn| **drawn == kind).count();
             let mean = drawn.len() / library::Kind::ALL.len();
             let expected = mean * 3 / 4..mean * 5 / 4;

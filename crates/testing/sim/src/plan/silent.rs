@@ -43,7 +43,7 @@ impl Plan {
         if !seed.is_multiple_of(SILENT_EVERY) {
             return;
         }
-        let random = &mut Random::new(seed, RandomStream::Team(14));
+        let random = &mut Random::nth(seed, RandomStream::Team, 14);
         let timeout = Span::from_millis(random.within(200..400));
         let heartbeat = Span(timeout.0 / 8);
         (self.leader.failure_timeout, self.leader.resume_timeout) = (timeout, timeout);

@@ -78,7 +78,7 @@ pub(crate) struct SnoopPlan {
 impl Plan {
     /// Converts the plan into one for a team, whose stations run no transactions.
     pub(super) fn form_team(&mut self, seed: u64, size: Option<usize>) {
-        let random = &mut Random::new(seed, RandomStream::Team(0));
+        let random = &mut Random::nth(seed, RandomStream::Team, 0);
         self.team = TeamPlan::draw(random);
         if let Some(size) = size {
             (self.team.stations, self.team.worker_stations) = (size, (0..size).collect());
@@ -101,13 +101,13 @@ impl Plan {
         (self.restart_delay, self.chaos_duration) = (RESTART_DELAY, UNLIMITED_CHAOS);
         self.network = draw_network(random);
         self.disk.commit_bytes_max = 4096;
-        self.draw_team_checkpoints(&mut Random::new(seed, RandomStream::Team(5)));
+        self.draw_team_checkpoints(&mut Random::nth(seed, RandomStream::Team, 5));
         let checkpoints = &mut self.team.checkpoints;
-        checkpoints.draw_buffer(&mut Random::new(seed, RandomStream::Team(15)));
-        self.team.snoop = SnoopPlan::draw(&mut Random::new(seed, RandomStream::Team(10)));
+        checkpoints.draw_buffer(&mut Random::nth(seed, RandomStream::Team, 15));
+        self.team.snoop = SnoopPlan::draw(&mut Random::nth(seed, RandomStream::Team, 10));
         // Rule out message logging if there is a data race, whose result could differ on replay.
         let can_log = !self.team.has_race;
-        let random = &mut Random::new(seed, RandomStream::Team(12));
+        let random = &mut Random::nth(seed, RandomStream::Team, 12);
         self.team.message_logging = can_log && random.chance(45);
         if self.team.message_logging {
             // Add several crashes, so that the workers are interrupted at different points.
@@ -119,7 +119,7 @@ impl Plan {
         if size.is_none() {
             self.draw_silent_faults(seed);
         }
-        self.draw_stores(&mut Random::new(seed, RandomStream::Team(16)));
+        self.draw_stores(&mut Random::nth(seed, RandomStream::Team, 16));
         if let Some(size) = size {
             self.shorten_team(size as u64);
         }
@@ -175,14 +175,6 @@ impl TeamPlan {
             has_race: random.chance(15),
             ..Self::default()
         }
-    }
-
-    /// Returns the index of the region that contains `page`, and the page's index within the
-    /// region.
-    pub(crate) fn locate(&self, page: PageNumber) -> (usize, u32) {
-        let is_before = |region: &Region| region.range.first <= page;
-        let region = self.regions.partition_point(is_before).saturating_sub(1);
-        (region, page.0 - self.regions[region].range.first.0)
     }
 
     /// Returns the failure timeout from which the checkpoint clients derive the stores' timeouts.

@@ -39,7 +39,7 @@ pub(crate) struct TeamCheckpointPlan {
 
 /// The failure scenario that a plan is biased toward.
 #[derive(Debug, Clone, Copy)]
-enum CheckpointScenario {
+enum Scenario {
     /// No bias.
     Any,
     /// Shards are still in flight when the same incarnations start the next membership epoch.
@@ -65,8 +65,14 @@ const CHECKPOINT_FAULTS: [Fault; 10] = [
 impl Plan {
     /// Decides whether the team takes checkpoints, and draws the related parameters.
     pub(super) fn draw_team_checkpoints(&mut self, random: &mut Random) {
-        let Some(scenario) = CheckpointScenario::from_percentile(random.below(100)) else {
-            return;
+        use Fault::{BreakTeamLink, CrashStation, KillLeader, PowerFailure};
+        let power_faults = [CrashStation, KillLeader, PowerFailure, PowerFailure];
+        // Each scenario has its possible numbers and its kinds of faults during uploads.
+        let (scenario, counts, kinds): (_, &[usize], &[Fault]) = match random.below(100) {
+            0..55 => (Scenario::Any, &[0, 1, 3, 8], &CHECKPOINT_FAULTS),
+            55..63 => (Scenario::SlowShards, &[1, 3, 8], &[BreakTeamLink]),
+            63..71 => (Scenario::PowerFailure, &[3, 8, 16], &power_faults),
+            _ => return,
         };
         let ends_percent = random.pick(&[50, 100, 100]);
         // Count only the barriers before the final read-back interval, because the team never
@@ -82,8 +88,7 @@ impl Plan {
         self.disk.pages_per_iteration = random.pick(&[1, 4, 100]);
         self.disk.segment_bytes = random.pick(&[64 << 10, 1 << 20]);
         self.network.delay_us = random.pick(&[1..5, 5..100, 50..2_000]);
-        let count = random.pick(scenario.trigger_counts());
-        let kinds = scenario.fault_kinds();
+        let count = random.pick(counts);
         let trigger = |_| (random.log_uniform(1..150), random.pick(kinds));
         let mut triggers: Vec<_> = (0..count).map(trigger).collect();
         triggers.sort_by_key(|(messages, _)| *messages);
@@ -118,36 +123,7 @@ impl TeamCheckpointPlan {
     }
 }
 
-impl CheckpointScenario {
-    /// Maps a number below 100 to a scenario, or to `None` for a team without checkpoints.
-    fn from_percentile(percent: u64) -> Option<Self> {
-        match percent {
-            0..55 => Some(Self::Any),
-            55..63 => Some(Self::SlowShards),
-            63..71 => Some(Self::PowerFailure),
-            _ => None,
-        }
-    }
-
-    /// Returns the possible numbers of faults to inject during checkpoint uploads.
-    fn trigger_counts(self) -> &'static [usize] {
-        match self {
-            Self::Any => &[0, 1, 3, 8],
-            Self::SlowShards => &[1, 3, 8],
-            Self::PowerFailure => &[3, 8, 16],
-        }
-    }
-
-    /// Returns the kinds of faults to inject during checkpoint uploads.
-    fn fault_kinds(self) -> &'static [Fault] {
-        use Fault::{BreakTeamLink, CrashStation, KillLeader, PowerFailure};
-        match self {
-            Self::Any => &CHECKPOINT_FAULTS,
-            Self::SlowShards => &[BreakTeamLink],
-            Self::PowerFailure => &[CrashStation, KillLeader, PowerFailure, PowerFailure],
-        }
-    }
-
+impl Scenario {
     /// Adjusts a complete plan for this scenario.
     fn apply(self, plan: &mut Plan) {
         let checkpoints = &mut plan.team.checkpoints;

@@ -15,20 +15,22 @@
 
 mod access;
 
+use std::fmt::Debug;
+
 use plurix_memory::AccessError;
-use plurix_protocol::Span;
 use plurix_protocol::station::{Miss, Outcome, State};
+use plurix_protocol::{Span, Time};
 use plurix_wire::message::CommitRejection;
-use plurix_wire::{CommitId, PageNumber};
+use plurix_wire::{CommitId, Generation, PageNumber};
 
 use crate::event_queue::Timer;
 use crate::oracle::blackbox::Outcome as Seen;
 use crate::oracle::{
-    Attempt, CommitPoint, Result, Violation, bank, fail, memory_bounds, opacity, require,
+    Attempt, CommitPoint, Result, Violation, fail, memory_bounds, opacity, require,
 };
 use crate::station_driver::Role;
 use crate::stats::CoveragePoint;
-use crate::trace::{AttemptResult, EntryKind, Lane};
+use crate::trace::Lane;
 use crate::workload::{Author, Script, Step, unique_value};
 use crate::world::{Phase, World};
 use access::perform;
@@ -64,9 +66,9 @@ pub(crate) struct Program {
     pub(crate) attempt: Attempt,
     /// Whether the commit request was resent after the leader had already logged it.
     resent_after_logging: bool,
-    /// The latest commit acknowledged to any station when this program requested the latest
-    /// snapshot.
-    min_snapshot: Option<CommitPoint>,
+    /// When this program requested the latest snapshot, and the latest commit that had been
+    /// acknowledged to any station by then.
+    min_snapshot: Option<(Time, CommitPoint)>,
     /// The sum of the balances read so far.
     total: i64,
     number: u64,
@@ -157,10 +159,7 @@ impl World {
             return self.begin(index);
         }
         process.station.request_latest();
-        process.program.min_snapshot = Some(self.oracles.last_acknowledged);
-        if let Some(history) = &mut self.history {
-            history.on_latest_requested(index, self.now);
-        }
+        process.program.min_snapshot = Some((self.now, self.oracles.last_acknowledged));
         process.program.run_state = ProgramState::AwaitingLatest;
         Ok(())
     }
@@ -217,9 +216,10 @@ impl World {
         }
         let min_snapshot = process.program.min_snapshot.take();
         if let (Some(history), Some(incarnation)) = (&mut self.history, incarnation) {
-            history.on_begin(index, incarnation.0, self.now, at, min_snapshot.is_some());
+            history.rolled_back |= at.generation > Generation(0);
+            history.on_begin(index, incarnation.0, self.now, min_snapshot.map(|it| it.0));
         }
-        if let Some(required) = min_snapshot {
+        if let Some((_, required)) = min_snapshot {
             let verdict = process.session_tracker.check_latest(at, required);
             self.oracles.unless_black_box_only(verdict)?;
         }
@@ -240,21 +240,13 @@ impl World {
                 _ => Script::liveness_probe(workload, author, &mut member.random),
             };
         }
-        let kind = program.script.kind.name();
+        let kind = program.script.kind;
         program.begin(member.attempts, attempt);
-        *self.stats.scripts.entry(kind).or_default() += 1;
-        self.trace_began(index, at, kind);
+        self.note_at(
+            Lane::Station(index),
+            format_args!("begins {kind:?} at {at}"),
+        );
         Ok(())
-    }
-
-    /// Counts and traces the start of a transaction attempt at snapshot `at`.
-    pub(crate) fn trace_began(&mut self, station: usize, at: CommitPoint, description: &str) {
-        self.stats.attempts += 1;
-        self.record(EntryKind::Began { station, at }, description);
-    }
-
-    pub(crate) fn trace_finished(&mut self, station: usize, result: AttemptResult) {
-        self.record(EntryKind::Finished { station, result }, "");
     }
 
     /// Randomly evicts and prefetches pages between transactions.
@@ -291,12 +283,9 @@ impl World {
                     Miss::Installed => process.program.run_state = ProgramState::Running,
                     Miss::SnapshotTooOld => {
                         self.stats.cover(CoveragePoint::SnapshotTooOld);
-                        self.abort_attempt(index, AttemptResult::TooOld);
+                        self.abort_attempt(index, Miss::SnapshotTooOld);
                     }
-                    Miss::SessionLost => {
-                        self.stats.lost += 1;
-                        self.abort_attempt(index, AttemptResult::Lost);
-                    }
+                    Miss::SessionLost => self.abort_attempt(index, Miss::SessionLost),
                 },
                 ProgramState::Committing if process.station.has_commit_result() => {
                     self.handle_commit_result(index)?
@@ -324,7 +313,8 @@ impl World {
         if step == Step::CheckTotal {
             let (total, at) = (program.total, program.attempt.at);
             process.program.next += 1;
-            return bank::check_total(total, self.plan.workload.accounts, at);
+            require!(total == 0, in "bank", "the accounts sum to {total} instead of 0 at {at}");
+            return Ok(());
         }
         let value = unique_value(index, program.number, program.next);
         let history = &mut self.history;
@@ -340,7 +330,6 @@ impl World {
                 checked
             }
             Err(AccessError::Missing { page }) => {
-                self.stats.misses += 1;
                 process.program.run_state = ProgramState::Missing(page);
                 Ok(())
             }
@@ -352,18 +341,16 @@ impl World {
     fn finish_script(&mut self, index: usize) {
         let process = self.members[index].process.as_mut().expect("running");
         if process.program.script.abort {
-            self.stats.aborts += 1;
-            return self.abort_attempt(index, AttemptResult::Aborted);
+            return self.abort_attempt(index, "aborted");
         }
         let writes = process.memory.write_set();
         if writes.is_empty() {
-            self.stats.read_only += 1;
             process.program.tries = 0;
             let counts_as_progress =
                 self.phase == Phase::Liveness && self.members[index].role == Role::Reader;
             self.members[index].liveness_commits += u32::from(counts_as_progress);
             self.record_outcome(index, Seen::Committed);
-            return self.abort_attempt(index, AttemptResult::ReadOnly);
+            return self.abort_attempt(index, "read-only");
         }
         let reads = process.memory.read_set();
         process.station.commit(reads, writes);
@@ -376,7 +363,7 @@ impl World {
         }
     }
 
-    fn abort_attempt(&mut self, index: usize, result: AttemptResult) {
+    fn abort_attempt(&mut self, index: usize, result: impl Debug) {
         self.record_outcome(index, Seen::Aborted);
         let process = self.members[index].process.as_mut().expect("running");
         process.station.abort(&mut process.memory);
@@ -385,21 +372,21 @@ impl World {
 
     /// Records the outcome of the running transaction in the history, unless it is already
     /// recorded.
-    fn record_outcome(&mut self, index: usize, outcome: Seen) {
+    pub(crate) fn record_outcome(&mut self, index: usize, outcome: Seen) {
         if let (Some(history), Some(process)) = (&mut self.history, &self.members[index].process) {
             history.on_end(index, &process.program.attempt, self.now, outcome);
         }
     }
 
     /// Ends the current attempt and schedules the next one after at least `min_pause`.
-    fn end_attempt(&mut self, index: usize, result: AttemptResult, min_pause: Span) {
+    fn end_attempt(&mut self, index: usize, result: impl Debug, min_pause: Span) {
         let member = &mut self.members[index];
         let process = member.process.as_mut().expect("running");
         process.program.run_state = ProgramState::Idle;
         let idle = member.random.micros(self.plan.workload.idle_us.clone());
         let pause = member.random.micros(self.plan.workload.backoff_us.clone());
         let backoff = Span(pause.0 * u64::from(process.program.tries));
-        self.trace_finished(index, result);
+        self.note_at(Lane::Station(index), format_args!("ends with {result:?}"));
         self.wake_after(index, backoff.max(min_pause).max(idle));
     }
 
@@ -413,8 +400,7 @@ impl World {
             self.stats.cover(CoveragePoint::RetryAnsweredFromOutcomes);
         }
         process.session_tracker.on_commit(at);
-        self.oracles.on_acknowledged(attempt, at)?;
-        self.stats.acknowledged += 1;
+        self.oracles.on_acknowledged(attempt, at, true)?;
         if member.random.chance(self.plan.durable_percent) {
             let (number, known) = (at.number, process.station.request_durable(at.number));
             require!(
@@ -438,37 +424,20 @@ impl World {
         let process = self.members[index].process.as_mut().expect("running");
         let attempt = std::mem::take(&mut process.program.attempt);
         let generation = process.generation;
-        let result = match outcome {
+        match outcome {
             Outcome::Committed(number) => {
                 self.on_committed(index, &attempt, CommitPoint::new(generation, number))?;
-                AttemptResult::Committed(number)
+            }
+            Outcome::Rejected(CommitRejection::PredecessorRejected) => {
+                fail!("a commit without a predecessor got PredecessorRejected")
             }
             Outcome::Rejected(reason) => {
                 self.oracles.on_commit_rejected(&attempt)?;
-                match reason {
-                    CommitRejection::Conflict(lines) => {
-                        self.stats.conflicts += 1;
-                        AttemptResult::Conflict(lines.page)
-                    }
-                    CommitRejection::LogFull => {
-                        self.stats.cover(CoveragePoint::LogFull);
-                        AttemptResult::LogFull
-                    }
-                    CommitRejection::PredecessorRejected => {
-                        fail!("a commit without a predecessor got PredecessorRejected")
-                    }
-                }
+                let is_full = reason == CommitRejection::LogFull;
+                self.stats.cover_if(is_full, CoveragePoint::LogFull);
             }
-            Outcome::SessionLost => {
-                self.stats.lost += 1;
-                AttemptResult::Lost
-            }
-            Outcome::Unknown => {
-                self.stats.unknown += 1;
-                let number = attempt.id.and_then(|id| self.oracles.model.number_of(id));
-                AttemptResult::Unknown(number)
-            }
-        };
+            Outcome::SessionLost | Outcome::Unknown => {}
+        }
         // After a commit reply, memory must match the new snapshot.
         if audit
             && !attempt.is_rolled_back
@@ -480,7 +449,7 @@ impl World {
             let verdict = opacity::check_memory(&self.oracles.model, &process.memory, at);
             self.oracles.unless_black_box_only(verdict)?;
         }
-        self.end_attempt(index, result, Span(0));
+        self.end_attempt(index, outcome, Span(0));
         Ok(())
     }
 }

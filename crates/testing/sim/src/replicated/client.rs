@@ -38,13 +38,6 @@ pub(super) struct Connection {
     pub(super) process_id: u64,
 }
 
-/// An event on a client's connection.
-#[derive(Debug)]
-pub(super) enum ClientEvent {
-    Reply(Box<ToStation>),
-    Closed,
-}
-
 /// The state of one simulated client.
 #[derive(Default)]
 pub(super) struct Client {
@@ -74,8 +67,12 @@ impl Client {
     pub(super) fn partition_from(&mut self, server: usize, until: Time) {
         self.unreachable_server = Some((server, until));
         if self.connection.is_some_and(|it| it.server == server) {
-            (self.connection, self.has_session) = (None, false);
+            self.disconnect();
         }
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        (self.connection, self.has_session) = (None, false);
     }
 
     /// Drops the expectation of the pending read, because a majority has lost power and
@@ -213,24 +210,12 @@ impl World {
 
     pub(super) fn reply(&mut self, id: ConnectionId, message: ToStation) {
         if let Some(connection) = self.connection(id) {
-            let reply = ClientEvent::Reply(Box::new(message));
+            let reply = Some(Box::new(message));
             self.schedule_after(Span::from_micros(100), Event::Client(connection, reply));
         }
     }
 
-    /// Handles an event on the current connection of a client.
-    pub(super) fn on_client_event(&mut self, index: usize, event: ClientEvent) -> Result<()> {
-        let client = &mut self.clients[index];
-        match event {
-            ClientEvent::Reply(message) => self.on_reply(index, &message),
-            ClientEvent::Closed => {
-                (client.connection, client.has_session) = (None, false);
-                Ok(())
-            }
-        }
-    }
-
-    fn on_reply(&mut self, index: usize, message: &ToStation) -> Result<()> {
+    pub(super) fn on_reply(&mut self, index: usize, message: &ToStation) -> Result<()> {
         let client = &mut self.clients[index];
         match message {
             ToStation::Welcome(welcome) => {
@@ -269,7 +254,6 @@ impl World {
                     client.pending = Pending::Nothing;
                     client.completed_operations += 1;
                     self.acknowledged[index] = self.acknowledged[index].max(value);
-                    self.stats.acknowledged += 1;
                 }
                 (StreamItem::Rejected { sequence, .. }, Pending::Write(_))
                     if sequence.0 == client.sequence =>
@@ -297,7 +281,6 @@ impl World {
         client.pending = Pending::Nothing;
         client.completed_operations += 1;
         let tag = client.incarnation;
-        self.stats.read_only += 1;
         let text = format_args!("client {index} reads {found} from client {writer}");
         self.note(text);
         require!(

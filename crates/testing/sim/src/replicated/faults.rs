@@ -7,6 +7,18 @@ use plurix_wire::server_membership::Role;
 use super::{Event, Host, World};
 use crate::random::{Random, RandomStream};
 
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Kill,
+    CorruptHeap,
+    Remove,
+    PowerFailure,
+    PowerFailureOfAll,
+    Freeze,
+    Partition,
+    BreakLink,
+}
+
 impl World {
     /// Injects a fault unless it is masked, and schedules the next one. The random parameters of a
     /// fault do not depend on which other faults are masked.
@@ -16,13 +28,10 @@ impl World {
         }
         let span = self.fault_schedule_rng.around(Span::from_millis(500));
         self.schedule_after(span, Event::Fault);
-        let index = self.fault_count;
-        self.fault_count += 1;
-        if !self.mask.has_fault(index) {
+        let Some(index) = self.stats.next_fault(&self.mask) else {
             return;
-        }
-        self.stats.faults += 1;
-        let fault_rng = Random::new(self.seed, RandomStream::Fault(index));
+        };
+        let fault_rng = Random::nth(self.seed, RandomStream::Fault, index);
         let shared_rng = std::mem::replace(&mut self.rng, fault_rng);
         self.inject_random_fault();
         self.rng = shared_rng;
@@ -39,53 +48,43 @@ impl World {
             true => 64 + self.rng.below(36),
             false => self.rng.below(100),
         };
-        let name = match kind {
-            0..25 => {
-                self.stop_server(victim, false);
-                "kill"
-            }
-            25..30 => {
-                self.corrupt_heap(victim);
-                "damage"
-            }
-            30..35 => {
-                if self.hosts.len() > 2 && self.is_fully_replicated() {
-                    self.change_membership(victim, false);
-                    let span = self.rng.around(Span::from_millis(800));
-                    self.schedule_after(span, Event::ChangeMembership(victim, true));
-                }
-                "dismiss"
-            }
-            35..45 => {
-                self.stop_server(victim, true);
-                "power-cut"
-            }
-            45..49 => {
-                (0..count).for_each(|host| self.stop_server(host, true));
-                "power-cut-of-all"
-            }
-            49..64 => {
-                let span = self.rng.around(Span::from_millis(900));
-                let host = &mut self.hosts[victim];
-                host.frozen_until = self.now + span;
-                host.unavailable_until = host.unavailable_until.max(self.now + span);
-                self.note(format_args!("server {victim} is paused for {span:?}"));
-                "freeze"
-            }
-            64..90 => {
-                self.partition(victim);
-                "partition"
-            }
-            _ => {
-                let other = self.rng.index(count);
-                if other != victim {
-                    self.note(format_args!("{victim} and {other} lose their connection"));
-                    self.disconnect_servers(victim, other, false);
-                }
-                "break"
-            }
+        let fault = match kind {
+            0..25 => Fault::Kill,
+            25..30 => Fault::CorruptHeap,
+            30..35 => Fault::Remove,
+            35..45 => Fault::PowerFailure,
+            45..49 => Fault::PowerFailureOfAll,
+            49..64 => Fault::Freeze,
+            64..90 => Fault::Partition,
+            _ => Fault::BreakLink,
         };
-        *self.stats.faults_by_kind.entry(name).or_default() += 1;
+        self.stats.count_fault(fault);
+        self.note(format_args!("FAULT {fault:?} at server {victim}"));
+        match fault {
+            Fault::Kill => self.stop_server(victim, false),
+            Fault::CorruptHeap | Fault::Remove if count <= 2 || !self.is_fully_replicated() => {}
+            Fault::CorruptHeap => {
+                self.stop_server(victim, false);
+                self.hosts[victim].is_corrupt = true;
+            }
+            Fault::Remove => {
+                self.change_membership(victim, false);
+                let span = self.rng.around(Span::from_millis(800));
+                self.schedule_after(span, Event::ChangeMembership(victim, true));
+            }
+            Fault::PowerFailure => self.stop_server(victim, true),
+            Fault::PowerFailureOfAll => (0..count).for_each(|host| self.stop_server(host, true)),
+            Fault::Freeze => {
+                let host = &mut self.hosts[victim];
+                host.frozen_until = self.now + self.rng.around(Span::from_millis(900));
+                host.unavailable_until = host.unavailable_until.max(host.frozen_until);
+            }
+            Fault::Partition => self.partition(victim),
+            Fault::BreakLink => {
+                let other = self.rng.index(count);
+                self.disconnect_servers(victim, other, false);
+            }
+        }
     }
 
     /// Returns whether every server is a voter with an intact heap. Only then may a server be
@@ -103,15 +102,6 @@ impl World {
             is_settled && voters.count() == self.hosts.len()
         });
         all_are_voters && !self.hosts.iter().any(is_missing)
-    }
-
-    /// Kills a server and marks its heap as unreadable, if the cluster can tolerate that.
-    fn corrupt_heap(&mut self, victim: usize) {
-        if self.hosts.len() > 2 && self.is_fully_replicated() {
-            self.note(format_args!("the heap of server {victim} is damaged"));
-            self.stop_server(victim, false);
-            self.hosts[victim].is_corrupt = true;
-        }
     }
 
     /// Asks the leader to add (`joins`) or remove a server.

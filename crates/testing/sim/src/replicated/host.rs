@@ -16,9 +16,7 @@ use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{Durability, PAGE_BYTES, ServerId};
 use rustc_hash::FxBuildHasher;
 
-use super::{
-    ClientEvent, Connection, Event, ORACLE, PAGES, ServerEvent, World, address, violation,
-};
+use super::{Connection, Event, ORACLE, PAGES, ServerEvent, World, address, violation};
 use crate::oracle::{Result, fail, require};
 use crate::random::Random;
 use crate::server::CLUSTER;
@@ -180,7 +178,6 @@ impl World {
     pub(super) fn stop_server(&mut self, index: usize, loses_power: bool) {
         let text = format_args!("server {index} ends, loses power: {loses_power}");
         self.note(text);
-        self.stats.leader_exits += 1;
         let host = &mut self.hosts[index];
         let was_alive = host.core.take().is_some();
         host.current_process += 1;
@@ -215,7 +212,7 @@ impl World {
                 && connection.server == index
             {
                 let span = self.network_rng.micros(20..2_000);
-                self.schedule_after(span, Event::Client(connection, ClientEvent::Closed));
+                self.schedule_after(span, Event::Client(connection, None));
             }
         }
     }
@@ -256,7 +253,7 @@ impl World {
     fn close(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connection(id) {
             let span = self.network_rng.micros(20..300);
-            self.schedule_after(span, Event::Client(connection, ClientEvent::Closed));
+            self.schedule_after(span, Event::Client(connection, None));
         }
     }
 

@@ -23,17 +23,17 @@ use std::collections::BTreeMap;
 
 use plurix_protocol::replication;
 use plurix_protocol::{Span, Time};
-use plurix_wire::message::ToLeader;
 use plurix_wire::message::replication::{LogId, ToServer};
+use plurix_wire::message::{ToLeader, ToStation};
 use plurix_wire::{PageNumber, ServerId, Term};
 
 use crate::event_queue::EventQueue;
 use crate::oracle::{Result, Violation, require};
 use crate::random::{Random, RandomStream};
 use crate::stats::RunStats;
-use crate::trace::{Trace, TraceOptions};
+use crate::trace::Trace;
 use crate::{Mask, Options, Report, panics};
-use client::{Client, ClientEvent, Connection};
+use client::{Client, Connection};
 use host::Host;
 
 const ORACLE: &str = "page servers";
@@ -58,8 +58,9 @@ enum Event {
     Connect(usize, usize),
     /// An event for the server with this index. It is delayed while the server is frozen.
     Server(usize, ServerEvent),
-    /// An event for a client. It is dropped if the client has abandoned this connection.
-    Client(Connection, ClientEvent),
+    /// A client receives a message, or the close of its connection. The event is dropped if the
+    /// client has abandoned this connection.
+    Client(Connection, Option<Box<ToStation>>),
     /// A client takes its next action.
     ClientTick(usize),
     /// An operator adds (`true`) or removes (`false`) a server.
@@ -85,14 +86,6 @@ enum ServerEvent {
     Request(Connection, Box<ToLeader>),
 }
 
-/// The connection between two servers.
-#[derive(Debug, Clone, Copy, Default)]
-struct Link {
-    /// Incremented for each new connection. Messages sent on an earlier one are dropped.
-    number: u64,
-    is_open: bool,
-}
-
 /// The servers and their clients.
 pub(super) struct World {
     seed: u64,
@@ -103,7 +96,9 @@ pub(super) struct World {
     clients: Vec<Client>,
     /// The random stream of each client.
     client_rngs: Vec<Random>,
-    links: BTreeMap<(usize, usize), Link>,
+    /// The number of the open connection between two servers. Messages that were sent on an
+    /// earlier connection are dropped.
+    links: BTreeMap<(usize, usize), u64>,
     /// Arrival time of the last message from one server to another, which keeps links FIFO.
     arrivals: BTreeMap<(usize, usize), Time>,
     /// End time of the partition from one server to another.
@@ -112,7 +107,6 @@ pub(super) struct World {
     network_rng: Random,
     rng: Random,
     fault_schedule_rng: Random,
-    fault_count: u64,
     faults_enabled: bool,
     /// Whether the run injects only partitions and broken connections, mostly at the leader.
     network_faults_only: bool,
@@ -132,20 +126,14 @@ pub(super) struct World {
 }
 
 /// Runs one seed.
-pub(super) fn run(seed: u64, options: &Options, recording: TraceOptions) -> (Report, Trace) {
-    let mut world = World::new(seed, options, recording);
-    let failure = panics::catch(|| world.run());
-    let report = Report {
-        seed,
-        mask: options.mask.clone(),
-        failure,
-        trace_hash: format!("{:016x}", world.trace.hash()),
-        virtual_ns: world.now.0,
-        fault_count: world.fault_count,
+pub(super) fn run(seed: u64, options: &Options) -> Report {
+    let mut world = World::new(seed, options);
+    Report {
+        failure: panics::catch(|| world.run()),
+        trace: world.trace,
         stations: world.clients.len(),
         stats: world.stats,
-    };
-    (report, world.trace)
+    }
 }
 
 fn address(host: usize) -> String {
@@ -157,12 +145,12 @@ fn violation(text: impl std::fmt::Display) -> Violation {
 }
 
 impl World {
-    fn new(seed: u64, options: &Options, recording: TraceOptions) -> Self {
-        let mut plan = Random::new(seed, RandomStream::Servers(0));
+    fn new(seed: u64, options: &Options) -> Self {
+        let mut plan = Random::nth(seed, RandomStream::Servers, 0);
         let count = plan.pick(&[1, 2, 3, 3, 3, 3, 5]);
         let hosts = host::draw(count, &mut plan);
         let clients = plan.within(1..5) as usize;
-        let client_rng = |index| Random::new(seed, RandomStream::Servers(16 + index));
+        let client_rng = |index| Random::nth(seed, RandomStream::Servers, 16 + index);
         Self {
             seed,
             mask: options.mask.clone(),
@@ -175,10 +163,9 @@ impl World {
             arrivals: BTreeMap::new(),
             partitions: BTreeMap::new(),
             connections: 0,
-            network_rng: Random::new(seed, RandomStream::Servers(1)),
-            rng: Random::new(seed, RandomStream::Servers(2)),
-            fault_schedule_rng: Random::new(seed, RandomStream::Servers(3)),
-            fault_count: 0,
+            network_rng: Random::nth(seed, RandomStream::Servers, 1),
+            rng: Random::nth(seed, RandomStream::Servers, 2),
+            fault_schedule_rng: Random::nth(seed, RandomStream::Servers, 3),
             faults_enabled: true,
             network_faults_only: plan.chance(25),
             committed_log: Vec::new(),
@@ -188,7 +175,7 @@ impl World {
             acknowledged: vec![0; clients],
             deadline: None,
             is_quiescing: false,
-            trace: Trace::new(recording),
+            trace: Trace::new(options),
             stats: RunStats::default(),
         }
     }
@@ -232,9 +219,12 @@ impl World {
                 Some(until) => self.queue.push(until, Event::Server(host, event)),
                 None => self.on_server_event(host, event)?,
             },
-            Event::Client(connection, event) => {
-                if self.clients[connection.client].connection == Some(connection) {
-                    self.on_client_event(connection.client, event)?;
+            Event::Client(connection, message) => {
+                let client = &mut self.clients[connection.client];
+                match message {
+                    _ if client.connection != Some(connection) => {}
+                    Some(message) => self.on_reply(connection.client, &message)?,
+                    None => client.disconnect(),
                 }
             }
             Event::ClientTick(client) => self.tick_client(client),
@@ -288,8 +278,7 @@ impl World {
 
     /// Returns the number of the link between two servers, if the link is open.
     fn open_link(&self, one: usize, other: usize) -> Option<u64> {
-        let link = self.links.get(&pair(one, other))?;
-        link.is_open.then_some(link.number)
+        self.links.get(&pair(one, other)).copied()
     }
 
     /// Connects two servers if both are running. A partition postpones the attempt.
@@ -298,16 +287,14 @@ impl World {
             [(one, other), (other, one)].map(|direction| self.partitions.get(&direction).copied());
         let until = blocked.into_iter().flatten().max().unwrap_or_default();
         let alive = [one, other].map(|host| self.hosts[host].core.is_some());
-        let link = self.links.entry(pair(one, other)).or_default();
-        if link.is_open || alive != [true; 2] {
+        if self.open_link(one, other).is_some() || alive != [true; 2] {
             return Ok(());
         }
         if until > self.now {
             self.queue.push(until, Event::Connect(one, other));
             return Ok(());
         }
-        link.number += 1;
-        link.is_open = true;
+        self.links.insert(pair(one, other), self.stats.events);
         for (at, other) in [(one, other), (other, one)] {
             let event = self.connected_event(other);
             self.on_replica_event(at, event)?;
@@ -326,8 +313,7 @@ impl World {
     /// Breaks the connection between two servers and drops its messages in flight. Each end detects
     /// this after a delay.
     fn disconnect_servers(&mut self, one: usize, other: usize, process_exited: bool) {
-        let link = self.links.entry(pair(one, other)).or_default();
-        if !std::mem::take(&mut link.is_open) {
+        if self.links.remove(&pair(one, other)).is_none() {
             return;
         }
         for (at, other) in [(one, other), (other, one)] {

@@ -9,7 +9,8 @@ use plurix_wire::wal_record::Record;
 
 use super::{Process, violation};
 use crate::event_queue::Timer;
-use crate::oracle::{Result, checkpoints};
+use crate::oracle::checkpoints::{self, ORACLE};
+use crate::oracle::{Result, require};
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
@@ -26,10 +27,10 @@ impl World {
     ) -> Result<Vec<Record>> {
         self.record_restored_checkpoints(store);
         for skipped in &base.skipped {
-            let (id, reason) = (skipped.checkpoint, &skipped.reason);
-            self.note(format_args!("{id:?} is skipped: {reason}"));
+            self.note(format_args!("{skipped:?}"));
+            let has_bit_rot = self.server.flipped.is_some();
+            require!(has_bit_rot, "{skipped:?} on a healthy disk");
         }
-        checkpoints::check_none_skipped(base, self.server.flipped.is_some())?;
         let Some(checkpoint) = &base.checkpoint else {
             return Ok(Vec::new());
         };
@@ -66,18 +67,16 @@ impl World {
     fn on_checkpoint_done(&mut self, outcome: Result<Checkpoint, StoreError>) -> Result<()> {
         match outcome {
             Ok(checkpoint) => {
-                let (id, changed) = (checkpoint.id, checkpoint.changed);
-                let relocated = checkpoint.compacted;
-                let text = format_args!("has {id} on disk: {changed} pages, {relocated} relocated");
-                self.note_at(Lane::Leader, text);
-                self.stats.cover(CoveragePoint::CheckpointTaken);
-                self.stats
-                    .cover_if(relocated > 0, CoveragePoint::PagesRelocated);
+                self.note_at(Lane::Leader, format_args!("has written {checkpoint:?}"));
+                let stats = &mut self.stats;
+                stats.cover(CoveragePoint::CheckpointTaken);
+                stats.cover_if(checkpoint.compacted > 0, CoveragePoint::PagesRelocated);
             }
             Err(error) => {
                 self.note_at(Lane::Leader, format_args!("fails to checkpoint: {error}"));
-                let may_fail = self.disk_fails || self.server.flipped.is_some();
-                checkpoints::check_failure(&error, may_fail)?;
+                let is_full = matches!(error, CheckpointError::NoSpace { .. });
+                let may_fail = is_full || self.disk_fails || self.server.flipped.is_some();
+                require!(may_fail, "a checkpoint failed on a healthy disk: {error}");
                 self.stats.cover(CoveragePoint::CheckpointFailed);
             }
         }

@@ -15,27 +15,26 @@ mod rollback;
 mod wal;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use plurix_protocol::leader::{self, Leader};
-use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_protocol::leader;
+use plurix_protocol::{ConnectionId, Time};
 use plurix_server::ServerError;
 use plurix_server::core::{Core, Output};
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
 use plurix_store::{BootId, Options, Store, StoreError};
 use plurix_wire::message::{Status, ToLeader, ToStation};
-use plurix_wire::{CheckpointId, ClusterId, PageBytes, PageNumber, frame};
+use plurix_wire::{CheckpointId, ClusterId, PageNumber, frame};
 
 use crate::clock::Clock;
 use crate::event_queue::{Event, Timer};
-use crate::nemesis::Slowdown;
+use crate::nemesis::Cpu;
 use crate::network::Side;
 use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
 use crate::oracle::{Result, Violation, fail, memory_bounds, require};
 use crate::plan::Plan;
 use crate::stats::CoveragePoint;
-use crate::trace::{EntryKind, Lane};
+use crate::trace::Lane;
 use crate::world::World;
 use recovery::last_durable_commit;
 
@@ -59,24 +58,13 @@ pub(crate) struct Server {
     pub(crate) machine: Machine,
     options: Options,
     pub(crate) process: Option<Process>,
-    /// Incremented when a process starts or ends, so that the timers of earlier processes are
-    /// ignored.
-    pub(crate) process_id: u64,
-    pub(crate) frozen_until: Time,
-    pub(crate) slowdown: Slowdown,
+    pub(crate) cpu: Cpu,
     pub(crate) clock: Clock,
-    /// If set, the duration of the next sync.
-    pub(crate) slow_sync: Option<Span>,
-    /// If set, the next process rolls the heap back to the checkpoint that this random number
-    /// selects.
-    pub(crate) pending_rollback: Option<u64>,
     /// Set if the log contains commits whose data is lost. The next process then rolls the heap
     /// back to the latest checkpoint.
     must_roll_back: bool,
     /// The checkpoint that was created by the latest rollback reported to the oracles.
     restored: CheckpointId,
-    /// Set if bits are to be flipped on the disk before the next process starts.
-    pub(crate) pending_bit_rot: bool,
     /// The bit flip that persists in a checkpoint file or manifest, if any.
     pub(crate) flipped: Option<bit_rot::BitFlip>,
     last_termination: Termination,
@@ -86,7 +74,7 @@ pub(crate) struct Server {
 
 /// The running page server.
 pub(crate) struct Process {
-    core: Core<SimulatedDisk>,
+    pub(crate) core: Core<SimulatedDisk>,
     /// The shadow replica that only replays the log.
     replica: Option<Replica>,
     /// Connections that have pending output but a full send window.
@@ -102,18 +90,6 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn leader(&self) -> &Leader {
-        self.core.leader()
-    }
-
-    pub(crate) fn store(&self) -> &Store<SimulatedDisk> {
-        self.core.store()
-    }
-
-    pub(crate) fn page(&self, page: PageNumber) -> Option<Arc<PageBytes>> {
-        self.core.page(page)
-    }
-
     /// Checks that replaying the log reproduces `pages` of the heap.
     pub(crate) fn compare_replica(&self, pages: impl Iterator<Item = PageNumber>) -> Result<()> {
         let replica = self.replica.as_ref();
@@ -133,15 +109,10 @@ impl Server {
             machine: Machine::new(),
             options,
             process: None,
-            process_id: 0,
-            frozen_until: Time(0),
-            slowdown: Slowdown::default(),
+            cpu: Cpu::default(),
             clock,
-            slow_sync: None,
-            pending_rollback: None,
             must_roll_back: false,
             restored: CheckpointId(0),
-            pending_bit_rot: false,
             flipped: None,
             last_termination: Termination::Killed { writing: false },
             kill_at_step: None,
@@ -169,11 +140,6 @@ impl Server {
         self.kill_at_step
             .is_some_and(|kill_at_step| self.machine.steps() >= kill_at_step)
     }
-
-    fn reboot(&mut self) {
-        let count = u128::from_le_bytes(self.options.boot.0);
-        self.options.boot = boot_id(count + 1);
-    }
 }
 
 fn boot_id(count: u128) -> BootId {
@@ -191,7 +157,7 @@ impl World {
         if self.server.process.is_some() {
             return Ok(());
         }
-        if std::mem::take(&mut self.server.pending_bit_rot) && self.inject_bit_rot()? {
+        if std::mem::take(&mut self.armed_faults.bit_rot) && self.inject_bit_rot()? {
             return self.start_leader_later();
         }
         let opened = Store::create_or_open(self.server.machine.disk(), self.server.options.clone());
@@ -202,7 +168,7 @@ impl World {
             Err(error) => return Err(violation(error)),
         };
         let must_roll_back = std::mem::take(&mut self.server.must_roll_back);
-        let pending_rollback = self.server.pending_rollback.take();
+        let pending_rollback = self.armed_faults.rollback.take();
         if (must_roll_back || pending_rollback.is_some())
             && !self.roll_back_store(&mut store, pending_rollback)?
         {
@@ -211,7 +177,7 @@ impl World {
         let Some((core, replica)) = self.recover(store)? else {
             return self.start_leader_later();
         };
-        self.server.process_id += 1;
+        self.server.cpu.process_id += 1;
         self.server.process = Some(Process {
             core,
             replica,
@@ -243,8 +209,7 @@ impl World {
         if self.server.process.is_none() && cause != ExitCause::PowerFailure {
             return;
         }
-        self.record(EntryKind::Ended(Lane::Leader), format_args!(": {cause:?}"));
-        self.stats.leader_exits += 1;
+        self.note_at(Lane::Leader, format_args!("ends: {cause:?}"));
         let writing = self.server.kill_at_step.is_some();
         if cause == ExitCause::PowerFailure {
             use Granularity::{Block, Word};
@@ -257,15 +222,15 @@ impl World {
             {
                 self.server.last_termination = Termination::PowerFailure;
             }
-            self.server.reboot();
+            let boots = u128::from_le_bytes(self.server.options.boot.0);
+            self.server.options.boot = boot_id(boots + 1);
         } else {
             self.server.machine.kill();
             self.server.last_termination = Termination::Killed { writing };
         }
         self.server.kill_at_step = None;
-        self.server.process_id += 1;
-        self.server.frozen_until = Time(0);
-        self.server.slowdown = Slowdown::default();
+        self.server.cpu.process_id += 1;
+        self.server.cpu.heal();
         if self.server.process.take().is_none() {
             return;
         }
@@ -297,8 +262,9 @@ impl World {
     /// Handles a frame that arrived at the leader.
     pub(crate) fn on_leader_frame(&mut self, connection: ConnectionId, bytes: &[u8]) -> Result<()> {
         let message: ToLeader = frame::decode(bytes).map_err(violation)?;
-        self.observe_requester(connection, &message);
-        self.observe_shard_header(connection, &message);
+        if let ToLeader::TeamCheckpoint(tag, request) = &message {
+            self.observe_team_request(connection, *tag, request);
+        }
         self.dispatch_to_leader(leader::Event::Message(connection, message))
     }
 
@@ -325,7 +291,7 @@ impl World {
         }
         process.tick_at = None;
         process.core.handle(now, leader::Event::Tick);
-        memory_bounds::check_leader(process.leader(), &self.plan)?;
+        memory_bounds::check_leader(process.core.leader(), &self.plan)?;
         self.pump_leader()
     }
 
@@ -399,7 +365,7 @@ impl World {
             self.schedule_timer(due, Lane::Leader, Timer::Tick);
         }
         if syncs {
-            let slow = self.server.slow_sync.take();
+            let slow = self.armed_faults.slow_sync.take();
             let span = slow.unwrap_or_else(|| self.disk_rng.micros(self.plan.disk.sync_us.clone()));
             self.schedule_timer(self.now + span, Lane::Leader, Timer::BackgroundSynced);
         }
@@ -497,13 +463,11 @@ impl World {
             return Ok(());
         };
         let closed = process.core.close(now);
-        let clean = if closed.is_ok() { "" } else { " not" };
-        let text = format_args!("{clean} cleanly");
-        self.record(EntryKind::Ended(Lane::Leader), text);
+        self.note_at(Lane::Leader, format_args!("shuts down: {closed:?}"));
         for connection in self.network.open_connections(Side::Server) {
             self.close(connection, Side::Server, false);
         }
-        self.server.process_id += 1;
+        self.server.cpu.process_id += 1;
         self.server.machine.kill();
         self.server.last_termination = match closed {
             Ok(()) if self.server.kill_at_step.is_none() => Termination::Graceful,

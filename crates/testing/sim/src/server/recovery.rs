@@ -12,7 +12,7 @@ use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
 use crate::plan::Plan;
 use crate::stats::CoveragePoint;
-use crate::trace::{EntryKind, Lane};
+use crate::trace::Lane;
 use crate::world::World;
 
 /// A recovered page server core, and its shadow replica.
@@ -75,11 +75,7 @@ impl World {
         let stats = &mut self.stats;
         stats.cover_if(recovered.torn.is_some(), CoveragePoint::TornLog);
         stats.cover_if(generation.is_some(), CoveragePoint::GenerationRaised);
-        let (number, count) = (core.leader().last_commit(), recovered.records);
-        let torn = recovered.torn.map(|torn| torn.offset);
-        let text =
-            format_args!(": {term} at {number} of {generation:?}, {count} records, torn {torn:?}");
-        self.record(EntryKind::Started(Lane::Leader), text);
+        self.note_at(Lane::Leader, format_args!("starts {term}: {recovered:?}"));
         Ok(Some((core, replica)))
     }
 }

@@ -24,7 +24,7 @@ impl World {
             // would report them as lost.
             return Ok(());
         }
-        self.server.pending_rollback = Some(self.rng.below(1 << 32));
+        self.armed_faults.rollback = Some(self.rng.below(1 << 32));
         if self.rng.chance(50) {
             return self.stop_leader();
         }
@@ -50,7 +50,7 @@ impl World {
             }
         }
         if let Some(history) = &mut self.history {
-            history.on_rollback();
+            history.rolled_back = true;
         }
     }
 

@@ -9,9 +9,9 @@ use plurix_wire::wal_record::{Body, Record};
 
 use super::{ExitCause, ORACLE, violation};
 use crate::event_queue::Timer;
-use crate::oracle::{CommitPoint, Result, require};
+use crate::oracle::{Result, require};
 use crate::stats::CoveragePoint;
-use crate::trace::{EntryKind, Lane};
+use crate::trace::Lane;
 use crate::world::World;
 
 impl World {
@@ -30,15 +30,13 @@ impl World {
         if let Some(replica) = process.and_then(|process| process.replica.as_mut()) {
             replica.on_append(record);
         }
-        match &self.oracles.numbering.with_write_set(record).body {
-            Body::Commit { id, writes, .. } => {
-                self.stats.commits += 1;
-                let at = CommitPoint::new(record.stamp.generation, record.stamp.number);
-                let kind = EntryKind::Logged { at, id: *id };
-                self.record(kind, format_args!("{writes:?}"));
-            }
-            other => self.note_at(Lane::Leader, format_args!("logs {other:?}")),
-        }
+        let is_commit = matches!(
+            record.body,
+            Body::Commit { .. } | Body::RetainedCommit { .. }
+        );
+        self.stats.commits += u64::from(is_commit);
+        let text = format_args!("leader logs {record:?}");
+        self.trace.record(self.now, record, text);
         if let Body::TeamCheckpoint { state, .. } = &record.body {
             self.on_manifest_logged(record.stamp.number, state)?;
         }
@@ -70,11 +68,11 @@ impl World {
             process.syncing = Some(early);
         }
         let mut span = self.disk_rng.micros(self.plan.disk.sync_us.clone());
-        if let Some(slow) = self.server.slow_sync.take() {
+        if let Some(slow) = self.armed_faults.slow_sync.take() {
             span = slow;
             if self.disk_rng.chance(50) {
                 // The process blocks in the system call, as the real page server does.
-                self.server.frozen_until = self.server.frozen_until.max(self.now + span);
+                self.server.cpu.frozen_until = self.server.cpu.frozen_until.max(self.now + span);
             }
         }
         self.schedule_timer(self.now + span, Lane::Leader, Timer::Synced);

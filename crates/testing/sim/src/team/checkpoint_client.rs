@@ -24,7 +24,7 @@ use super::message_logging::phase_of;
 use super::oracle::checkpoints::{ORACLE, RestorePoint};
 use super::oracle::rejections::expect_accepted;
 use super::snoop::digest;
-use crate::event_queue::{Event, Timer};
+use crate::event_queue::{Event, TeamTimer};
 use crate::nemesis::Fault;
 use crate::network::{Endpoints, Side};
 use crate::oracle::{Result, fail};
@@ -108,7 +108,7 @@ impl World {
         if plan.phase_ends.get(interval) != Some(&true) {
             return BarrierKind::WithinPhase;
         }
-        let random = &mut self.team.checkpoints.request_random;
+        let random = &mut self.team.request_rng;
         let is_requested = random.chance(plan.request_percent);
         let chain = &mut self.checkpointing(station).chain;
         chain.barrier_kind(interval as u64 + 1, is_requested)
@@ -157,20 +157,12 @@ impl World {
 
     pub(super) fn schedule_client_poll(&mut self, station: usize) {
         let span = Span(self.team.timing.within(POLL_DELAY_NS));
-        self.schedule_client_poll_after(station, span);
-    }
-
-    fn schedule_client_poll_after(&mut self, station: usize, span: Span) {
-        let poll = Timer::CheckpointClient(self.team.epoch.number);
-        self.schedule_timer(self.now + span, Lane::Station(station), poll);
+        self.schedule_team_timer(station, span, TeamTimer::CheckpointClient);
     }
 
     /// Polls a station's checkpoint client: submits requests, connects if necessary, and collects
     /// pages.
-    pub(crate) fn poll_checkpoint_client(&mut self, epoch: u64, station: usize) -> Result<()> {
-        if epoch != self.team.epoch.number || self.has_left_team(station) {
-            return Ok(());
-        }
+    pub(crate) fn poll_checkpoint_client(&mut self, station: usize) -> Result<()> {
         self.team.last_active = self.now;
         for request in std::mem::take(&mut self.checkpointing(station).requests) {
             self.checkpointing(station).client.submit(request);
@@ -183,7 +175,7 @@ impl World {
             let partition = self.network.leader_unreachable_until(self.now, station);
             if self.server.process.is_none() || partition.is_some() {
                 let delay = partition.map_or(RECONNECT_DELAY, |it| it.since(self.now));
-                self.schedule_client_poll_after(station, delay);
+                self.schedule_team_timer(station, delay, TeamTimer::CheckpointClient);
                 return Ok(());
             }
             let connection = self.network.connect(Endpoints::TeamCheckpoint(station));
@@ -196,7 +188,7 @@ impl World {
         if self.collect_shard_pages(station)? {
             let span = self.plan.team.checkpoints.collect_us.clone();
             let span = self.team.timing.micros(span);
-            self.schedule_client_poll_after(station, span);
+            self.schedule_team_timer(station, span, TeamTimer::CheckpointClient);
         }
         Ok(())
     }
@@ -375,13 +367,14 @@ impl World {
         barrier: CheckpointBarrier,
         number: Option<CommitNumber>,
     ) -> Result<()> {
+        let is_checked = station == 0 && self.has_silent_faults() && self.faults_enabled();
         let state = &mut self.team.epoch.stations[station];
         let (peer, local) = (&mut state.peer, &mut state.checkpointing);
         let committed = local.last_barrier.filter(|_| number.is_some());
         if let Some((_, interval)) = committed.filter(|it| it.0 == barrier) {
             peer.truncate_log(phase_of(&self.plan.team, interval));
         }
-        if station == 0 && self.plan.team.silent.is_some() && self.faults_enabled {
+        if is_checked {
             // No checkpoint commits while it depends on a shard that faults have destroyed.
             let latest = self.team.checkpoints.model.latest_manifest();
             if !self.team.stores.model.has_lost_shard(latest) {

@@ -22,7 +22,6 @@ use super::oracle::checkpoints::{CheckpointId, CheckpointModel, ORACLE, RestoreP
 use crate::event_queue::Event;
 use crate::network::{Endpoints, Side};
 use crate::oracle::{Result, fail, require};
-use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
@@ -32,6 +31,7 @@ pub(super) const TEAM: TeamId = TeamId(1);
 const REQUEST_TIMEOUT: Span = Span::from_millis(100);
 
 /// Checkpoint state that persists across the team's epochs.
+#[derive(Default)]
 pub(super) struct Checkpoints {
     pub(super) model: CheckpointModel,
     /// For each connection, the shard that was last announced on it.
@@ -43,24 +43,8 @@ pub(super) struct Checkpoints {
     has_fallen_back: bool,
     /// The connection of the pending query for the checkpoint to restart from.
     restore_connection: Option<ConnectionId>,
-    /// Decides whether a station requests a checkpoint at a barrier.
-    pub(super) request_random: Random,
     /// Total number of messages that the checkpoint clients have sent.
     pub(super) sent: u64,
-}
-
-impl Checkpoints {
-    pub(super) fn new(seed: u64) -> Self {
-        Self {
-            model: CheckpointModel::default(),
-            last_shard: BTreeMap::new(),
-            placed: CheckpointId::default(),
-            has_fallen_back: false,
-            restore_connection: None,
-            request_random: Random::new(seed, RandomStream::Team(8)),
-            sent: 0,
-        }
-    }
 }
 
 impl World {
@@ -179,13 +163,19 @@ impl World {
         Ok(true)
     }
 
-    /// Records which shard is being uploaded on `connection`, if `message` announces one.
-    pub(crate) fn observe_shard_header(&mut self, connection: ConnectionId, message: &ToLeader) {
-        if let ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::BeginShard { header, .. }) =
-            message
-        {
-            let last_shard = &mut self.team.checkpoints.last_shard;
-            last_shard.insert(connection, header.id());
+    /// Passes a request that reaches the page server to the oracles.
+    pub(crate) fn observe_team_request(
+        &mut self,
+        id: ConnectionId,
+        tag: IncarnationTag,
+        request: &TeamCheckpointRequest,
+    ) {
+        if self.has_silent_faults() {
+            let is_removed = self.is_member(tag) == Some(false);
+            self.team.liveness.request_arrives(id, is_removed);
+        }
+        if let TeamCheckpointRequest::BeginShard { header, .. } = request {
+            self.team.checkpoints.last_shard.insert(id, header.id());
         }
     }
 
@@ -206,7 +196,11 @@ impl World {
                 self.on_shard_placed(id);
             }
             TeamCheckpointResponse::Committed { number, .. } => {
-                let synced = self.server.process.as_ref().map(|it| it.store().synced());
+                let synced = self
+                    .server
+                    .process
+                    .as_ref()
+                    .map(|it| it.core.store().synced());
                 require!(
                     synced.is_none_or(|synced| number <= synced),
                     "checkpoint {number} is acknowledged before its manifest is on disk"
@@ -215,7 +209,10 @@ impl World {
             }
             _ => {}
         }
-        self.check_fencing(connection, response)
+        if self.team.liveness.check_response(connection, response)? {
+            self.stats.cover(CoveragePoint::RemovedStationRefused);
+        }
+        Ok(())
     }
 
     /// Checks the checkpoint that the leader has logged as commit `number`, with the encoded
@@ -255,7 +252,7 @@ impl World {
     /// Updates the model to the last commit of a restarted page server, and checks its checkpoint.
     pub(crate) fn check_checkpoints_after_restart(&mut self) -> Result<()> {
         if let Some(process) = &self.server.process {
-            let number = process.leader().last_commit();
+            let number = process.core.leader().last_commit();
             self.team.checkpoints.model.on_server_restart(number)?;
         }
         let found = self.latest_manifest();
@@ -269,7 +266,7 @@ impl World {
 
     /// Returns the leader's manifest of the team's latest checkpoint.
     fn latest_manifest(&self) -> Option<Manifest> {
-        let leader = self.server.process.as_ref()?.leader();
+        let leader = self.server.process.as_ref()?.core.leader();
         let (_, manifests) = leader.team_manifests().next()?;
         Some(manifests.latest.clone())
     }
@@ -291,7 +288,7 @@ impl World {
         let published = || ranges.iter().flat_map(|range| range.pages());
         process.compare_replica(published())?;
         for page in published().filter(|_| !checkpoints.has_fallen_back) {
-            model.check((page, process.page(page).as_deref()), "the heap")?;
+            model.check((page, process.core.page(page).as_deref()), "the heap")?;
         }
         Ok(())
     }

@@ -20,51 +20,39 @@ const INVALID_RANGE: PageRange = PageRange {
     count: u32::MAX,
 };
 
-/// Returns a random message that is invalid in `interval` for a team of `size` stations, and a
-/// description of it.
-pub(super) fn generate(
-    random: &mut Random,
-    interval: Interval,
-    size: u16,
-) -> (ToPeer, &'static str) {
+/// Returns a random message that is invalid in `interval` for a team of `size` stations.
+pub(super) fn generate(random: &mut Random, interval: Interval, size: u16) -> ToPeer {
     let (locks, successor) = (vec![UNKNOWN_LOCK], None);
     let batch = LockBatch { locks, successor };
-    match random.below(11) {
-        0 => (release(), "a release for the wrong interval"),
-        1 => (
-            arrive(interval, size),
-            "an arrival with diffs for no station",
-        ),
-        2 => (
-            arrive(INVALID_INTERVAL, 0),
-            "an arrival for the wrong interval",
-        ),
-        3 => (fetch(INVALID_INTERVAL), "a fetch for the wrong interval"),
-        4 => (fetch(interval), "a fetch outside all weak regions"),
-        5 => {
-            let ack = WeakMessage::DiffAck(1 << 60);
-            (ack.into(), "an acknowledgment of diffs that were not sent")
-        }
-        6 => (
-            ToPeer::Lock(LockMessage::Grant(batch), Notices::default()),
-            "a grant of a lock that was not requested",
-        ),
-        7 => (
-            ToPeer::Lock(LockMessage::Return(batch), Notices::default()),
-            "a return of a lock that the sender does not hold",
-        ),
-        8 => (claimed(), "a home assignment that was not requested"),
-        9 => (pages(interval), "pages outside all regions"),
-        _ => (diff_batch(interval), "diffs outside all weak regions"),
-    }
-}
-
-fn release() -> ToPeer {
+    let (range, rank, bytes) = (INVALID_RANGE, Rank(0), Default::default());
+    let pages = Pages { range, bytes };
     let release = Release {
         interval: INVALID_INTERVAL,
         ..Release::default()
     };
-    FromCoordinator::Release(release).into()
+    let fetch = |interval| WeakMessage::Fetch {
+        interval,
+        range,
+        subscription: Subscription::default(),
+    };
+    let mut builder = DiffsBuilder::new();
+    builder.push_cache_line(range.first, 0, 1, &[7; CACHE_LINE_BYTES]);
+    let diffs = builder.finish();
+    random.pick(&[
+        FromCoordinator::Release(release).into(),
+        // An arrival with diffs for a station that does not exist.
+        arrive(interval, size),
+        arrive(INVALID_INTERVAL, 0),
+        fetch(INVALID_INTERVAL).into(),
+        fetch(interval).into(),
+        // An acknowledgment of diffs that were not sent.
+        WeakMessage::DiffAck(1 << 60).into(),
+        ToPeer::Lock(LockMessage::Grant(batch.clone()), Notices::default()),
+        ToPeer::Lock(LockMessage::Return(batch), Notices::default()),
+        WeakMessage::Claimed(vec![Home { range, rank }]).into(),
+        WeakMessage::Pages { interval, pages }.into(),
+        WeakMessage::Diffs(DiffBatch { interval, diffs }).into(),
+    ])
 }
 
 fn arrive(interval: Interval, home: u16) -> ToPeer {
@@ -73,30 +61,4 @@ fn arrive(interval: Interval, home: u16) -> ToPeer {
     arrive.weak.diffs.push(DiffCount { from, to, count });
     arrive.interval = interval;
     ToCoordinator::Arrive(arrive).into()
-}
-
-fn fetch(interval: Interval) -> ToPeer {
-    ToPeer::Weak(WeakMessage::Fetch {
-        interval,
-        range: INVALID_RANGE,
-        subscription: Subscription::default(),
-    })
-}
-
-fn claimed() -> ToPeer {
-    let (range, rank) = (INVALID_RANGE, Rank(0));
-    WeakMessage::Claimed(vec![Home { range, rank }]).into()
-}
-
-fn pages(interval: Interval) -> ToPeer {
-    let (range, bytes) = (INVALID_RANGE, Default::default());
-    let pages = Pages { range, bytes };
-    WeakMessage::Pages { interval, pages }.into()
-}
-
-fn diff_batch(interval: Interval) -> ToPeer {
-    let mut builder = DiffsBuilder::new();
-    builder.push_cache_line(INVALID_RANGE.first, 0, 1, &[7; CACHE_LINE_BYTES]);
-    let diffs = builder.finish();
-    WeakMessage::Diffs(DiffBatch { interval, diffs }).into()
 }

@@ -14,14 +14,14 @@ use plurix_protocol::team::liveness::{
     ClusterView, ConnectionAction, ConnectionMonitor, FailureDetector, Participant, PeerAction,
     Verdict,
 };
-use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_protocol::{Span, Time};
 use plurix_wire::message::peer::ToPeer;
-use plurix_wire::message::team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
+use plurix_wire::message::team_checkpoint::TeamCheckpointRequest;
 use plurix_wire::message::{IncarnationTag, ToLeader};
 use plurix_wire::{Generation, Rank};
 
 use super::checkpoints::TEAM;
-use crate::event_queue::{Event, Timer};
+use crate::event_queue::{Event, TeamTimer};
 use crate::network::{Endpoints, Side};
 use crate::oracle::Result;
 use crate::stats::CoveragePoint;
@@ -78,10 +78,10 @@ impl World {
 
     /// Starts the failure detectors of a new team, each station on a host of its own.
     pub(super) fn start_detectors(&mut self) {
-        let Some(plan) = &self.plan.team.silent else {
+        if !self.has_silent_faults() {
             return;
-        };
-        let timeout = plan.failure_timeout;
+        }
+        let timeout = self.plan.leader.failure_timeout;
         let tags = Vec::from_iter((0..self.members.len()).map(|it| self.session_tag(it)));
         let participant = |(host, tag): (u16, &IncarnationTag)| Participant {
             incarnation: tag.incarnation,
@@ -103,8 +103,7 @@ impl World {
 
     fn schedule_watch(&mut self, station: usize) {
         let period = Span(self.plan.leader.failure_timeout.0 / TICKS_PER_TIMEOUT);
-        let due = Timer::FailureDetector(self.team.epoch.number);
-        self.schedule_timer(self.now + period, Lane::Station(station), due);
+        self.schedule_team_timer(station, period, TeamTimer::FailureDetector);
     }
 
     fn schedule_silent_fault(&mut self) {
@@ -128,10 +127,7 @@ impl World {
     }
 
     /// Ticks a station's failure detector and connection monitor, and carries out their actions.
-    pub(crate) fn tick_detectors(&mut self, epoch: u64, station: usize) -> Result<()> {
-        if epoch != self.team.epoch.number || self.has_left_team(station) {
-            return Ok(());
-        }
+    pub(crate) fn tick_detectors(&mut self, station: usize) -> Result<()> {
         self.check_liveness(station)?;
         let (now, view) = (self.clock_of(station), self.cluster_view(station));
         let Some(detection) = self.detection(station) else {
@@ -213,7 +209,7 @@ impl World {
         if is_outdated || self.network.has_permanent_partition() {
             self.team.liveness.failure(self.now);
         }
-        if self.faults_enabled {
+        if self.faults_enabled() {
             let liveness = &self.team.liveness;
             liveness.station_leaves(self.now, station, reason)?;
         }
@@ -283,7 +279,7 @@ impl World {
     }
 
     /// Whether the leader counts this incarnation as a member; `None` while there is no leader.
-    fn is_member(&self, tag: IncarnationTag) -> Option<bool> {
+    pub(super) fn is_member(&self, tag: IncarnationTag) -> Option<bool> {
         let status = self.status()?;
         let mut stations = status.stations.iter();
         Some(stations.any(|it| it.incarnation == tag.incarnation.0))
@@ -293,7 +289,7 @@ impl World {
     /// The old host returns at `until`, unaware of its removal, and tries to form the team again.
     pub(crate) fn replace_station(&mut self, station: usize, until: Time) {
         let tag = self.session_tag(station);
-        if self.faults_enabled && self.is_member(tag) == Some(false) {
+        if self.faults_enabled() && self.is_member(tag) == Some(false) {
             self.crash_host(station);
             self.team.liveness.failure(self.now);
             self.queue.push(until, Event::Zombie(station, tag));
@@ -310,30 +306,9 @@ impl World {
         }
     }
 
-    /// Passes a request that reaches the page server to the fencing oracle.
-    pub(crate) fn observe_requester(&mut self, connection: ConnectionId, message: &ToLeader) {
-        if let (ToLeader::TeamCheckpoint(tag, _), true) = (message, self.has_silent_faults()) {
-            let mut liveness = std::mem::take(&mut self.team.liveness);
-            liveness.request_arrives(connection, || self.is_member(*tag) != Some(false));
-            self.team.liveness = liveness;
-        }
-    }
-
-    /// Passes a response of the page server to the fencing oracle.
-    pub(super) fn check_fencing(
-        &mut self,
-        connection: ConnectionId,
-        response: &TeamCheckpointResponse,
-    ) -> Result<()> {
-        if self.team.liveness.check_response(connection, response)? {
-            self.stats.cover(CoveragePoint::RemovedStationRefused);
-        }
-        Ok(())
-    }
-
     /// Checks the time bounds for a station that is still in its team.
     fn check_liveness(&mut self, station: usize) -> Result<()> {
-        if !self.faults_enabled {
+        if !self.faults_enabled() {
             // Skip the time bounds if the shrinking mask has ended fault injection early, because
             // earlier faults may still delay some events.
             return Ok(());

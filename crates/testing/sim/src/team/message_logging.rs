@@ -16,11 +16,11 @@ use plurix_protocol::Span;
 use plurix_protocol::team::message_log::{Event, EventResult, MessageLog, ReplayAction};
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use super::oracle::determinants::{Determinants, check_no_divergence};
+use super::oracle::determinants::{Determinants, ORACLE};
 use super::oracle::replay::{self, Stores};
 use super::script::{Address, Step};
 use super::{Epoch, add_regions};
-use crate::oracle::Result;
+use crate::oracle::{Result, Violation};
 use crate::plan::TeamPlan;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -44,7 +44,7 @@ pub(super) struct MessageLogs {
 
 impl MessageLogs {
     pub(super) fn new(seed: u64) -> Self {
-        let mut chance = Random::new(seed, RandomStream::Team(13));
+        let mut chance = Random::nth(seed, RandomStream::Team, 13);
         Self {
             max_bytes: chance.pick(&[3_000, 10_000, 1 << 20, 1 << 20]),
             suspended: BTreeSet::new(),
@@ -157,11 +157,11 @@ impl World {
         let station = self.team.epoch.workers[index].station;
         let peer = self.peer(station);
         let (was_suspended, is_replay) = (peer.is_suspended(), peer.is_replaying(index));
-        let action = check_no_divergence(peer.advance(index))?;
+        let action = (peer.advance(index)).map_err(|error| Violation::new(ORACLE, error))?;
         let is_suspended = peer.is_suspended();
         let (epoch, stores) = (&mut self.team.epoch, &mut self.team.message_logs.stores);
         let worker = (index, epoch.workers[index].interval);
-        let values = &mut epoch.oracles.values;
+        let values = &mut epoch.oracles.state.values;
         stores.enter(worker, is_replay || was_suspended, values);
         let peer = &self.team.epoch.stations[station].peer;
         let any_replaying =
@@ -214,10 +214,7 @@ impl World {
                 Event::Race
             }
             Some(step) => match event(step) {
-                Some(event) => {
-                    *self.stats.scripts.entry(step.name()).or_default() += 1;
-                    event
-                }
+                Some(event) => event,
                 None => return false,
             },
         };
@@ -244,7 +241,8 @@ impl World {
             (Event::Store(offset, bytes), _) => {
                 for (at, byte) in (*offset..).zip(bytes) {
                     let store = (address_of(at), *byte);
-                    logs.stores.check_replayed(worker, store, &oracles.values)?;
+                    logs.stores
+                        .check_replayed(worker, store, &oracles.state.values)?;
                 }
                 self.stats.cover(CoveragePoint::WriteReplayed);
             }
@@ -259,7 +257,7 @@ impl World {
             (&Event::SetFlag(flag, _), _) => self.record_flag_set(index, flag),
             (&Event::WaitFlag(flag, _), _) => self.record_flag_seen(index, flag),
             (&Event::Add(counter, value), &EventResult::PreviousValue(previous)) => {
-                oracles.counters.added(counter, previous, value);
+                oracles.state.counters.added(counter, previous, value);
                 logs.oracle.counted(worker, previous, is_replay)?;
             }
             _ => {}

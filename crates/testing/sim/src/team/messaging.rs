@@ -11,11 +11,10 @@ use plurix_wire::{Rank, frame};
 
 use super::oracle::rejections::{ORACLE, expect_accepted};
 use super::worker::State;
-use crate::event_queue::Timer;
+use crate::event_queue::TeamTimer;
 use crate::network::Side;
-use crate::oracle::{Result, Violation, require};
+use crate::oracle::{Result, fail, require};
 use crate::stats::CoveragePoint;
-use crate::trace::Lane;
 use crate::world::World;
 
 /// Delay until a woken worker runs, in nanoseconds.
@@ -51,9 +50,8 @@ fn coverage_of(from: usize, message: &ToPeer) -> Option<CoveragePoint> {
 
 impl World {
     pub(super) fn schedule_step(&mut self, worker: usize, span: Span) {
-        let station = Lane::Station(self.team.epoch.workers[worker].station);
-        let step = Timer::Step(self.team.epoch.number, worker);
-        self.schedule_timer(self.now + span, station, step);
+        let station = self.team.epoch.workers[worker].station;
+        self.schedule_team_timer(station, span, TeamTimer::Step(worker));
     }
 
     pub(super) fn wake_worker(&mut self, worker: usize) {
@@ -83,13 +81,7 @@ impl World {
 
     /// Handles the timeout of a station's `Peer`, which then answers the remote requests that it
     /// had deferred.
-    pub(crate) fn on_peer_timeout(&mut self, epoch: u64, station: usize) -> Result<()> {
-        if epoch != self.team.epoch.number
-            || self.is_team_restarting()
-            || self.has_left_team(station)
-        {
-            return Ok(());
-        }
+    pub(crate) fn on_peer_timeout(&mut self, station: usize) -> Result<()> {
         self.stats.cover(CoveragePoint::RequestDeferred);
         self.team.epoch.stations[station].next_timeout = None;
         self.peer(station);
@@ -103,8 +95,7 @@ impl World {
         let due = local.peer.next_timeout();
         if due < Time(u64::MAX) && local.next_timeout.is_none_or(|before| due < before) {
             local.next_timeout = Some(due);
-            let timeout = Timer::ServeDeferred(self.team.epoch.number);
-            self.schedule_timer(due.max(self.now), Lane::Station(station), timeout);
+            self.schedule_team_timer(station, due.since(self.now), TeamTimer::ServeDeferred);
         }
     }
 
@@ -117,7 +108,7 @@ impl World {
                     if let Some(point) = coverage_of(station, &message) {
                         self.stats.cover(point);
                     }
-                    self.send_with_datagrams([station, to.0.into()], &message);
+                    self.send_with_datagrams([station, to.0.into()], message);
                 }
                 Command::OpenBarrier => {
                     let opened = self.team.epoch.stations[station].peer.open_barrier();
@@ -138,8 +129,7 @@ impl World {
         epoch.oracles.coherence.touch(station);
         let local = &mut epoch.stations[station];
         if let Some(failure) = local.peer.view_mut().take_failure() {
-            let message = format!("the view failed: {failure:?}");
-            return Err(Violation::new("memory", message));
+            fail!(in "memory", "the view failed: {failure:?}");
         }
         if local.checkpointing.blocked_interval.is_some() {
             return Ok(());

@@ -22,7 +22,6 @@ mod checkpoint_client;
 mod checkpoints;
 mod invalid_messages;
 mod liveness;
-mod memory;
 mod message_logging;
 mod messaging;
 mod oracle;
@@ -34,26 +33,27 @@ mod stores;
 mod worker;
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 
-use plurix_memory::View;
+use plurix_memory::{Mechanism, View, ViewHandle};
 use plurix_protocol::team::Peer;
-use plurix_protocol::{ConnectionId, Time};
+use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_server::shards::SnoopedPage;
 use plurix_wire::Rank;
 
-use crate::event_queue::Event;
+use crate::event_queue::{Event, TeamTimer, Timer};
 use crate::mask::Mask;
 use crate::nemesis::Fault;
 use crate::network::Endpoints;
-use crate::oracle::{Result, require};
+use crate::oracle::{Result, Violation, require};
 use crate::plan::{Plan, TeamPlan};
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
-use crate::trace::EntryKind;
+use crate::trace::Lane;
 use crate::world::World;
 use checkpoint_client::Checkpointing;
 use checkpoints::Checkpoints;
 use liveness::Detection;
-use memory::Memory;
 use message_logging::MessageLogs;
 use oracle::checkpoints::RestorePoint;
 use oracle::liveness::Liveness;
@@ -76,9 +76,13 @@ pub(crate) struct Team {
     epoch: Epoch,
     checkpoints: Checkpoints,
     message_logs: MessageLogs,
-    snoop: Snoop,
+    /// Page datagrams for the stores, each with its arrival time and its store.
+    snooped: Vec<(Time, usize, SnoopedPage)>,
     pub(crate) stores: Stores,
     timing: Random,
+    /// Decides whether a station requests a checkpoint at a barrier.
+    request_rng: Random,
+    datagram_rng: Random,
     pub(crate) liveness: Liveness,
     /// Time of the team's most recent event.
     last_active: Time,
@@ -97,6 +101,7 @@ struct Epoch {
     workers: Vec<Worker>,
     oracles: Oracles,
     race_detector: RaceDetector,
+    snoop: Snoop,
     /// The station that aborted the team, if any.
     aborted_by: Option<usize>,
     has_ended: bool,
@@ -109,7 +114,8 @@ struct Epoch {
 /// The state of one station in one epoch.
 struct Station {
     peer: Peer<View>,
-    memory: Memory,
+    /// The application's mapping of the peer's view.
+    memory: ViewHandle,
     checkpointing: Checkpointing,
     /// The time of the pending timer for this station's `Peer`, if any.
     next_timeout: Option<Time>,
@@ -133,11 +139,13 @@ impl Team {
             expected_memory: scripts.expected_memory(takes_part),
             scripts,
             epoch,
-            checkpoints: Checkpoints::new(seed),
+            checkpoints: Checkpoints::default(),
             message_logs: MessageLogs::new(seed),
-            snoop: Snoop::new(seed, plan.team.stores.hosts.len()),
+            snooped: Vec::new(),
+            request_rng: Random::nth(seed, RandomStream::Team, 8),
+            datagram_rng: Random::nth(seed, RandomStream::Team, 11),
             stores: Stores::new(seed, &plan.team.stores),
-            timing: Random::new(seed, RandomStream::Team(3)),
+            timing: Random::nth(seed, RandomStream::Team, 3),
             liveness: Liveness::new(plan.leader.failure_timeout),
             last_active: Time(0),
             finished: None,
@@ -165,8 +173,9 @@ impl Epoch {
     ) -> Self {
         let station = |rank| {
             let rank = Rank(rank as u16);
-            let view = memory::view(heap_bytes);
-            let memory = Memory::of(&view);
+            let view = View::reserve(heap_bytes, Some(Mechanism::Emulated));
+            let view = view.expect("an emulated view needs no system calls");
+            let memory = view.handle();
             let mut peer = Peer::new(rank, plan.stations as u16, plan.settings.clone(), view);
             add_regions(&mut peer, plan, &start);
             Station {
@@ -189,6 +198,7 @@ impl Epoch {
             workers: workers.collect(),
             oracles: Oracles::new(scripts.race, plan.worker_stations.len(), &start),
             race_detector: RaceDetector::new(plan.worker_stations.len()),
+            snoop: Snoop::default(),
             aborted_by: None,
             has_ended: false,
             is_logged: false,
@@ -197,15 +207,16 @@ impl Epoch {
         }
     }
 
-    /// Returns the memory of the station on which `worker` runs.
-    fn memory_of(&self, worker: usize) -> &Memory {
-        &self.stations[self.workers[worker].station].memory
-    }
-
-    fn describe_unfinished(&self) -> String {
-        let waiting = self.workers.iter().filter(|w| w.state != State::Done);
-        let waiting: Vec<String> = waiting.map(ToString::to_string).collect();
-        waiting.join("; ")
+    /// Loads a byte for `worker`, or stores `value`. The protocol must have granted the access.
+    fn access(&self, worker: usize, at: Address, value: Option<u8>) -> Result<u8> {
+        let memory = &self.stations[self.workers[worker].station].memory;
+        let result = match value {
+            None => memory.slice::<u8>(at.heap_offset(), 1).map(|it| it[0]),
+            Some(value) => {
+                (memory.slice_mut(at.heap_offset(), 1)).map(|mut it| replace(&mut it[0], value))
+            }
+        };
+        result.map_err(|error| Violation::new("memory", format!("cannot access {at}: {error}")))
     }
 }
 
@@ -233,6 +244,30 @@ impl World {
         self.has_team() && (epoch.has_ended || epoch.aborted_by.is_some())
     }
 
+    /// Sets a timer of `station` for the current epoch.
+    fn schedule_team_timer(&mut self, station: usize, span: Span, timer: TeamTimer) {
+        let timer = Timer::Team(self.team.epoch.number, timer);
+        self.schedule_timer(self.now + span, Lane::Station(station), timer);
+    }
+
+    /// Handles an expired timer of `station`, unless the station has left `epoch`.
+    pub(crate) fn on_team_timer(
+        &mut self,
+        epoch: u64,
+        station: usize,
+        timer: TeamTimer,
+    ) -> Result<()> {
+        match timer {
+            _ if epoch != self.team.epoch.number || self.has_left_team(station) => Ok(()),
+            TeamTimer::Step(_) | TeamTimer::ServeDeferred if self.is_team_restarting() => Ok(()),
+            TeamTimer::Step(worker) => self.run_worker(worker),
+            TeamTimer::ServeDeferred => self.on_peer_timeout(station),
+            TeamTimer::CheckpointClient => self.poll_checkpoint_client(station),
+            TeamTimer::CheckpointClientTick => self.tick_checkpoint_client(station),
+            TeamTimer::FailureDetector => self.tick_detectors(station),
+        }
+    }
+
     /// Returns whether `fault` may be injected now. Only the stores fail between two epochs, and
     /// only the stores and the leader after the end of the job.
     pub(crate) fn team_allows(&self, fault: Fault) -> bool {
@@ -246,7 +281,7 @@ impl World {
     pub(crate) fn is_team_done(&mut self) -> Result<bool> {
         if let Some(finished) = self.team.finished {
             // In the other seeds, the failure timeout is too long to wait for re-replication.
-            let waits = self.has_silent_faults() && self.faults_enabled;
+            let waits = self.has_silent_faults() && self.faults_enabled();
             return Ok(!waits || self.have_stores_converged(finished)?);
         }
         let epoch = &self.team.epoch;
@@ -259,7 +294,7 @@ impl World {
             self.finish_team();
             return self.is_team_done();
         }
-        let unfinished = || epoch.describe_unfinished();
+        let unfinished = || format!("{:?}", epoch.workers);
         if self.has_silent_faults() {
             self.team.liveness.job_runs(self.now, unfinished)?;
             return Ok(false);
@@ -287,11 +322,15 @@ impl World {
             let rank = station.peer.rank();
             require!(missing.is_none(), "{rank} waits for {missing:?} to leave");
         }
-        epoch.oracles.counters.finish()?;
+        epoch.oracles.state.counters.finish()?;
         epoch.oracles.injected_race.finish()?;
         if self.mask.until_event.is_none() {
             let raced = self.team.scripts.raced();
-            results::check(&epoch.oracles.values, &self.team.expected_memory, raced)?;
+            results::check(
+                &epoch.oracles.state.values,
+                &self.team.expected_memory,
+                raced,
+            )?;
         }
         Ok(())
     }
@@ -311,10 +350,10 @@ impl World {
         let (checkpoint, phase) = (start.number, start.phase);
         let text =
             format_args!("epoch {number} starts from checkpoint {checkpoint} in interval {phase}");
-        self.record(EntryKind::Note, text);
+        self.note(text);
         let (plan, heap_bytes) = (&self.plan.team, self.plan.leader.heap_bytes);
         let epoch = Epoch::new(number, plan, heap_bytes, &self.team.scripts, start);
-        let previous = std::mem::replace(&mut self.team.epoch, epoch);
+        let previous = replace(&mut self.team.epoch, epoch);
         for other in 0..plan.stations {
             for one in 0..other {
                 let connection = self.network.connect(Endpoints::Team([one, other]));
@@ -329,7 +368,7 @@ impl World {
         }
         // Resume the message logs only while faults are enabled. Once the shrinking mask has
         // disabled them, it also skips the workers' steps, so a replay would diverge.
-        if self.plan.team.message_logging && self.faults_enabled && !self.resume_logs(previous) {
+        if self.plan.team.message_logging && self.faults_enabled() && !self.resume_logs(previous) {
             return self.end_team();
         }
         for worker in 0..self.team.epoch.workers.len() {
@@ -340,7 +379,7 @@ impl World {
     /// Ends the current epoch, if there is one, and schedules the start of the next.
     pub(crate) fn end_team(&mut self) {
         let epoch = &mut self.team.epoch;
-        if std::mem::replace(&mut epoch.has_ended, true) {
+        if replace(&mut epoch.has_ended, true) {
             return;
         }
         epoch.number += 1;
@@ -386,13 +425,12 @@ impl World {
         }
         let from = Rank(((station as u64 + self.rng.within(1..size)) % size) as u16);
         let interval = self.peer(station).interval();
-        let (message, description) =
-            invalid_messages::generate(&mut self.rng, interval, size as u16);
-        let result = self.peer(station).handle(from, message);
-        let text =
-            format_args!("station {station} receives from {from}: {description}: {result:?}");
-        self.note(text);
-        rejections::expect_rejected(from, description, &result)?;
+        let message = invalid_messages::generate(&mut self.rng, interval, size as u16);
+        self.note(format_args!(
+            "station {station} receives from {from}: {message:?}"
+        ));
+        let result = self.peer(station).handle(from, message.clone());
+        rejections::expect_rejected(from, &message, &result)?;
         self.fail_team();
         Ok(())
     }

@@ -16,7 +16,6 @@
 //! accesses that this order happened to serialize.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use plurix_wire::SyncId;
 
@@ -34,46 +33,23 @@ pub(super) struct Access {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Race {
     pub(super) address: Address,
-    /// Index of the region that contains the byte. `offset` is relative to this region.
-    pub(super) region: usize,
-    pub(super) offset: u64,
     pub(super) one: Access,
     pub(super) other: Access,
-}
-
-impl fmt::Display for Access {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verb = if self.is_store { "stores" } else { "loads" };
-        let (worker, interval) = (self.worker, self.interval);
-        write!(f, "worker {worker} {verb} in interval {interval}")
-    }
-}
-
-impl fmt::Display for Race {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (address, one, other) = (self.address, self.one, self.other);
-        write!(f, "byte {} of region {} ", self.offset, self.region)?;
-        write!(f, "({address}): {one}, {other}, ")?;
-        f.write_str("with no barrier or lock between them")
-    }
 }
 
 /// A vector clock, with one entry per worker.
 type VectorClock = Vec<u64>;
 
-/// A worker's last load and last store of a byte, each as its own clock value and the interval.
-#[derive(Debug, Clone, Copy, Default)]
-struct LastAccess {
-    load: Option<(u64, usize)>,
-    store: Option<(u64, usize)>,
-}
+/// Each worker's last store and last load of a byte, with its own clock value at that time. The key
+/// is the worker, and whether the access is a load.
+type LastAccesses = BTreeMap<(usize, bool), (u64, Access)>;
 
 /// Tracks all accesses of an epoch.
 #[derive(Debug)]
 pub(super) struct RaceDetector {
     workers: Vec<VectorClock>,
     locks: BTreeMap<SyncId, VectorClock>,
-    bytes: BTreeMap<Address, Vec<LastAccess>>,
+    bytes: BTreeMap<Address, LastAccesses>,
 }
 
 impl RaceDetector {
@@ -114,42 +90,19 @@ impl RaceDetector {
         }
     }
 
-    /// Records an access to the byte at `offset` in `region`. Returns the race that it causes, if
-    /// any.
-    pub(super) fn access(
-        &mut self,
-        access: Access,
-        address: Address,
-        (region, offset): (usize, u64),
-    ) -> Option<Race> {
+    /// Records an access to a byte. Returns the race that it causes, if any.
+    pub(super) fn access(&mut self, access: Access, address: Address) -> Option<Race> {
         let known = &self.workers[access.worker];
-        let bytes = self.bytes.entry(address);
-        let all = bytes.or_insert_with(|| vec![LastAccess::default(); known.len()]);
-        let own = Some((known[access.worker], access.interval));
-        let last = &mut all[access.worker];
-        match access.is_store {
-            true => last.store = own,
-            false => last.load = own,
-        }
-        let unordered = |at: Option<(u64, usize)>, worker: usize| {
-            at.filter(|(clock, _)| *clock > known[worker])
-        };
-        let others = all.iter().enumerate();
-        let mut others = others.filter(|(worker, _)| *worker != access.worker);
-        let other = others.find_map(|(worker, last)| {
-            let store = unordered(last.store, worker).map(|(_, interval)| (interval, true));
-            let load = unordered(last.load, worker).map(|(_, interval)| (interval, false));
-            let (interval, is_store) = store.or(load.filter(|_| access.is_store))?;
-            Some(Access {
-                worker,
-                interval,
-                is_store,
-            })
+        let last = self.bytes.entry(address).or_default();
+        last.insert(
+            (access.worker, !access.is_store),
+            (known[access.worker], access),
+        );
+        let &(_, other) = last.values().find(|(clock, other)| {
+            *clock > known[other.worker] && (access.is_store || other.is_store)
         })?;
         Some(Race {
             address,
-            region,
-            offset,
             one: other,
             other: access,
         })
@@ -176,7 +129,7 @@ mod tests {
             interval: 3,
             is_store,
         };
-        detector.access(access, ADDRESS, (0, 4103))
+        detector.access(access, ADDRESS)
     }
 
     #[test]
@@ -187,7 +140,7 @@ mod tests {
             let race = touch(&mut detector, 1, other).expect("they race");
             assert_eq!((race.one.worker, race.other.worker), (0, 1));
             assert_eq!((race.one.is_store, race.other.is_store), (one, other));
-            assert_eq!((race.region, race.offset, race.one.interval), (0, 4103, 3));
+            assert_eq!((race.address, race.one.interval), (ADDRESS, 3));
         }
         let mut detector = RaceDetector::new(2);
         assert_eq!(touch(&mut detector, 0, false), None);

@@ -77,27 +77,6 @@ impl Step {
         use Step::{RacyAdd, RacyAddPair, RacyLoad};
         matches!(self, RacyAdd(..) | RacyAddPair(..) | RacyLoad(_))
     }
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Store(..) => "store",
-            Self::Load(_) => "load",
-            Self::Borrow(_) => "borrow",
-            Self::Add(..) => "add",
-            Self::RacyAdd(..) => "racy add",
-            Self::RacyAddPair(..) => "racy add pair",
-            Self::RacyLoad(_) => "racy load",
-            Self::Acquire(_) => "acquire",
-            Self::Release(_) => "release",
-            Self::LoadReady(_) => "load ready",
-            Self::LoadIfReady(_) => "load if ready",
-            Self::SetFlag(_) => "set flag",
-            Self::WaitFlag(..) => "wait flag",
-            Self::FetchAdd(..) => "fetch add",
-            Self::Prefetch(_) => "prefetch",
-            Self::Compute(_) => "compute",
-        }
-    }
 }
 
 /// A deliberate data race: two workers access one byte in the same interval without
@@ -113,7 +92,7 @@ pub(super) struct InjectedRace {
 }
 
 /// The scripts of all workers for all intervals.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Scripts {
     /// Indexed by worker and interval. The last interval reads back all written bytes.
     pub(super) steps: Vec<Vec<Vec<Step>>>,
@@ -241,15 +220,14 @@ impl<'a> Generator<'a> {
         Self {
             sequential: sequential.flat_map(|it| it.range.pages()).collect(),
             plan,
-            random: Random::new(seed, RandomStream::Team(1)),
+            random: Random::nth(seed, RandomStream::Team, 1),
             patterns: vec![SharingPattern::Constant; pages.len()],
             pages,
             message_count: 0,
             is_race_free: false,
             scripts: Scripts {
                 steps: vec![Vec::new(); plan.worker_stations.len()],
-                contributions: Vec::new(),
-                race: None,
+                ..Scripts::default()
             },
             lock_messages: Vec::new(),
             flag_messages: Vec::new(),
@@ -528,24 +506,16 @@ impl<'a> Generator<'a> {
             true => &self.earlier_flag_messages,
             false => &self.flag_messages,
         };
-        if flag_messages.is_empty() {
-            return;
+        if let Some((address, flag, worker)) = self.random.pick_any(flag_messages) {
+            steps.extend([Step::WaitFlag(flag, worker), Step::Load(address)]);
         }
-        let (address, flag, worker) = self.random.pick(flag_messages);
-        steps.extend([Step::WaitFlag(flag, worker), Step::Load(address)]);
     }
 
     fn consume_under_lock(&mut self, steps: &mut Vec<Step>) {
-        if self.lock_messages.is_empty() {
-            return;
+        if let Some((address, ready, lock)) = self.random.pick_any(&self.lock_messages) {
+            steps.extend([Step::Acquire(lock), Step::LoadReady(ready)]);
+            steps.extend([Step::Release(lock), Step::LoadIfReady(address)]);
         }
-        let (address, ready, lock) = self.random.pick(&self.lock_messages);
-        steps.extend([
-            Step::Acquire(lock),
-            Step::LoadReady(ready),
-            Step::Release(lock),
-        ]);
-        steps.push(Step::LoadIfReady(address));
     }
 
     /// Appends one load from each page, in ascending order.

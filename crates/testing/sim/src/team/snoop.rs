@@ -17,7 +17,6 @@ use plurix_wire::{Digest, PageBytes, PageNumber, Rank};
 use super::oracle::rejections::expect_accepted;
 use crate::oracle::Result;
 use crate::plan::SnoopPlan;
-use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
@@ -33,84 +32,49 @@ pub(super) fn digest(bytes: &PageBytes) -> Digest {
     Digest(digest)
 }
 
-/// The page datagrams in flight.
+/// The page datagrams between the stations in one epoch.
+#[derive(Default)]
 pub(super) struct Snoop {
-    chance: Random,
-    /// Datagrams for the stores, each with its arrival time and its store.
-    snooped: Vec<(Time, usize, SnoopedPage)>,
-    /// Number of shard stores.
-    stores: usize,
-    /// The epoch to which `framings` and `received` belong.
-    epoch: u64,
     /// Framing state, keyed by local and remote station.
     framings: BTreeMap<[usize; 2], SnoopFraming>,
     /// Datagrams for each station, with their arrival times.
     received: BTreeMap<(usize, PageNumber, Digest), (Time, Bytes)>,
 }
 
-impl Snoop {
-    pub(super) fn new(seed: u64, stores: usize) -> Self {
-        Self {
-            chance: Random::new(seed, RandomStream::Team(11)),
-            snooped: Vec::new(),
-            stores,
-            epoch: 0,
-            framings: BTreeMap::new(),
-            received: BTreeMap::new(),
-        }
-    }
-
-    fn framing(&mut self, epoch: u64, pair: [usize; 2]) -> &mut SnoopFraming {
-        if self.epoch != epoch {
-            self.epoch = epoch;
-            self.framings.clear();
-            self.received.clear();
-        }
-        self.framings.entry(pair).or_default()
-    }
-
-    /// Returns the arrival time of a datagram, or `None` if it is lost.
-    fn arrival(&mut self, now: Time, plan: &SnoopPlan) -> Option<Time> {
-        let is_lost = self.chance.chance(plan.lost_percent);
-        let delay = self.chance.micros(plan.delay_us.clone());
-        (!is_lost).then(|| now + delay)
-    }
-
+impl World {
     /// Sends `pages` as datagrams to station `to` and to the stores.
-    fn multicast(&mut self, now: Time, plan: &SnoopPlan, to: usize, pages: &Pages) {
+    fn multicast(&mut self, plan: &SnoopPlan, to: usize, pages: &Pages) {
+        let team = &mut self.team;
+        let mut arrival = || {
+            let is_lost = team.datagram_rng.chance(plan.lost_percent);
+            let delay = team.datagram_rng.micros(plan.delay_us.clone());
+            (!is_lost).then(|| self.now + delay)
+        };
         for (page, bytes) in pages.iter() {
             let Some(bytes) = bytes else { continue };
             let digest = digest(bytes);
-            if let Some(time) = self.arrival(now, plan) {
-                let bytes = Bytes::copy_from_slice(bytes);
-                self.received.insert((to, page, digest), (time, bytes));
-            }
+            let datagram = arrival().map(|time| (time, Bytes::copy_from_slice(bytes)));
+            let received = &mut team.epoch.snoop.received;
+            received.extend(datagram.map(|it| ((to, page, digest), it)));
             let snooped = SnoopedPage {
                 page,
                 digest,
                 bytes: std::sync::Arc::new(*bytes),
             };
-            for store in 0..self.stores {
-                if let Some(time) = self.arrival(now, plan) {
-                    self.snooped.push((time, store, snooped.clone()));
-                }
+            for store in 0..team.stores.hosts.len() {
+                let datagram = arrival().map(|time| (time, store, snooped.clone()));
+                team.snooped.extend(datagram);
             }
         }
     }
-}
 
-impl World {
     /// Sends a message between stations. If snooping is enabled, its pages travel as datagrams.
-    pub(super) fn send_with_datagrams(&mut self, [from, to]: [usize; 2], message: &ToPeer) {
-        let (now, epoch) = (self.now, self.team.epoch.number);
-        let Some(plan) = &self.plan.team.snoop else {
-            return self.send_to_peer([from, to], message);
-        };
-        let mut message = message.clone();
-        let snoop = &mut self.team.snoop;
-        let packed = snoop.framing(epoch, [from, to]).pack(&mut message, digest);
-        if let Some((pages, digests)) = packed {
-            snoop.multicast(now, plan, to, &pages);
+    pub(super) fn send_with_datagrams(&mut self, [from, to]: [usize; 2], mut message: ToPeer) {
+        if let Some(plan) = self.plan.team.snoop.clone()
+            && let framing = self.team.epoch.snoop.framings.entry([from, to])
+            && let Some((pages, digests)) = framing.or_default().pack(&mut message, digest)
+        {
+            self.multicast(&plan, to, &pages);
             self.send_to_peer([from, to], &digests);
         }
         self.send_to_peer([from, to], &message);
@@ -126,9 +90,7 @@ impl World {
         if self.plan.team.snoop.is_none() {
             return Ok(vec![message]);
         }
-        let (now, epoch) = (self.now, self.team.epoch.number);
-        let snoop = &mut self.team.snoop;
-        snoop.framing(epoch, [to, from]);
+        let (now, snoop) = (self.now, &mut self.team.epoch.snoop);
         let received = &snoop.received;
         let framing = snoop.framings.entry([to, from]).or_default();
         let context = format_args!("station {to} rejected a snoop message from {from}");
@@ -155,7 +117,7 @@ impl World {
 
     /// Adds all datagrams that have reached a running store by now to its snoop cache.
     pub(super) fn deliver_snooped_pages(&mut self) {
-        let (now, snooped) = (self.now, &mut self.team.snoop.snooped);
+        let (now, snooped) = (self.now, &mut self.team.snooped);
         for (_, store, page) in snooped.extract_if(.., |(time, ..)| *time <= now) {
             if let Some(cache) = self.team.stores.hosts[store].snoop_cache() {
                 let mut cache = cache.lock().expect("the simulator has one thread");

@@ -5,10 +5,9 @@ use plurix_protocol::{ConnectionId, Span};
 use plurix_wire::frame;
 
 use super::oracle::rejections::expect_accepted;
-use crate::event_queue::Timer;
+use crate::event_queue::TeamTimer;
 use crate::network::Side;
 use crate::oracle::Result;
-use crate::trace::Lane;
 use crate::world::World;
 
 /// Number of times per failure timeout that a checkpoint client is ticked.
@@ -56,10 +55,7 @@ impl World {
     }
 
     /// Advances the clock of a station's checkpoint client, and schedules the next tick.
-    pub(crate) fn tick_checkpoint_client(&mut self, epoch: u64, station: usize) -> Result<()> {
-        if epoch != self.team.epoch.number || self.has_left_team(station) {
-            return Ok(());
-        }
+    pub(crate) fn tick_checkpoint_client(&mut self, station: usize) -> Result<()> {
         self.schedule_client_tick(station);
         let now = self.members[station].clock.read(self.now);
         let local = self.checkpointing(station);
@@ -72,7 +68,6 @@ impl World {
 
     pub(super) fn schedule_client_tick(&mut self, station: usize) {
         let period = Span(self.plan.team.store_timeout().0 / TICKS_PER_TIMEOUT);
-        let tick = Timer::CheckpointClientTick(self.team.epoch.number);
-        self.schedule_timer(self.now + period, Lane::Station(station), tick);
+        self.schedule_team_timer(station, period, TeamTimer::CheckpointClientTick);
     }
 }

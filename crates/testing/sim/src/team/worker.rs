@@ -1,5 +1,6 @@
 //! Executes a worker's script one step at a time, as an application thread would. The worker calls
-//! the protocol before every access that could cause a page fault.
+//! the protocol before every access, as the fault handler would, because the emulated view raises
+//! no page faults.
 //!
 //! ```text
 //!   Runnable ──step──► Runnable      (after a think time)
@@ -8,8 +9,6 @@
 //!    └── the protocol cannot complete the step yet ──► Blocked
 //!   end of the interval ──► AtBarrier ──released──► Runnable in the next interval
 //! ```
-
-use std::fmt;
 
 use plurix_memory::View;
 use plurix_protocol::Span;
@@ -20,7 +19,7 @@ use plurix_wire::SyncId;
 use super::oracle::rejections::expect_accepted;
 use super::race_detector;
 use super::script::{Address, Step};
-use crate::oracle::{Result, Violation, require};
+use crate::oracle::{Result, fail, require};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
@@ -52,17 +51,6 @@ pub(super) enum State {
     Blocked,
     AtBarrier,
     Done,
-}
-
-/// The result of executing a step.
-enum StepResult {
-    Done,
-    /// The step completes after this duration.
-    DoneAfter(Span),
-    /// The step cannot complete yet, and must be retried.
-    Blocked,
-    /// The step completed, and may have unblocked local workers that wait for a lock or a flag.
-    DoneAndWake,
 }
 
 impl Worker {
@@ -102,27 +90,15 @@ impl Worker {
     }
 }
 
-impl fmt::Display for Worker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (station, interval, pc) = (self.station, self.interval, self.pc);
-        write!(f, "station {station} interval {interval} step {pc} ")?;
-        write!(f, "{:?} holding {:?}", self.state, self.held)
-    }
-}
-
 impl World {
     /// Executes the next step of a worker if it is runnable.
-    pub(crate) fn run_worker(&mut self, epoch: u64, index: usize) -> Result<()> {
-        if epoch != self.team.epoch.number || self.is_team_restarting() {
-            return Ok(());
-        }
+    pub(crate) fn run_worker(&mut self, index: usize) -> Result<()> {
         self.team.last_active = self.now;
-        let worker = &self.team.epoch.workers[index];
-        if worker.state != State::Runnable || self.has_left_team(worker.station) {
+        if self.team.epoch.workers[index].state != State::Runnable {
             return Ok(());
         }
         let is_logged = self.team.epoch.is_logged;
-        if is_logged && !self.faults_enabled {
+        if is_logged && !self.faults_enabled() {
             // Restart without message logging, because the shrinking mask skips all further steps,
             // and a replay would diverge.
             self.end_team();
@@ -142,24 +118,22 @@ impl World {
             return self.arrive_at_barrier(index);
         };
         let station = self.team.epoch.workers[index].station;
-        let mut result = StepResult::Done;
         if !is_skipped {
-            result = self.execute_step(index, step)?;
-            if matches!(result, StepResult::Blocked) {
+            if !self.try_enable(index, step)? {
                 return self.block_worker(index);
             }
+            self.execute_step(index, step)?;
             self.note(format_args!("station {station} worker {index}: {step:?}"));
-            *self.stats.scripts.entry(step.name()).or_default() += 1;
         }
         let worker = &mut self.team.epoch.workers[index];
         worker.pc += 1;
         worker.is_racing = false;
-        let span = match result {
-            StepResult::DoneAfter(span) => span,
+        let span = match step {
+            Step::Compute(span) if !is_skipped => span,
             _ => Span(self.team.timing.within(self.plan.team.think_ns.clone())),
         };
         self.schedule_step(index, span);
-        if matches!(result, StepResult::DoneAndWake) {
+        if !is_skipped && matches!(step, Step::Release(_) | Step::SetFlag(_)) {
             self.wake_workers(station);
         }
         self.flush_peer(station)
@@ -184,14 +158,11 @@ impl World {
             Step::Release(lock) => !worker.held.contains(&lock),
             _ if worker.ticket.is_some() => false,
             Step::WaitFlag(_, other) if !self.takes_part(other) => true,
-            _ => !self.takes_part(index) || !self.faults_enabled,
+            _ => !self.takes_part(index) || !self.faults_enabled(),
         }
     }
 
-    fn execute_step(&mut self, index: usize, step: Step) -> Result<StepResult> {
-        if !self.try_enable(index, step)? {
-            return Ok(StepResult::Blocked);
-        }
+    fn execute_step(&mut self, index: usize, step: Step) -> Result<()> {
         match step {
             Step::Store(address, value) => self.worker_store(index, address, |_| value)?,
             Step::Add(address, value) => {
@@ -219,26 +190,23 @@ impl World {
             Step::Release(lock) => {
                 self.record_release(index, lock);
                 self.call_peer(index, step, |peer| peer.unlock(lock))?;
-                return Ok(StepResult::DoneAndWake);
             }
             Step::SetFlag(flag) => {
                 self.record_flag_set(index, flag);
                 self.call_peer(index, step, |peer| peer.set_flag(flag, 1))?;
-                return Ok(StepResult::DoneAndWake);
             }
             Step::WaitFlag(flag, _) => self.record_flag_seen(index, flag),
-            Step::FetchAdd(counter, value) => return self.fetch_add(index, counter, value),
             Step::Prefetch(range) => {
                 let station = self.team.epoch.workers[index].station;
                 self.team.epoch.stations[station].peer.prefetch(range);
             }
-            Step::Borrow(_) => {}
-            Step::Compute(span) => return Ok(StepResult::DoneAfter(span)),
+            Step::FetchAdd(..) | Step::Borrow(_) | Step::Compute(_) => {}
         }
-        Ok(StepResult::Done)
+        Ok(())
     }
 
-    /// Requests the pages, lock or flag that `step` needs. Returns whether the step can run now.
+    /// Requests the pages, lock, flag or counter value that `step` needs. Returns whether the step
+    /// can run now.
     fn try_enable(&mut self, index: usize, step: Step) -> Result<bool> {
         let saw_ready = self.team.epoch.workers[index].saw_ready;
         let mut access = |at, required| self.try_access(index, step, at, required);
@@ -254,6 +222,7 @@ impl World {
             }
             Step::Acquire(lock) => self.call_peer(index, step, |peer| peer.acquire(lock)),
             Step::WaitFlag(flag, _) => self.call_peer(index, step, |peer| peer.poll_flag(flag, 1)),
+            Step::FetchAdd(counter, value) => self.fetch_add(index, counter, value),
             _ => Ok(true),
         }
     }
@@ -266,8 +235,7 @@ impl World {
         call: impl FnOnce(&mut Peer<View>) -> Result<R, Error>,
     ) -> Result<R> {
         let result = call(self.peer(self.team.epoch.workers[index].station));
-        let name = step.name();
-        expect_accepted(result, format_args!("worker {index}: {name} failed"))
+        expect_accepted(result, format_args!("worker {index}: {step:?} failed"))
     }
 
     /// Returns whether the page has the required access, and requests it from the protocol if not.
@@ -282,10 +250,8 @@ impl World {
             && after > before
             && before >= limits.pages
         {
-            let message = format!("worker {index} added to a full buffer of {before} pages");
-            return Err(Violation::new("bounded copy-on-write", message));
+            fail!(in "bounded copy-on-write", "worker {index} added to {before} buffered pages");
         }
-        self.stats.misses += u64::from(!is_accessible);
         Ok(is_accessible)
     }
 
@@ -297,10 +263,10 @@ impl World {
     /// Loads a byte from an accessible page, and checks it against the value oracle.
     fn load_and_check(&self, index: usize, address: Address) -> Result<u8> {
         let epoch = &self.team.epoch;
-        let found = epoch.memory_of(index).load(address)?;
+        let found = epoch.access(index, address, None)?;
         // The byte of the injected race may hold any value.
         if self.team.scripts.raced() != Some(address) {
-            epoch.oracles.values.loaded(address, found, index)?;
+            epoch.oracles.state.values.loaded(address, found, index)?;
         }
         Ok(found)
     }
@@ -308,8 +274,8 @@ impl World {
     /// Adds to a byte of a writable page, bypassing the race detector.
     fn racy_add(&mut self, index: usize, address: Address, value: u8) -> Result<()> {
         let sum = self.load_and_check(index, address)?.wrapping_add(value);
-        self.team.epoch.memory_of(index).store(address, sum)?;
-        self.team.epoch.oracles.values.stored(address, sum);
+        self.team.epoch.access(index, address, Some(sum))?;
+        self.team.epoch.oracles.state.values.stored(address, sum);
         Ok(())
     }
 
@@ -317,9 +283,9 @@ impl World {
     fn worker_store(&mut self, index: usize, at: Address, update: impl Fn(u8) -> u8) -> Result<()> {
         self.detect_race(index, at, true)?;
         let epoch = &mut self.team.epoch;
-        let value = update(epoch.memory_of(index).load(at)?);
-        epoch.memory_of(index).store(at, value)?;
-        epoch.oracles.values.stored(at, value);
+        let value = update(epoch.access(index, at, None)?);
+        epoch.access(index, at, Some(value))?;
+        epoch.oracles.state.values.stored(at, value);
         if epoch.is_logged {
             let stores = &mut self.team.message_logs.stores;
             stores.stored((index, epoch.workers[index].interval), (at, value));
@@ -334,13 +300,10 @@ impl World {
             interval: self.team.epoch.workers[index].interval,
             is_store,
         };
-        let (region, page) = self.plan.team.locate(address.page);
-        let offset = u64::from(page) * plurix_wire::PAGE_BYTES as u64 + u64::from(address.offset);
         let epoch = &mut self.team.epoch;
         epoch.oracles.injected_race.accessed(access, address);
-        let detector = &mut epoch.race_detector;
-        if let Some(race) = detector.access(access, address, (region, offset)) {
-            self.note(format_args!("RACE {race}"));
+        if let Some(race) = epoch.race_detector.access(access, address) {
+            self.note(format_args!("{race:?}"));
             self.team.epoch.oracles.injected_race.reported(&race)?;
             self.stats.cover(CoveragePoint::RaceDetected);
         }
@@ -362,7 +325,7 @@ impl World {
 
     pub(super) fn record_flag_set(&mut self, index: usize, flag: SyncId) {
         self.team.epoch.race_detector.release(index, flag);
-        self.team.epoch.oracles.flags.insert(flag, 1);
+        self.team.epoch.oracles.state.flags.insert(flag, 1);
     }
 
     pub(super) fn record_flag_seen(&mut self, index: usize, flag: SyncId) {
@@ -370,7 +333,7 @@ impl World {
         self.stats.cover(CoveragePoint::FlagSeen);
     }
 
-    fn fetch_add(&mut self, index: usize, id: SyncId, value: u64) -> Result<StepResult> {
+    fn fetch_add(&mut self, index: usize, id: SyncId, value: u64) -> Result<bool> {
         let step = Step::FetchAdd(id, value);
         let ticket = match self.team.epoch.workers[index].ticket {
             Some(ticket) => ticket,
@@ -378,25 +341,20 @@ impl World {
         };
         let before = self.call_peer(index, step, |peer| Ok(peer.take_previous_value(ticket)))?;
         self.team.epoch.workers[index].ticket = before.is_none().then_some(ticket);
-        let Some(before) = before else {
-            return Ok(StepResult::Blocked);
-        };
-        self.team.epoch.oracles.counters.added(id, before, value);
-        Ok(StepResult::Done)
+        let counters = &mut self.team.epoch.oracles.state.counters;
+        Ok(before.map(|it| counters.added(id, it, value)).is_some())
     }
 
     /// Moves a worker to the barrier. A station arrives when the last of its workers has.
     pub(super) fn arrive_at_barrier(&mut self, index: usize) -> Result<()> {
         let worker = &mut self.team.epoch.workers[index];
-        require!(worker.held.is_empty(), "{worker} holds locks at a barrier");
+        require!(worker.held.is_empty(), "{index} holds locks at a barrier");
         worker.state = State::AtBarrier;
         let (station, interval) = (worker.station, worker.interval);
         if self.team.epoch.oracles.barriers.arrived(index) {
             self.team.epoch.race_detector.barrier();
-            if !self.plan.team.checkpoints.phase_ends.is_empty() {
-                let snapshot = self.team.epoch.oracles.snapshot(self.team.scripts.raced());
-                self.team.checkpoints.model.on_barrier(snapshot);
-            }
+            let snapshot = self.team.epoch.oracles.state.clone();
+            self.team.checkpoints.model.on_barrier(snapshot);
         }
         let workers = self.team.epoch.workers.iter();
         let mut local = workers.filter(|worker| worker.station == station);

@@ -23,7 +23,7 @@ use plurix_protocol::Time;
 
 use crate::oracle::{Result, require};
 use crate::random::RandomStream;
-use crate::trace::{EntryKind, Lane, Trace, TraceOptions};
+use crate::trace::Trace;
 use crate::{CoveragePoint, Mask, Options, Random, Report, RunStats, panics};
 use history::History;
 use home::{Checkpoint, Home, Phase};
@@ -99,34 +99,27 @@ struct World {
     checkpoint: Checkpoint,
     /// The remaining faults with their times, last first.
     faults: Vec<(Micros, Fault)>,
-    fault_count: u64,
     trace: Trace,
 }
 
-pub(super) fn run(seed: u64, options: &Options, recording: TraceOptions) -> (Report, Trace) {
-    let mut world = World::new(seed, &options.mask, recording);
-    let failure = panics::catch(|| world.run(&options.mask));
-    let report = Report {
-        seed,
-        mask: options.mask.clone(),
-        failure,
-        trace_hash: format!("{:016x}", world.trace.hash()),
-        virtual_ns: world.machine.now * 1000,
-        fault_count: world.fault_count,
+pub(super) fn run(seed: u64, options: &Options) -> Report {
+    let mut world = World::new(seed, options);
+    Report {
+        failure: panics::catch(|| world.run(&options.mask)),
+        trace: world.trace,
         stations: world.machine.threads.len(),
         stats: world.machine.stats,
-    };
-    (report, world.trace)
+    }
 }
 
 impl World {
-    fn new(seed: u64, mask: &Mask, recording: TraceOptions) -> Self {
-        let stream = |number| Random::new(seed, RandomStream::Threads(number));
+    fn new(seed: u64, options: &Options) -> Self {
+        let stream = |number| Random::nth(seed, RandomStream::Threads, number);
         let mut plan = stream(0);
         let nodes = plan.pick(&[2, 2, 3, 3, 4, 7, 9, 15]);
         let count = plan.within(nodes..(3 * nodes).min(16) + 1);
         let thread = |id: u64| {
-            let is_active = mask.has_station(id as usize);
+            let is_active = options.mask.has_station(id as usize);
             let (plan, random) = (&mut stream(1), &mut stream(3 + id));
             Thread {
                 program: program::generate(plan, random, [id, count], is_active),
@@ -169,8 +162,7 @@ impl World {
                 ..Checkpoint::default()
             },
             faults,
-            fault_count: 0,
-            trace: Trace::new(recording),
+            trace: Trace::new(options),
         };
         world.restore(nodes as usize);
         world
@@ -238,18 +230,15 @@ impl World {
     }
 
     fn inject_fault(&mut self, mask: &Mask) {
-        let (index, Some((_, kind))) = (self.fault_count, self.faults.pop()) else {
+        let (stats, fault) = (&mut self.machine.stats, self.faults.pop());
+        let index = stats.next_fault(mask);
+        let (Some(index), Some((_, kind)), false) = (index, fault, mask.ends_chaos(stats.events))
+        else {
             return;
         };
-        self.fault_count += 1;
-        if !mask.has_fault(index) || mask.ends_chaos(self.machine.stats.events) {
-            return;
-        }
-        let name = ["checkpoint", "gathering", "eviction", "node loss"][kind as usize];
-        let time = Time(self.machine.now * 1000);
-        self.trace.record(time, EntryKind::Fault { index }, name);
-        self.machine.stats.faults += 1;
-        *self.machine.stats.faults_by_kind.entry(name).or_default() += 1;
+        stats.count_fault(kind);
+        let text = format_args!("FAULT {index}: {kind:?}");
+        self.trace.note(Time(self.machine.now * 1000), text);
         let count = self.nodes.len();
         match kind {
             Fault::Checkpoint | Fault::Gathering => {
@@ -291,9 +280,8 @@ impl World {
         let Some((_, (sender, receiver, message))) = self.messages.pop_first() else {
             return Ok(());
         };
-        let (time, node) = (Time(self.machine.now * 1000), sender.min(receiver));
-        let kind = EntryKind::Remark(Lane::Station(node.into()));
-        (self.trace).record(time, kind, format_args!("{sender} -> {receiver} {message}"));
+        let text = format_args!("{sender} -> {receiver} {message}");
+        (self.trace).record(Time(self.machine.now * 1000), (sender, receiver), text);
         match receiver {
             MEMORY => self.receive_at_home(sender, message),
             _ => self.run_node(receiver, Some((sender, message))),

@@ -253,7 +253,6 @@ impl World {
             State::Faulting(address, access, false) => {
                 it.state = State::Faulting(address, access, true);
                 let was_spinning = std::mem::take(&mut it.is_spinning);
-                self.machine.stats.misses += 1;
                 cache.on_fault(&mut self.machine, fault(address, access), now)?;
                 let may_predict = access == Access::Read && !cache.is_delaying();
                 if was_spinning {

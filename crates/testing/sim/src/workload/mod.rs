@@ -42,7 +42,9 @@ pub(crate) enum Step {
     Add(u64, i64),
     /// Adds the number in a register to the total of this attempt.
     AddToTotal(u64),
-    /// Checks the total of this attempt against the bank invariant.
+    /// Checks that the balances of all accounts sum to zero, as they do in the empty heap. This
+    /// detects reads that mix two snapshots, and lost updates, without knowing the commit order
+    /// (Kingsbury, "Jepsen: Percona XtraDB Cluster", 2015).
     CheckTotal,
     /// Pauses for the given time.
     Think(Span),

@@ -3,7 +3,7 @@
 use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, PAGE_BYTES};
 
 use super::{Author, REGISTER_BYTES, Step, random_range, random_register, random_step};
-use crate::named_enum::named;
+use crate::grouped_enum::grouped;
 use crate::plan::Workload;
 use crate::random::Random;
 
@@ -15,28 +15,28 @@ const BLIND_OFFSET: u64 = 58 * PAGE_BYTES as u64;
 /// Number of cache lines that the blind writers share.
 const BLIND_LINES: u64 = 3;
 
-named! {
+grouped! {
 /// A kind of script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum ScriptKind {
     ALL {
         /// Random reads and writes of random registers.
         #[default]
-        Registers = "registers",
+        Registers,
         /// Transfers between accounts, and audits that read all accounts.
-        Bank = "bank",
+        Bank,
         /// Half of the stations run long, slow reads, and the others run short, frequent updates.
-        LongReaders = "long-readers",
+        LongReaders,
         /// Blind writes to a few shared cache lines.
-        BlindLines = "blind-lines",
+        BlindLines,
         /// Writes that leave the value unchanged.
-        SilentStores = "silent-stores",
+        SilentStores,
         /// Each station writes its own cache line of one shared page.
-        MergingWriters = "merging-writers",
+        MergingWriters,
         /// All stations increment one counter.
-        HotCounter = "hot-counter",
+        HotCounter,
         /// One transaction in ten writes.
-        ReadMostly = "read-mostly",
+        ReadMostly,
     }
 }
 }

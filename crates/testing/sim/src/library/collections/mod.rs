@@ -8,10 +8,9 @@ use plurix::collections::{HeapBTreeMap, HeapCell, HeapQueue, HeapVec};
 use plurix::{Error, Result, Station, Transaction};
 use plurix_protocol::Span;
 
-use super::program::{Program, ProgramRandom};
+use super::program::Program;
 use super::report::{Env, Report};
-use crate::oracle::collections::unordered::Unordered;
-use crate::oracle::collections::{Container, GROUPS, OpResult, Operation, TOKENS};
+use crate::oracle::collections::{Container, Group, OpResult, Operation, TOKENS};
 use crate::random::Random;
 
 const ORACLE: &str = "collections";
@@ -34,7 +33,7 @@ struct CollectionSet {
 }
 
 /// Returns both collection sets, creating them on first use. The second set holds the tokens.
-fn collection_sets(tx: &mut Transaction<'_>) -> Result<[CollectionSet; GROUPS]> {
+fn collection_sets(tx: &mut Transaction<'_>) -> Result<[CollectionSet; 2]> {
     let is_new = tx.find_root::<u64>("cell 1")?.is_none();
     let mut set = |number| {
         Ok::<_, Error>(CollectionSet {
@@ -51,12 +50,12 @@ fn collection_sets(tx: &mut Transaction<'_>) -> Result<[CollectionSet; GROUPS]> 
     Ok(sets)
 }
 
-fn random_operation(random: &mut Random, value: u64) -> Operation {
+fn random_operation(random: &mut Random, value: u64) -> (Group, Operation) {
     let key = random.below(KEYS);
     let count = random.log_uniform(1..60);
     let index = random.below(200);
     let [from, to] = [0; 2].map(|_| random.pick(&Container::ALL));
-    match random.below(42) {
+    let operation = match random.below(42) {
         0..3 => Operation::Push(value),
         3..5 => Operation::Pop,
         5 => Operation::Set(index, value),
@@ -85,35 +84,33 @@ fn random_operation(random: &mut Random, value: u64) -> Operation {
         37 => Operation::Store(value),
         38 => Operation::Load,
         39 => Operation::Lengths,
-        40 => Operation::Tokens,
-        _ => Operation::Move(from, to),
-    }
+        40 => return (Group::Tokens, Operation::Tokens),
+        _ => return (Group::Tokens, Operation::Move(from, to)),
+    };
+    (Group::Ordered, operation)
 }
 
 /// Generates the operations of one transaction.
-fn random_transaction(random: &mut Random, value: impl Fn(u64) -> u64) -> Vec<Operation> {
+fn random_transaction(random: &mut Random, unique: u64) -> Vec<(Group, Operation)> {
     let count = random.log_uniform(1..6);
     if random.chance(30) {
         let mut container = || random.pick(&Container::ALL);
-        let moves = (0..count).map(|_| Operation::Move(container(), container()));
+        let moves = (0..count).map(|_| (Group::Tokens, Operation::Move(container(), container())));
         return moves.collect();
     }
     // A transaction uses the collection sets, the unordered collections, or sometimes both.
     let unordered_percent = random.pick(&[0, 0, 50, 100]);
-    let mut one = |step| match random.chance(unordered_percent) {
-        true => Operation::Unordered(unordered::random_operation(random, value(step))),
-        false => random_operation(random, value(step)),
+    let one = |value| match random.chance(unordered_percent) {
+        true => (Group::Unordered, unordered::random_operation(random, value)),
+        false => random_operation(random, value),
     };
-    (0..count).map(&mut one).collect()
-}
-
-fn option(value: Option<u64>) -> OpResult {
-    value.into_iter().collect()
+    let values = (0..count).map(|step| unique ^ step << 56);
+    values.map(one).collect()
 }
 
 /// Encodes an optional map value, whose words are all equal.
 fn first_word(value: Option<WideValue>) -> OpResult {
-    option(value.map(|words| words[0]))
+    Vec::from_iter(value.map(|words| words[0]))
 }
 
 fn entry(entry: Option<(u64, WideValue)>) -> OpResult {
@@ -127,10 +124,10 @@ impl CollectionSet {
         let wide = |value| [value; 8];
         Ok(match operation {
             Operation::Push(value) => vec![vec.push(tx, value)?],
-            Operation::Pop => option(vec.pop(tx)?),
+            Operation::Pop => Vec::from_iter(vec.pop(tx)?),
             Operation::Set(index, value) => vec![vec.set(tx, index, value)?.into()],
-            Operation::Get(index) => option(vec.get(tx, index)?.copied()),
-            Operation::SwapRemove(index) => option(vec.swap_remove(tx, index)?),
+            Operation::Get(index) => Vec::from_iter(vec.get(tx, index)?.copied()),
+            Operation::SwapRemove(index) => Vec::from_iter(vec.swap_remove(tx, index)?),
             Operation::Truncate(length) => vec.truncate(tx, length).map(nothing)?,
             Operation::Extend(from, count) => vec.extend(tx, from..from + count).map(nothing)?,
             Operation::ReadVec => vec.to_vec(tx)?,
@@ -158,9 +155,9 @@ impl CollectionSet {
             Operation::EnqueueMany(from, count) => {
                 queue.extend(tx, from..from + count).map(nothing)?
             }
-            Operation::Dequeue => option(queue.pop(tx)?),
+            Operation::Dequeue => Vec::from_iter(queue.pop(tx)?),
             Operation::DequeueMany(limit) => queue.drain(tx, limit as usize)?,
-            Operation::Peek => option(queue.peek(tx)?.copied()),
+            Operation::Peek => Vec::from_iter(queue.peek(tx)?.copied()),
             Operation::ReadQueue => Result::from_iter(queue.iter(tx)?.map(|it| it.copied()))?,
             Operation::Swap(value) => vec![cell.swap(tx, value)?],
             Operation::Store(value) => cell.set(tx, value).map(nothing)?,
@@ -173,7 +170,7 @@ impl CollectionSet {
                 all
             }
             Operation::ReadAll => self.all(tx)?,
-            Operation::Unordered(_) => unreachable!("not an operation on a collection set"),
+            _ => unreachable!("{operation:?} applies to the unordered collections"),
         })
     }
 
@@ -232,29 +229,25 @@ struct TxOptions {
 }
 
 /// Runs `ops` in one transaction, and reports their results.
-fn run(station: &mut Station, env: &Env, ops: &[Operation], options: &TxOptions) -> Result<()> {
+fn run(station: &mut Station, env: &Env, ops: &[(Group, Operation)], how: TxOptions) -> Result<()> {
     env.transaction(station, |recorded| {
         let sets = collection_sets(recorded.tx)?;
         let mut answers = Vec::with_capacity(ops.len());
-        for &op in ops {
-            let answer = match op {
-                Operation::Unordered(op) => unordered::apply(recorded.tx, op)?,
-                Operation::Move(..) | Operation::Tokens => sets[1].apply(recorded.tx, op)?,
-                _ => sets[0].apply(recorded.tx, op)?,
+        for &(group, op) in ops {
+            let answer = match group {
+                Group::Unordered => unordered::apply(recorded.tx, op)?,
+                _ => sets[group as usize].apply(recorded.tx, op)?,
             };
-            answers.push((op, answer));
-            env.maybe_think(options.think);
+            answers.push((group, op, answer));
+            env.maybe_think(how.think);
         }
         // The snapshot must contain every token, even if the attempt later aborts.
-        if options.checks_tokens {
+        if how.checks_tokens {
             let tokens = sets[1].apply(recorded.tx, Operation::Tokens)?;
-            if !tokens.iter().copied().eq(0..TOKENS) {
-                let at = recorded.tx.snapshot();
-                let message = format!("lost or duplicate tokens at {at}: {tokens:?}");
-                env.report_violation(ORACLE, message);
-            }
+            let message = format_args!("lost or duplicate tokens: {tokens:?}");
+            env.require(tokens.iter().copied().eq(0..TOKENS), ORACLE, message);
         }
-        if options.aborts {
+        if how.aborts {
             return Err(recorded.tx.abort("deliberate abort"));
         }
         env.report(Report::Results(answers));
@@ -263,22 +256,26 @@ fn run(station: &mut Station, env: &Env, ops: &[Operation], options: &TxOptions)
 }
 
 impl Program for Collections {
-    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
-        let unique = random.unique();
-        let operations = random_transaction(random, |step| unique ^ step << 56);
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
+        let operations = random_transaction(random, env.unique());
         let options = TxOptions {
             aborts: random.chance(5),
-            think: random.chance(20).then(|| random.think()),
+            think: env.think_time(random, 20),
             checks_tokens: random.chance(10),
         };
-        run(station, env, &operations, &options)
+        run(station, env, &operations, options)
     }
 
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
-        let rest = [Unordered::ReadMap, Unordered::Count, Unordered::Length];
-        let mut all = vec![Operation::ReadAll, Operation::Lengths, Operation::Tokens];
-        all.extend(rest.map(Operation::Unordered));
-        run(station, env, &all, &TxOptions::default())?;
+        let all = [
+            (Group::Ordered, Operation::ReadAll),
+            (Group::Ordered, Operation::Lengths),
+            (Group::Tokens, Operation::Tokens),
+            (Group::Unordered, unordered::READ_MAP),
+            (Group::Unordered, Operation::Load),
+            (Group::Unordered, Operation::MapLength),
+        ];
+        run(station, env, &all, TxOptions::default())?;
         env.report(Report::Replay);
         Ok(())
     }

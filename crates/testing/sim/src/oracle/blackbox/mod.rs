@@ -35,10 +35,9 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-use super::{Result, fail};
+use super::Result;
 use nodes::Nodes;
 use order::Order;
-use search::SearchResult;
 
 const ORACLE: &str = "black box";
 
@@ -106,12 +105,8 @@ pub enum Verdict {
 pub fn check(history: &[Transaction], steps_max: u64) -> Result<Verdict> {
     let nodes = Nodes::new(history)?;
     let order = Order::deduce(&nodes)?;
-    match search::search(&nodes, &order, steps_max) {
-        SearchResult::Order(positions) => Ok(Verdict::Valid(nodes.to_transactions(&positions))),
-        SearchResult::StepLimit => Ok(Verdict::Undecided),
-        SearchResult::Impossible { prefixes } => fail!(
-            "no serial order of {} transactions explains their reads ({prefixes} prefixes tried)",
-            history.len()
-        ),
-    }
+    Ok(match search::search(&nodes, &order, steps_max)? {
+        Some(positions) => Verdict::Valid(nodes.to_transactions(&positions)),
+        None => Verdict::Undecided,
+    })
 }

@@ -13,44 +13,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
+use fixedbitset::FixedBitSet;
+
 use super::nodes::{INITIAL_NODE, Node, Nodes};
 use super::{ORACLE, Register};
 use crate::oracle::{Result, Violation};
-
-/// A bit set of node indices.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct NodeSet(Vec<u64>);
-
-impl NodeSet {
-    pub(super) fn empty(count: usize) -> Self {
-        Self(vec![0; count.div_ceil(64)])
-    }
-
-    pub(super) fn insert(&mut self, index: usize) {
-        self.0[index / 64] |= 1 << (index % 64);
-    }
-
-    pub(super) fn remove(&mut self, index: usize) {
-        self.0[index / 64] &= !(1 << (index % 64));
-    }
-
-    pub(super) fn contains(&self, index: usize) -> bool {
-        self.0[index / 64] >> (index % 64) & 1 == 1
-    }
-
-    pub(super) fn is_subset(&self, other: &Self) -> bool {
-        self.0.iter().zip(&other.0).all(|(a, b)| a & !b == 0)
-    }
-
-    fn union_with(&mut self, other: &Self) {
-        self.0.iter_mut().zip(&other.0).for_each(|(a, b)| *a |= b);
-    }
-
-    fn iter(&self) -> impl Iterator<Item = usize> {
-        let indices = 0..self.0.len() * 64;
-        indices.filter(|index| self.contains(*index))
-    }
-}
 
 /// The reason why one node must precede another.
 #[derive(Debug, Clone, Copy)]
@@ -86,8 +53,8 @@ impl fmt::Display for EdgeReason {
 #[derive(Debug)]
 pub(super) struct Order<'a> {
     nodes: &'a Nodes,
-    pub(super) before: Vec<NodeSet>,
-    after: Vec<NodeSet>,
+    pub(super) before: Vec<FixedBitSet>,
+    after: Vec<FixedBitSet>,
     /// The direct constraints with their reasons. All others follow by transitivity.
     edges: Vec<(usize, usize, EdgeReason)>,
 }
@@ -98,8 +65,8 @@ impl<'a> Order<'a> {
         let count = nodes.0.len();
         let mut order = Self {
             nodes,
-            before: vec![NodeSet::empty(count); count],
-            after: vec![NodeSet::empty(count); count],
+            before: vec![FixedBitSet::with_capacity(count); count],
+            after: vec![FixedBitSet::with_capacity(count); count],
             edges: Vec::new(),
         };
         for index in 1..count {
@@ -167,10 +134,10 @@ impl<'a> Order<'a> {
         earlier.insert(first);
         let mut later = self.after[second].clone();
         later.insert(second);
-        for index in earlier.iter() {
+        for index in earlier.ones() {
             self.after[index].union_with(&later);
         }
-        for index in later.iter() {
+        for index in later.ones() {
             self.before[index].union_with(&earlier);
         }
         Ok(())

@@ -12,20 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Register;
-use super::nodes::Nodes;
-use super::order::{NodeSet, Order};
+use fixedbitset::FixedBitSet;
 
-/// The result of a search.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum SearchResult {
-    /// A valid order of all nodes.
-    Order(Vec<usize>),
-    /// No valid order exists.
-    Impossible { prefixes: usize },
-    /// The search reached its step limit. A valid order may exist.
-    StepLimit,
-}
+use super::nodes::Nodes;
+use super::order::Order;
+use super::{ORACLE, Register};
+use crate::oracle::{Result, fail};
 
 /// A prefix with several possible continuations.
 struct ChoicePoint {
@@ -34,15 +26,15 @@ struct ChoicePoint {
     choices: Vec<usize>,
 }
 
-/// Searches for an order of `nodes` in at most `steps_max` steps.
-pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> SearchResult {
+/// Searches for an order of `nodes`. Returns `None` if that takes more than `steps_max` steps.
+pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> Result<Option<Vec<usize>>> {
     let mut prefix = Prefix::new(nodes, order);
-    let mut tried: BTreeSet<NodeSet> = BTreeSet::new();
+    let mut tried: BTreeSet<FixedBitSet> = BTreeSet::new();
     let mut stack: Vec<ChoicePoint> = Vec::new();
     for _ in 0..steps_max {
         prefix.place_readers();
         if prefix.placed.len() == nodes.0.len() {
-            return SearchResult::Order(prefix.placed);
+            return Ok(Some(prefix.placed));
         }
         if tried.insert(prefix.set.clone()) {
             stack.push(ChoicePoint {
@@ -52,8 +44,10 @@ pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> SearchResu
         }
         let next = loop {
             let Some(point) = stack.last_mut() else {
-                let prefixes = tried.len();
-                return SearchResult::Impossible { prefixes };
+                fail!(
+                    "no serial order explains the reads ({} prefixes tried)",
+                    tried.len()
+                );
             };
             if let Some(next) = point.choices.pop() {
                 prefix.truncate(point.length);
@@ -63,7 +57,7 @@ pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> SearchResu
         };
         prefix.push(next);
     }
-    SearchResult::StepLimit
+    Ok(None)
 }
 
 /// The nodes that have been ordered so far.
@@ -73,7 +67,7 @@ struct Prefix<'a> {
     /// Number of readers of each value, keyed by register and writing node.
     readers: BTreeMap<(Register, usize), i32>,
     placed: Vec<usize>,
-    set: NodeSet,
+    set: FixedBitSet,
     /// Number of remaining nodes that read the current value of each register.
     pending_readers: BTreeMap<Register, i32>,
 }
@@ -89,7 +83,7 @@ impl<'a> Prefix<'a> {
             order,
             readers,
             placed: Vec::new(),
-            set: NodeSet::empty(nodes.0.len()),
+            set: FixedBitSet::with_capacity(nodes.0.len()),
             pending_readers: nodes.writers().into_keys().map(|r| (r, 0)).collect(),
         }
     }

@@ -33,8 +33,8 @@ pub(crate) type CheckpointId = (u64, u32);
 /// A page with its contents, which are `None` if the page is zero.
 type Page<'a> = (PageNumber, Option<&'a PageBytes>);
 
-/// The reference state at a barrier.
-#[derive(Debug, Default)]
+/// The reference state of a team.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Snapshot {
     pub(crate) values: Values,
     pub(crate) counters: Counters,

@@ -10,12 +10,11 @@
 
 use std::collections::BTreeMap;
 
-use plurix_protocol::team::Error;
 use plurix_wire::SyncId;
 
-use crate::oracle::{Result, Violation, require};
+use crate::oracle::{Result, require};
 
-const ORACLE: &str = "determinants";
+pub(crate) const ORACLE: &str = "determinants";
 
 /// A worker index and an interval.
 pub(super) type WorkerInterval = (usize, usize);
@@ -72,11 +71,6 @@ impl Determinants {
         self.observations.insert(key, seen);
         Ok(())
     }
-}
-
-/// Converts an error of the message log, such as a divergence, into a violation.
-pub(crate) fn check_no_divergence<R>(result: Result<R, Error>) -> Result<R> {
-    result.map_err(|error| Violation::new(ORACLE, error))
 }
 
 #[cfg(test)]

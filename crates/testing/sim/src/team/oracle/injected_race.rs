@@ -44,7 +44,7 @@ impl InjectedRaceOracle {
                 && intervals == [injected.interval; 2]
                 && (workers == [one, other] || workers == [other, one])
         });
-        require!(is_injected, "unexpected data race: {race}");
+        require!(is_injected, "unexpected data race: {race:?}");
         self.is_reported = true;
         Ok(())
     }

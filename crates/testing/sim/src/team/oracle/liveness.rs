@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
 
-use crate::oracle::{Result, Violation};
+use crate::oracle::{Result, require};
 
 /// Number of failure timeouts within which every fault is detected. A stalled link takes the
 /// longest, eight timeouts.
@@ -45,14 +45,6 @@ pub(crate) struct Liveness {
     failed_checkpoints: u32,
     /// Whether the first checkpoint request on each connection came from a removed station.
     is_fenced: BTreeMap<ConnectionId, bool>,
-}
-
-/// Returns a violation of `oracle` unless the property `holds`.
-fn require(holds: bool, oracle: &'static str, message: impl Fn() -> String) -> Result<()> {
-    match holds {
-        true => Ok(()),
-        false => Err(Violation::new(oracle, message())),
-    }
 }
 
 impl Liveness {
@@ -93,26 +85,22 @@ impl Liveness {
     /// Checks a job that has not finished yet.
     pub(crate) fn job_runs(&self, now: Time, state: impl Fn() -> String) -> Result<()> {
         let is_in_time = self.is_within(now, Time(0), FINISH_TIMEOUTS);
-        require(is_in_time, "job finishes", || {
-            let state = state();
-            format!("not finished {FINISH_TIMEOUTS} failure timeouts after the faults: {state}")
-        })
+        require!(is_in_time, in "job finishes", "still running long after the faults: {}", state());
+        Ok(())
     }
 
     /// Checks the stores of a team that finished at `finished`, while they still have a `problem`.
     pub(crate) fn stores_converge(&self, now: Time, finished: Time, problem: &str) -> Result<()> {
         let is_in_time = self.is_within(now, finished, CONVERGE_TIMEOUTS);
-        require(is_in_time, "stores converge", || {
-            format!("{problem}, {CONVERGE_TIMEOUTS} failure timeouts after the faults")
-        })
+        require!(is_in_time, in "stores converge", "{problem}, long after the faults");
+        Ok(())
     }
 
     /// Checks a checkpoint that began at `start` and has not ended yet.
     pub(crate) fn checkpoint_runs(&self, now: Time, start: Time) -> Result<()> {
         let is_in_time = self.is_within(now, start, SETTLE_TIMEOUTS);
-        require(is_in_time, "checkpoints resume", || {
-            format!("a checkpoint still runs {SETTLE_TIMEOUTS} failure timeouts after the faults")
-        })
+        require!(is_in_time, in "checkpoints resume", "one still runs long after the faults");
+        Ok(())
     }
 
     /// Checks the outcome of a checkpoint that began at `start`. The first one after a fault may
@@ -123,38 +111,34 @@ impl Liveness {
         if !is_unexplained {
             self.failed_checkpoints = 0;
         }
-        require(self.failed_checkpoints < 2, "checkpoints resume", || {
-            "two checkpoints in a row failed long after the faults".to_owned()
-        })
+        require!(self.failed_checkpoints < 2, in "checkpoints resume", "two in a row have failed");
+        Ok(())
     }
 
     /// Checks a station that still waits for its team, which lost a member at `removed`.
     pub(crate) fn station_waits(&self, now: Time, station: usize, removed: Time) -> Result<()> {
         let is_in_time = self.is_within(now, removed, DETECTION_TIMEOUTS);
-        require(is_in_time, "detection", || {
-            let ms = now.since(removed).as_millis();
-            format!("station {station} still waits {ms} ms after a station of its team was removed")
-        })
+        require!(is_in_time, in "detection", "station {station} still waits long after a removal");
+        Ok(())
     }
 
     /// Checks a station that leaves its team.
     pub(crate) fn station_leaves(&self, now: Time, station: usize, reason: &str) -> Result<()> {
-        require(!self.is_settled(now), "accuracy", || {
-            format!("station {station} leaves its team although nothing has failed: {reason}")
-        })
+        let has_failure = !self.is_settled(now);
+        require!(has_failure, in "accuracy", "{station} leaves without a failure: {reason}");
+        Ok(())
     }
 
     /// Checks a station that leaves the cluster because it cannot reach a peer. That is justified
     /// only by a partition: the crash of one host must not remove a second, healthy host.
     pub(crate) fn station_is_excluded(&self, station: usize, was_partitioned: bool) -> Result<()> {
-        require(was_partitioned, "accuracy", || {
-            format!("station {station} leaves the cluster because its peer has crashed")
-        })
+        require!(was_partitioned, in "accuracy", "{station} is excluded for a peer's crash");
+        Ok(())
     }
 
     /// Records that a checkpoint request reaches the page server.
-    pub(crate) fn request_arrives(&mut self, id: ConnectionId, is_member: impl Fn() -> bool) {
-        self.is_fenced.entry(id).or_insert_with(|| !is_member());
+    pub(crate) fn request_arrives(&mut self, id: ConnectionId, is_removed: bool) {
+        self.is_fenced.entry(id).or_insert(is_removed);
     }
 
     /// Checks a response of the page server. Returns whether it fences a station.
@@ -165,11 +149,8 @@ impl Liveness {
     ) -> Result<bool> {
         let is_fenced = self.is_fenced.get(&connection) == Some(&true);
         let is_rejection = matches!(response, TeamCheckpointResponse::Fatal(_));
-        require(!is_fenced || is_rejection, "fencing", || {
-            format!(
-                "the page server serves a station that the cluster has removed, on {connection:?}"
-            )
-        })?;
+        let is_allowed = !is_fenced || is_rejection;
+        require!(is_allowed, in "fencing", "a removed station is served on {connection:?}");
         Ok(is_fenced)
     }
 }

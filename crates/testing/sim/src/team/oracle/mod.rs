@@ -16,29 +16,21 @@ pub(super) mod results;
 pub(super) mod shards;
 pub(super) mod values;
 
-use std::collections::BTreeMap;
-
-use plurix_wire::SyncId;
-
-use super::script::{Address, InjectedRace};
+use super::script::InjectedRace;
 use barriers::Barriers;
 use checkpoints::{RestorePoint, Snapshot};
 use coherence::Coherence;
-use counters::Counters;
 use injected_race::InjectedRaceOracle;
 use locks::Locks;
-use values::Values;
 
 /// The stateful oracles of one epoch.
 #[derive(Debug)]
 pub(super) struct Oracles {
-    pub(super) values: Values,
+    /// The reference memory, counters and flags.
+    pub(super) state: Snapshot,
     pub(super) locks: Locks,
     pub(super) barriers: Barriers,
     pub(super) coherence: Coherence,
-    pub(super) counters: Counters,
-    /// The current value of each flag.
-    pub(super) flags: BTreeMap<SyncId, u64>,
     pub(super) injected_race: InjectedRaceOracle,
 }
 
@@ -46,23 +38,14 @@ impl Oracles {
     /// Creates the oracles for an epoch that starts from `start`.
     pub(super) fn new(race: Option<InjectedRace>, workers: usize, start: &RestorePoint) -> Self {
         Self {
-            values: start.snapshot.values.clone(),
+            state: Snapshot {
+                raced: race.map(|race| race.address),
+                ..Snapshot::clone(&start.snapshot)
+            },
             locks: Locks::default(),
             barriers: Barriers::new(workers, start.phase),
             coherence: Coherence::default(),
-            counters: start.snapshot.counters.clone(),
-            flags: start.snapshot.flags.clone(),
             injected_race: InjectedRaceOracle::new(race),
-        }
-    }
-
-    /// Returns the reference state at a barrier where all workers have arrived.
-    pub(super) fn snapshot(&self, raced: Option<Address>) -> Snapshot {
-        Snapshot {
-            values: self.values.clone(),
-            counters: self.counters.clone(),
-            flags: self.flags.clone(),
-            raced,
         }
     }
 }

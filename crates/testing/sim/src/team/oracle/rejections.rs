@@ -7,6 +7,7 @@ use std::fmt::{Arguments, Display};
 
 use plurix_protocol::team::Error;
 use plurix_wire::Rank;
+use plurix_wire::message::peer::ToPeer;
 
 use crate::oracle::{Result, Violation, require};
 
@@ -18,11 +19,11 @@ pub(crate) fn expect_accepted<T>(result: Result<T, impl Display>, context: Argum
 }
 
 /// Checks that an invalid message was rejected as a protocol violation by `from`.
-pub(crate) fn expect_rejected(from: Rank, what: &str, result: &Result<(), Error>) -> Result<()> {
+pub(crate) fn expect_rejected(from: Rank, what: &ToPeer, result: &Result<(), Error>) -> Result<()> {
     let is_rejected = matches!(result, Err(Error::Violation(sender, _)) if *sender == from);
     require!(
         is_rejected,
-        "an invalid message from {from} ({what}) was not rejected: {result:?}"
+        "an invalid message from {from} ({what:?}) was not rejected: {result:?}"
     );
     Ok(())
 }

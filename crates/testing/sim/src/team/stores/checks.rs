@@ -76,10 +76,10 @@ impl World {
         let Some(process) = &self.server.process else {
             return BTreeSet::new();
         };
-        let checkpoints = process.store().checkpoints().iter();
+        let checkpoints = process.core.store().checkpoints().iter();
         let positions = checkpoints.map(|checkpoint| checkpoint.stamp.number);
         let model = &self.team.checkpoints.model;
-        model.shards_at(positions.collect(), process.store().synced())
+        model.shards_at(positions.collect(), process.core.store().synced())
     }
 
     /// Returns whether the stores of a team that finished at `finished` have converged, and no
@@ -147,7 +147,7 @@ impl World {
         needed.extend(self.team.checkpoints.model.previous_shards());
         // The leader does not know which shards the heap checkpoints of earlier terms refer to.
         let term = self.status().unwrap_or_default().term;
-        let mut checkpoints = process.store().checkpoints().iter();
+        let mut checkpoints = process.core.store().checkpoints().iter();
         let spares_old = checkpoints.any(|it| it.stamp.term.0 < term);
         for (index, store) in self.team.stores.hosts.iter().enumerate() {
             let files = store.files();

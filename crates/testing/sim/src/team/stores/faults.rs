@@ -15,7 +15,7 @@ use crate::event_queue::Event;
 use crate::nemesis::Fault;
 use crate::network::Side;
 use crate::stats::CoveragePoint;
-use crate::trace::{EntryKind, Lane};
+use crate::trace::Lane;
 use crate::world::World;
 
 /// Delay between a trigger and its fault, in microseconds.
@@ -74,7 +74,7 @@ impl World {
             }
             _ if !is_registered(store) => {}
             Fault::PauseStore => {
-                store.frozen_until = until;
+                store.cpu.frozen_until = until;
                 store.process.as_mut().expect("registered").is_registered = false;
             }
             _ => {
@@ -103,9 +103,9 @@ impl World {
             true => (store.machine).power_failure(Granularity::Block, |_, _| false),
             false => store.machine.kill(),
         }
-        (store.process, store.is_silent, store.frozen_until) = (None, is_silent, Time(0));
-        store.process_id += 1;
-        self.record(EntryKind::Ended(Lane::Store(index)), "");
+        (store.process, store.is_silent, store.cpu.frozen_until) = (None, is_silent, Time(0));
+        store.cpu.process_id += 1;
+        self.note_at(Lane::Store(index), "ends");
         for (connection, side) in self.network.open_ends(Lane::Store(index)) {
             self.drop_store_connection(index, connection, side);
         }
@@ -150,7 +150,7 @@ impl World {
     fn corrupt_shard(&mut self, index: usize, until: Time) {
         let mut files = self.team.stores.hosts[index].files();
         files.retain(|id| self.team.stores.hosts[index].has_copy(*id));
-        let id = (!files.is_empty()).then(|| self.rng.pick(&files));
+        let id = self.rng.pick_any(&files);
         let Some(id) = id.filter(|id| self.may_destroy(&[index], vec![*id])) else {
             return;
         };

@@ -27,13 +27,13 @@ use plurix_wire::{HostId, frame};
 use super::oracle::rejections::expect_accepted;
 use super::oracle::shards::{ORACLE, ShardModel};
 use crate::event_queue::{Event, Timer};
-use crate::nemesis::Slowdown;
+use crate::nemesis::Cpu;
 use crate::network::{Endpoints, Side};
 use crate::oracle::{Result, Violation, fail};
 use crate::plan::StorePlan;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
-use crate::trace::{EntryKind, Lane};
+use crate::trace::Lane;
 use crate::world::World;
 use copy::RunningCopy;
 
@@ -61,10 +61,7 @@ pub(crate) struct Store {
     host: HostId,
     machine: Machine,
     process: Option<Process>,
-    /// Incremented when a process ends, so that its timers are ignored.
-    pub(crate) process_id: u64,
-    pub(crate) frozen_until: Time,
-    pub(crate) slowdown: Slowdown,
+    pub(crate) cpu: Cpu,
     /// Until this time, the disk blocks all requests but the store still reports.
     stalled_until: Time,
     /// Whether the host is down, so that it does not even refuse connections.
@@ -102,7 +99,7 @@ impl Stores {
         Self {
             hosts: plan.hosts.iter().map(store).collect(),
             model: ShardModel::default(),
-            random: Random::new(seed, RandomStream::Team(17)),
+            random: Random::nth(seed, RandomStream::Team, 17),
             last_active: Time(0),
             next_check: Time(0),
             late_faults: 2,
@@ -172,7 +169,7 @@ impl World {
         for (connection, side) in std::mem::take(&mut store.half_open) {
             self.queue.push(self.now, Event::Closed(connection, side));
         }
-        self.record(EntryKind::Started(Lane::Store(index)), "");
+        self.note_at(Lane::Store(index), "starts");
         self.tick_store(index)
     }
 
@@ -246,17 +243,7 @@ impl World {
         Time(0)
     }
 
-    /// Notifies the station or store `at` that a connection of a store has closed.
-    pub(crate) fn on_shard_connection_closed(&mut self, id: ConnectionId, at: Lane) -> Result<()> {
-        match at {
-            Lane::Station(station) => return self.on_store_link_closed(id, station),
-            Lane::Store(store) => self.on_store_connection_closed(id, store),
-            Lane::Leader | Lane::RogueClient => unreachable!("{at} sends no requests to stores"),
-        }
-        Ok(())
-    }
-
-    fn on_store_connection_closed(&mut self, connection: ConnectionId, store: usize) {
+    pub(crate) fn on_store_connection_closed(&mut self, connection: ConnectionId, store: usize) {
         let Some(process) = self.store_process(store) else {
             return;
         };

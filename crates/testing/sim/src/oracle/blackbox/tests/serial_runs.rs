@@ -21,94 +21,55 @@ fn serial_histories_are_valid() {
     }
 }
 
+/// Makes a committed update read the value that its predecessor had overwritten. That is a lost
+/// update if it writes the same register, and otherwise a stale read that only real-time order
+/// exposes. Aborting the predecessor instead yields an aborted read.
 #[test]
-fn detects_lost_update() {
-    assert_corruption_is_detected(|history, random| {
-        // Of two updates of a register, make the second read the same value as the first.
-        let pairs = pairs(history, |_, second, register| writes(second, register));
-        let &(first, second, register) = pairs.get(random.index(pairs.len()))?;
-        let value = read_of(&history[first], register)?;
-        set_read(&mut history[second], register, value);
-        Some(())
-    });
-}
-
-#[test]
-fn detects_stale_read() {
-    assert_corruption_is_detected(|history, random| {
-        // Make the second transaction of a pair read the value that the first overwrote. Only
-        // real-time order exposes this, because the second does not write the register.
-        let pairs = pairs(history, |first, second, register| {
-            first.end < second.begin && !writes(second, register)
-        });
-        let &(first, second, register) = pairs.get(random.index(pairs.len()))?;
-        let stale = read_of(&history[first], register)?;
-        set_read(&mut history[second], register, stale);
-        Some(())
-    });
-}
-
-#[test]
-fn detects_aborted_read() {
-    assert_corruption_is_detected(|history, random| {
-        let pairs = pairs(history, |_, _, _| true);
-        let &(first, ..) = pairs.get(random.index(pairs.len()))?;
-        history[first].outcome = Outcome::Aborted;
-        Some(())
-    });
-}
-
-/// Corrupts many histories and asserts that the checker rejects each. `corrupt` returns `None` if a
-/// history has nothing to corrupt.
-fn assert_corruption_is_detected(corrupt: impl Fn(&mut [Transaction], &mut Random) -> Option<()>) {
-    let mut broken = 0;
+fn detects_lost_updates_stale_reads_and_aborted_reads() {
+    let mut counts = [0; 2];
     for seed in 0..RUNS {
-        let mut history = Run::draw(seed).history;
+        let history = Run::draw(seed).history;
         let mut random = Random::new(seed, RandomStream::Audit);
-        if corrupt(&mut history, &mut random).is_some() {
-            broken += 1;
-            let verdict = check(&history, STEPS_MAX);
-            assert!(verdict.is_err(), "seed {seed}: {verdict:?}");
+        for is_lost_update in [false, true] {
+            let pairs = pairs(&history, is_lost_update);
+            let Some((first, second, (register, stale))) = random.pick_any(&pairs) else {
+                continue;
+            };
+            counts[usize::from(is_lost_update)] += 1;
+            let (mut with_stale_read, mut with_abort) = (history.clone(), history.clone());
+            let reads = &mut with_stale_read[second].reads;
+            reads.retain(|read| read.0 != register);
+            reads.push((register, stale));
+            with_abort[first].outcome = Outcome::Aborted;
+            assert!(check(&with_stale_read, STEPS_MAX).is_err(), "seed {seed}");
+            assert!(check(&with_abort, STEPS_MAX).is_err(), "seed {seed}");
         }
     }
-    assert!(broken > RUNS / 3, "{broken} of {RUNS} runs were broken");
+    assert!(counts.iter().all(|count| *count > RUNS / 3), "{counts:?}");
 }
 
-fn writes(transaction: &Transaction, register: Register) -> bool {
-    transaction.writes.iter().any(|(r, _)| *r == register)
-}
-
-/// Returns pairs of committed updates in which the first reads and writes a register, and the
-/// second reads the written value.
-fn pairs(
-    history: &[Transaction],
-    is_wanted: impl Fn(&Transaction, &Transaction, Register) -> bool,
-) -> Vec<(usize, usize, Register)> {
+/// Returns pairs of committed updates, and a read of the first. The first overwrites that register,
+/// and the second reads the new value. The second either `overwrites` the register again, or begins
+/// after the first has ended.
+fn pairs(history: &[Transaction], overwrites: bool) -> Vec<(usize, usize, (Register, Value))> {
     let updates = history.iter().enumerate();
     let updates = updates.filter(|(_, t)| t.outcome == Outcome::Committed && !t.writes.is_empty());
     let mut pairs = Vec::new();
     for (first, a) in updates.clone() {
-        for (second, b) in updates.clone() {
-            for &(register, value) in &a.writes {
-                let follows = b.reads.contains(&(register, value));
-                let read = read_of(a, register).is_some();
-                if follows && read && is_wanted(a, b, register) {
-                    pairs.push((first, second, register));
+        for (second, b) in updates
+            .clone()
+            .filter(|(_, b)| overwrites || a.end < b.begin)
+        {
+            for &read in &a.reads {
+                let write_of = |it: &Transaction| it.writes.iter().copied().find(|w| w.0 == read.0);
+                let follows = write_of(a).is_some_and(|write| b.reads.contains(&write));
+                if follows && write_of(b).is_some() == overwrites {
+                    pairs.push((first, second, read));
                 }
             }
         }
     }
     pairs
-}
-
-fn read_of(transaction: &Transaction, register: Register) -> Option<Value> {
-    let mut reads = transaction.reads.iter();
-    reads.find(|(r, _)| *r == register).map(|(_, value)| *value)
-}
-
-fn set_read(transaction: &mut Transaction, register: Register, value: Value) {
-    transaction.reads.retain(|(r, _)| *r != register);
-    transaction.reads.push((register, value));
 }
 
 /// Returns whether executing the transactions serially in `order` reproduces their reads.

@@ -7,22 +7,26 @@
 //! Source: `plurix::collections`. The check is linearizability with a known commit order (Herlihy
 //! and Wing, "Linearizability: A Correctness Condition for Concurrent Objects", 1990).
 
-pub(crate) mod unordered;
-
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_wire::{CommitId, CommitNumber, Incarnation};
 
-use self::unordered::Unordered;
 use super::{CommitPoint, Model, Result, require};
 
 const ORACLE: &str = "collections";
-/// Number of tokens. Each token is in exactly one collection of the second group.
+/// Number of tokens. Each token is in exactly one collection of [`Group::Tokens`].
 pub(crate) const TOKENS: u64 = 24;
 
-/// Number of groups of collections. The first takes arbitrary operations, and the second holds
-/// tokens that move between its collections.
-pub(crate) const GROUPS: usize = 2;
+/// A group of collections, to which an operation applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Group {
+    /// A vector, a B-tree, a queue and a cell.
+    Ordered,
+    /// A vector, a B-tree and a queue, between which tokens move.
+    Tokens,
+    /// A hash map, and a counter instead of a cell.
+    Unordered,
+}
 
 /// One of the collections that hold tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,26 +81,32 @@ pub(crate) enum Operation {
     Move(Container, Container),
     /// Returns all tokens, sorted.
     Tokens,
-    /// Returns all elements of the first group.
+    /// Returns all elements of the group.
     ReadAll,
-    /// An operation on the hash map or counter.
-    Unordered(Unordered),
+    /// Inserts a value if the key is absent, and returns the key's value.
+    GetOrInsert(u64, u64),
+    /// Adds to the value of a key, if it is present.
+    Update(u64, u64),
+    /// Retains the keys that are not multiples of this number.
+    Retain(u64),
+    MapLength,
+    /// Adds to the counter.
+    Add(i64),
 }
 
 /// The result of an operation, encoded as words. An `Option` is zero words or one.
 pub(crate) type OpResult = Vec<u64>;
 
 /// The operations of one transaction, with their results.
-pub(crate) type OpLog = Vec<(Operation, OpResult)>;
+pub(crate) type OpLog = Vec<(Group, Operation, OpResult)>;
 
 /// One group of standard collections, used as the reference model.
 #[derive(Debug, Default)]
-struct Group {
+struct Reference {
     vec: Vec<u64>,
     map: BTreeMap<u64, u64>,
     queue: VecDeque<u64>,
     cell: u64,
-    unordered: unordered::Model,
 }
 
 /// The operations and results that the programs reported.
@@ -135,8 +145,8 @@ impl Collections {
     /// Replays all transactions that were not rolled back and checks their results. Returns the
     /// number of operations.
     pub(crate) fn replay(&self, model: &Model) -> Result<usize> {
-        let mut groups: [Group; GROUPS] = Default::default();
-        groups[1].queue.extend(0..TOKENS);
+        let mut groups: [Reference; 3] = Default::default();
+        groups[Group::Tokens as usize].queue.extend(0..TOKENS);
         // Each entry has its commit number or snapshot, whether it is read-only, and its origin.
         let mut transactions = Vec::new();
         for (id, number) in model.ids() {
@@ -154,9 +164,8 @@ impl Collections {
         transactions.sort_by_key(|(number, is_read_only, ..)| (*number, *is_read_only));
         let mut count = 0;
         for (.., origin, operations) in transactions {
-            for (operation, actual) in operations {
-                let holds_tokens = matches!(operation, Operation::Move(..) | Operation::Tokens);
-                let expected = groups[usize::from(holds_tokens)].apply(*operation);
+            for (group, operation, actual) in operations {
+                let expected = groups[*group as usize].apply(*operation);
                 require!(
                     expected == *actual,
                     "{operation:?} of {origin} returned {actual:?}, expected {expected:?}"
@@ -168,7 +177,7 @@ impl Collections {
     }
 }
 
-impl Group {
+impl Reference {
     fn apply(&mut self, operation: Operation) -> OpResult {
         let (vec, map, queue) = (&mut self.vec, &mut self.map, &mut self.queue);
         match operation {
@@ -181,6 +190,8 @@ impl Group {
             Operation::Enqueue(value) => queue.push_back(value),
             Operation::EnqueueMany(from, count) => queue.extend(from..from + count),
             Operation::Store(value) => self.cell = value,
+            Operation::Retain(divisor) => map.retain(|key, _| key % divisor != 0),
+            Operation::Add(change) => self.cell = self.cell.wrapping_add_signed(change),
             other => return self.apply_with_result(other),
         }
         Vec::new()
@@ -232,7 +243,12 @@ impl Group {
                 all
             }
             Operation::ReadAll => self.all(),
-            Operation::Unordered(operation) => self.unordered.apply(operation),
+            Operation::GetOrInsert(key, value) => vec![*map.entry(key).or_insert(value)],
+            Operation::Update(key, by) => {
+                let updated = map.get_mut(&key).map(|it| *it = it.wrapping_add(by));
+                vec![updated.is_some().into()]
+            }
+            Operation::MapLength => vec![map.len() as u64],
             _ => unreachable!("{operation:?} has no result"),
         }
     }
@@ -269,9 +285,10 @@ mod tests {
     /// transaction.
     fn replay_example(pushed_at: u64, seen: &[u64], seen_at: u64) -> Result<usize> {
         let mut oracle = Collections::default();
-        oracle.on_attempt(id(1), vec![(Operation::Enqueue(3), Vec::new())]);
-        oracle.on_attempt(id(2), vec![(Operation::Push(7), vec![pushed_at])]);
-        oracle.on_attempt(id(3), vec![(Operation::ReadVec, seen.to_vec())]);
+        let log = |operation, result: &[u64]| vec![(Group::Ordered, operation, result.to_vec())];
+        oracle.on_attempt(id(1), log(Operation::Enqueue(3), &[]));
+        oracle.on_attempt(id(2), log(Operation::Push(7), &[pushed_at]));
+        oracle.on_attempt(id(3), log(Operation::ReadVec, seen));
         oracle.on_read_only(id(3), at(0, seen_at));
         oracle.replay(&model(&[(8, 1), (8, 1)]))
     }
