@@ -152,8 +152,11 @@ impl Heat {
         };
         let even = gpu.create_buffer(&grid, self.strategy)?;
         let odd = gpu.create_buffer(&grid, self.strategy)?;
-        let rows = self.initial_rows(band);
-        gpu.write_buffer(even, self.row_bytes() as u64, cast_slice(&rows))?;
+        gpu.write_buffer(
+            even,
+            self.row_bytes() as u64,
+            cast_slice(&self.initial_rows(band)),
+        )?;
         let mut group = |old, new| {
             let entries = [(0, size), (1, old), (2, new)].map(|(i, it)| (i, Binding::Buffer(it)));
             gpu.create_bind_group(pipeline, 0, &entries)
@@ -171,10 +174,12 @@ impl Heat {
         let mean = cells.iter().copied().map(f64::from).sum::<f64>() / cells.len() as f64;
         let mut hasher = DefaultHasher::new();
         hasher.write(cast_slice(&cells));
-        let checksum = hasher.finish();
-        println!("mean temperature {mean:.4}, checksum {checksum:016x}");
+        println!(
+            "mean temperature {mean:.4}, checksum {:016x}",
+            hasher.finish()
+        );
         let Some(path) = &self.out else { return Ok(()) };
-        let image = Image::from_fn(self.size, |x, y| {
+        let image = Image::from_fn(self.size, self.size, |x, y| {
             let heat = cells[y as usize * self.size as usize + x as usize];
             [2.0 * heat, heat * heat, 0.4 - heat, 1.0].map(|channel| (channel * 255.0) as u8)
         });

@@ -2,6 +2,6 @@
 //! fault injection tests run the same code.
 
 pub mod heat;
-mod image;
+pub mod image;
 pub mod render;
 pub mod wrapper;

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{
     Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, concurrently,
-    files_in, job, json_of, plurix, stderr_text, wait_for,
+    files_in, job, json_of, plurix, stderr_text, wait_for, write_file,
 };
 use crate::silent_failures::cluster::Cluster;
 
@@ -147,6 +147,27 @@ fn examples_survive_a_silent_host_loss() {
         network.crash(cluster.workers().into_iter().find(has_victim).unwrap());
         run.check(job);
     });
+}
+
+#[test]
+#[ignore = "run by cargo xtask gpu"]
+fn render_uses_the_model_and_textures_of_the_user() {
+    let dir = Scratch::new();
+    let faces = "v 0 0 0\nv 1 0 0\nv 1 1 0\nv 0 1 0\nvt 0 0\nvt 1 0\nvt 1 1\nvt 0 1\n\
+                 mtllib quad.mtl\nusemtl paint\nf 1/1 2/2 3/3 4/4\n";
+    let model = write_file(&dir, "quad.obj", faces.as_bytes());
+    write_file(&dir, "quad.mtl", b"newmtl paint\nmap_Kd paint.png\n");
+    write_file(&dir, "paint.png", &expected("heat").1[0]);
+    write_file(&dir, "other.png", &expected("render").1[0]);
+    let render = |texture: &str| {
+        let out = Scratch::new();
+        let line = format!("--width 96 --height 64 --frames 1 --out {out} --obj {model} {texture}");
+        assert_succeeds(&mut standalone("render", &line));
+        files(&out)
+    };
+    let from_material = render("");
+    assert!(from_material == render(&format!("--texture {dir}/paint.png")));
+    assert!(from_material != render(&format!("--texture {dir}/other.png")));
 }
 
 #[test]

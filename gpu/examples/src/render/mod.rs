@@ -6,7 +6,6 @@ mod scene;
 
 use std::f32::consts::TAU;
 use std::path::PathBuf;
-use std::sync::LazyLock;
 
 use anyhow::Context as _;
 use bytemuck::cast_slice;
@@ -19,9 +18,7 @@ use plurix_gpu::{
 };
 
 use crate::image::Image;
-use scene::{Part, Scene, Vertex};
-
-static SCENE: LazyLock<Scene> = LazyLock::new(Scene::build);
+use scene::{PARTS_MAX, Part, Scene, Vertex};
 
 const COLOR_FORMAT: TextureFormat = TextureFormat::Rgba8UnormSrgb;
 const DEPTH_FORMAT: TextureFormat = TextureFormat::Depth32Float;
@@ -33,10 +30,10 @@ const SKY: wgpu::Color = wgpu::Color {
     a: 1.0,
 };
 
-/// Renders one orbit of a camera around a knot, and writes the frames as PNG files.
+/// Renders one orbit of a camera around a model, and writes the frames as PNG files.
 #[derive(Debug, clap::Parser)]
 #[command(name = "gpu-render")]
-pub struct Render {
+pub struct Arguments {
     /// Directory for the frames.
     #[arg(long)]
     out: PathBuf,
@@ -49,9 +46,22 @@ pub struct Render {
     /// Height of a frame, in pixels.
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=1 << 16))]
     height: u32,
+    /// Render this Wavefront OBJ file, whose textures must be PNG files, instead of a knot.
+    #[arg(long)]
+    obj: Option<PathBuf>,
+    /// Use this PNG file as the texture of the entire model.
+    #[arg(long)]
+    texture: Option<PathBuf>,
     /// How the scene survives a failure: re-upload, read-back or journal.
     #[arg(long, default_value_t = Strategy::Reupload)]
     strategy: Strategy,
+}
+
+/// The program.
+#[derive(Debug)]
+pub struct Render {
+    args: Arguments,
+    scene: Scene,
 }
 
 /// The data that the workers share.
@@ -71,8 +81,8 @@ struct Objects {
     camera: Buffer,
     vertices: Buffer,
     indices: Buffer,
-    /// The bind groups of the knot and the floor.
-    groups: [BindGroup; 2],
+    /// The bind group of each part of the scene.
+    groups: [BindGroup; PARTS_MAX],
     frame: Texture,
     frame_view: TextureView,
     multisampled_view: TextureView,
@@ -84,9 +94,9 @@ impl Program for Render {
     type Output = ();
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Data> {
-        let frames = self.frames as usize;
+        let frames = self.args.frames as usize;
         Ok(Data {
-            store: Store::new(setup, &StoreOptions::new(SCENE.bytes()))?,
+            store: Store::new(setup, &StoreOptions::new(self.scene.bytes()))?,
             files: setup.region(frames * self.slot_bytes())?,
             lengths: setup.region(frames)?,
         })
@@ -98,33 +108,49 @@ impl Program for Render {
 
     fn phase(&self, worker: &mut Worker<'_>, data: &Data, phase: u64) -> plurix::Result<Phase<()>> {
         let first = phase as usize * worker.count();
-        let (frame, frames) = (first + worker.index(), self.frames as usize);
+        let (frame, frames) = (first + worker.index(), self.args.frames as usize);
         if frame < frames {
             let image = self.draw(&mut Gpu::of(worker)?, frame)?;
             let file = image.to_png().map_err(|error| worker.abort(error))?;
-            assert!(file.len() <= self.slot_bytes(), "the slot is too small");
+            assert!(
+                file.len() <= self.slot_bytes(),
+                "frame {frame} exceeds its slot"
+            );
             worker.write_from(data.files, frame * self.slot_bytes(), &file)?;
             worker.write_from(data.lengths, frame, &[file.len()])?;
         }
-        if first + worker.count() >= frames {
-            return Ok(Phase::Done(()));
-        }
-        Ok(Phase::Continue)
+        let is_last = first + worker.count() >= frames;
+        Ok(if is_last {
+            Phase::Done(())
+        } else {
+            Phase::Continue
+        })
     }
 }
 
 impl Render {
+    /// Loads the scene, and creates the output directory.
+    pub fn new(args: Arguments) -> anyhow::Result<Self> {
+        let scene = Scene::load(args.obj.as_deref(), args.texture.as_deref())?;
+        let created = std::fs::create_dir_all(&args.out);
+        created.with_context(|| format!("cannot create the directory {}", args.out.display()))?;
+        Ok(Self { args, scene })
+    }
+
     /// Returns an upper bound of the size of a frame's PNG file.
     fn slot_bytes(&self) -> usize {
-        5 * (self.width as usize + 1) * self.height as usize + 4096
+        5 * (self.args.width as usize + 1) * self.args.height as usize + 4096
     }
 
     fn draw(&self, gpu: &mut Gpu<'_, '_>, frame: usize) -> plurix_gpu::Result<Image> {
         let objects = gpu.get_or_create(|gpu| self.create_objects(gpu))?;
-        let (width, height) = (self.width, self.height);
-        let angle = TAU * frame as f32 / self.frames as f32;
-        let camera = [angle, width as f32 / height as f32];
-        gpu.write_buffer(objects.camera, 0, cast_slice(&camera))?;
+        let (width, height) = (self.args.width, self.args.height);
+        let angle = TAU * frame as f32 / self.args.frames as f32;
+        gpu.write_buffer(
+            objects.camera,
+            0,
+            cast_slice(&[angle, width as f32 / height as f32]),
+        )?;
 
         let mut encoder = CommandEncoder::new();
         let mut pass = encoder.begin_render_pass(&RenderPassDescriptor {
@@ -141,7 +167,7 @@ impl Render {
         pass.set_pipeline(objects.pipeline);
         pass.set_vertex_buffer(0, objects.vertices);
         pass.set_index_buffer(objects.indices, wgpu::IndexFormat::Uint32);
-        for (part, group) in SCENE.parts.iter().zip(objects.groups) {
+        for (part, group) in self.scene.parts.iter().zip(objects.groups) {
             pass.set_bind_group(0, group);
             pass.draw_indexed(part.indices.clone(), 0, 0..1 + u32::from(part.casts_shadow));
         }
@@ -155,18 +181,25 @@ impl Render {
     }
 
     fn create_objects(&self, gpu: &mut Gpu<'_, '_>) -> plurix_gpu::Result<Objects> {
+        let (scene, strategy) = (&self.scene, self.args.strategy);
         let mut buffer = |label, contents, usage| {
-            let desc = wgpu::util::BufferInitDescriptor {
-                label: Some(label),
-                contents,
-                usage,
-            };
-            gpu.create_buffer_init(&desc, self.strategy)
+            let label = Some(label);
+            gpu.create_buffer_init(
+                &wgpu::util::BufferInitDescriptor {
+                    label,
+                    contents,
+                    usage,
+                },
+                strategy,
+            )
         };
-        let (vertices, indices) = (cast_slice(&SCENE.vertices), cast_slice(&SCENE.indices));
         let camera = buffer("camera", &[0; 8], BufferUsages::UNIFORM)?;
-        let vertices = buffer("vertices", vertices, BufferUsages::VERTEX)?;
-        let indices = buffer("indices", indices, BufferUsages::INDEX)?;
+        let vertices = buffer(
+            "vertices",
+            cast_slice(&scene.vertices),
+            BufferUsages::VERTEX,
+        )?;
+        let indices = buffer("indices", cast_slice(&scene.indices), BufferUsages::INDEX)?;
         let pipeline = create_pipeline(gpu)?;
         let sampler = gpu.create_sampler(&wgpu::SamplerDescriptor {
             address_mode_u: wgpu::AddressMode::Repeat,
@@ -176,12 +209,18 @@ impl Render {
             mipmap_filter: wgpu::MipmapFilterMode::Linear,
             ..Default::default()
         })?;
-        let mut group = |part| {
-            let texture = Binding::TextureView(create_texture(gpu, part, self.strategy)?);
-            let (camera, sampler) = (Binding::Buffer(camera), Binding::Sampler(sampler));
-            gpu.create_bind_group(pipeline, 0, &[(0, camera), (1, texture), (2, sampler)])
-        };
-        let groups = [group(&SCENE.parts[0])?, group(&SCENE.parts[1])?];
+        let mut groups = [BindGroup::default(); PARTS_MAX];
+        for (part, group) in scene.parts.iter().zip(&mut groups) {
+            let entries = [
+                (0, Binding::Buffer(camera)),
+                (
+                    1,
+                    Binding::TextureView(create_texture(gpu, part, strategy)?),
+                ),
+                (2, Binding::Sampler(sampler)),
+            ];
+            *group = gpu.create_bind_group(pipeline, 0, &entries)?;
+        }
         let (frame, frame_view) = self.create_attachment(gpu, COLOR_FORMAT, 1)?;
         Ok(Objects {
             pipeline,
@@ -206,23 +245,25 @@ impl Render {
             format,
             sample_count,
             usage: TextureUsages::RENDER_ATTACHMENT,
-            ..color_texture("frame", self.width, self.height)
+            ..color_texture("frame", self.args.width, self.args.height)
         })?;
         Ok((texture, gpu.create_view(texture, &Default::default())?))
     }
 
     /// Writes the files of all frames.
     pub fn write_output<P: Program<Data = Data>>(&self, done: &Finished<P>) -> anyhow::Result<()> {
-        let created = std::fs::create_dir_all(&self.out);
-        created.with_context(|| format!("cannot create the directory {}", self.out.display()))?;
         for (frame, length) in done.read(done.data.lengths)?.into_iter().enumerate() {
             let start = frame * self.slot_bytes();
             let file = done.read_range(done.data.files, start..start + length)?;
-            let path = self.out.join(format!("{frame:05}.png"));
+            let path = self.args.out.join(format!("{frame:05}.png"));
             let written = std::fs::write(&path, file);
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
-        println!("wrote {} frames to {}", self.frames, self.out.display());
+        println!(
+            "wrote {} frames to {}",
+            self.args.frames,
+            self.args.out.display()
+        );
         Ok(())
     }
 }

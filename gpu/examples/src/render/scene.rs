@@ -1,9 +1,18 @@
-//! The geometry and textures of the scene: a knot above a floor.
+//! The geometry and textures of the scene: a floor, and a built-in model or one from an OBJ file.
 
+use std::collections::BTreeMap;
 use std::f32::consts::TAU;
+use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
 
 use crate::image::Image;
+
+/// Maximum number of parts, including the floor.
+pub(super) const PARTS_MAX: usize = 256;
 
 type Vector = [f32; 3];
 
@@ -11,6 +20,7 @@ type Vector = [f32; 3];
 pub(super) type Vertex = [f32; 8];
 
 /// The triangles that have the same texture.
+#[derive(Hash)]
 pub(super) struct Part {
     pub(super) indices: Range<u32>,
     /// The mip levels of the texture.
@@ -25,12 +35,29 @@ pub(super) struct Scene {
     pub(super) parts: Vec<Part>,
 }
 
+/// Prints a checksum, by which `launch` verifies that all processes have loaded the same files.
+impl fmt::Debug for Scene {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(bytemuck::cast_slice(&self.vertices));
+        (&self.indices, &self.parts).hash(&mut hasher);
+        write!(f, "Scene({:016x})", hasher.finish())
+    }
+}
+
 impl Scene {
-    pub(super) fn build() -> Self {
+    /// Builds the scene. `texture` replaces the textures of the model.
+    pub(super) fn load(obj: Option<&Path>, texture: Option<&Path>) -> Result<Self> {
+        let texture = texture.map(Image::load).transpose()?;
         let mut scene = Self::default();
-        scene.add_knot();
+        match obj {
+            Some(path) => (scene.add_obj(path, texture.as_ref()))
+                .with_context(|| format!("cannot load the OBJ file {}", path.display()))?,
+            None => scene.add_knot(texture),
+        }
+        scene.fit_model()?;
         scene.add_floor();
-        scene
+        Ok(scene)
     }
 
     /// Returns the size of the geometry and the textures, in bytes.
@@ -72,15 +99,18 @@ impl Scene {
         });
         let tiles = [[225, 222, 215, 255], [150, 155, 165, 255]];
         let tile = |x, y| tiles[(x / 32 + y / 32) as usize % 2];
-        self.end_part(Image::from_fn(64, tile), false);
+        self.end_part(Image::from_fn(64, 64, tile), false);
     }
 
     /// Adds a tube around a trefoil knot.
-    fn add_knot(&mut self) {
+    fn add_knot(&mut self, texture: Option<Image>) {
         let curve = |u: f32| {
             let (t, radius) = (TAU * u, 2.0 + (3.0 * TAU * u).cos());
-            let (sin, cos) = (2.0 * t).sin_cos();
-            [radius * sin, radius * cos, 1.2 * (3.0 * t).sin()]
+            [
+                radius * (2.0 * t).sin(),
+                radius * (2.0 * t).cos(),
+                1.2 * (3.0 * t).sin(),
+            ]
         };
         self.add_surface(192, 20, |u, v| {
             let tangent = subtract(curve(u + 0.001), curve(u - 0.001));
@@ -89,8 +119,7 @@ impl Scene {
             let (sin, cos) = (TAU * v).sin_cos();
             let [nx, ny, nz] = [0, 1, 2].map(|i| cos * side[i] + sin * up[i]);
             let [x, y, z] = subtract(curve(u), [nx, ny, nz].map(|it| -0.55 * it));
-            // Shrink the knot to fill the picture, and lift it above the floor.
-            [x / 4.0, y / 4.0 + 0.87, z / 4.0, nx, ny, nz, 12.0 * u, v]
+            [x, y, z, nx, ny, nz, 12.0 * u, v]
         });
         let colors = [
             [225, 70, 45, 255],
@@ -99,12 +128,116 @@ impl Scene {
             [250, 190, 60, 255],
         ];
         let stripe = |x, y| colors[(x + y) as usize / 32 % 4];
-        self.end_part(Image::from_fn(128, stripe), true);
+        self.end_part(
+            texture.unwrap_or_else(|| Image::from_fn(128, 128, stripe)),
+            true,
+        );
     }
+
+    fn add_obj(&mut self, path: &Path, texture: Option<&Image>) -> Result<()> {
+        let (models, materials) = tobj::load_obj(path, &tobj::GPU_LOAD_OPTIONS)?;
+        let materials = match texture {
+            Some(_) => Vec::new(),
+            None => materials.context("cannot read its materials; pass --texture instead")?,
+        };
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for model in models.iter().filter(|it| !it.mesh.indices.is_empty()) {
+            let material = model.mesh.material_id.filter(|id| *id < materials.len());
+            groups.entry(material).or_default().push(&model.mesh);
+        }
+        ensure!(!groups.is_empty(), "it has no faces");
+        ensure!(
+            groups.len() < PARTS_MAX,
+            "it has more than {} materials",
+            PARTS_MAX - 1
+        );
+        for (material, meshes) in groups {
+            meshes
+                .into_iter()
+                .try_for_each(|mesh| self.add_mesh(mesh))?;
+            let material = material.map(|id| &materials[id]);
+            let [r, g, b] = material
+                .and_then(|it| it.diffuse)
+                .unwrap_or([0.8, 0.5, 0.3]);
+            let image = match (texture, material.and_then(|it| it.diffuse_texture.as_ref())) {
+                (Some(texture), _) => texture.clone(),
+                (None, Some(map)) => Image::load(&path.with_file_name(texture_file(map)))?,
+                _ => Image::from_fn(1, 1, |_, _| [r, g, b, 1.0].map(|it| (it * 255.0) as u8)),
+            };
+            self.end_part(image, true);
+        }
+        Ok(())
+    }
+
+    fn add_mesh(&mut self, mesh: &tobj::Mesh) -> Result<()> {
+        let (positions, _) = mesh.positions.as_chunks::<3>();
+        let mut normals = mesh.normals.as_chunks().0.to_vec();
+        if normals.len() != positions.len() {
+            normals = smooth_normals(positions, &mesh.indices);
+        }
+        let has_uvs = mesh.texcoords.len() == 2 * positions.len();
+        let first = self.vertices.len() as u32;
+        for (i, (&[x, y, z], [nx, ny, nz])) in positions.iter().zip(normals).enumerate() {
+            ensure!((x + y + z).is_finite(), "it has the vertex {x} {y} {z}");
+            let [u, v] = if has_uvs {
+                mesh.texcoords.as_chunks().0[i]
+            } else {
+                [x, y]
+            };
+            self.vertices.push([x, y, z, nx, ny, nz, u, 1.0 - v]);
+        }
+        self.indices
+            .extend(mesh.indices.iter().map(|index| first + index));
+        Ok(())
+    }
+
+    /// Scales and moves the model so that it floats above the origin and fills the picture.
+    fn fit_model(&mut self) -> Result<()> {
+        let bound = |fold: fn(f32, f32) -> f32| {
+            [0, 1, 2].map(|i| self.vertices.iter().map(|it| it[i]).fold(f32::NAN, fold))
+        };
+        let (low, high) = (bound(f32::min), bound(f32::max));
+        let size = subtract(high, low);
+        let scale = (1.75 / size.into_iter().fold(0.0, f32::max)).min(2.5 / dot(size, size).sqrt());
+        ensure!(
+            scale.is_normal(),
+            "the model is a single point, or too large to scale"
+        );
+        for vertex in &mut self.vertices {
+            (0..3).for_each(|i| vertex[i] = (vertex[i] - low[i] - size[i] / 2.0) * scale);
+            vertex[1] += 0.95;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the file name in the value of a `map_Kd` statement, which may start with options.
+fn texture_file(map: &str) -> &str {
+    match map.starts_with('-') {
+        true => map.split_whitespace().last().unwrap_or(map),
+        false => map,
+    }
+}
+
+/// Averages the normals of the triangles around each vertex.
+fn smooth_normals(positions: &[Vector], indices: &[u32]) -> Vec<Vector> {
+    let mut normals = vec![[0.0; 3]; positions.len()];
+    for triangle in indices.as_chunks::<3>().0 {
+        let [a, b, c] = triangle.map(|index| positions[index as usize]);
+        let normal = cross(subtract(b, a), subtract(c, a));
+        for &index in triangle {
+            (0..3).for_each(|i| normals[index as usize][i] += normal[i]);
+        }
+    }
+    normals.into_iter().map(normalize).collect()
 }
 
 fn subtract(a: Vector, b: Vector) -> Vector {
     [0, 1, 2].map(|i| a[i] - b[i])
+}
+
+fn dot(a: Vector, b: Vector) -> f32 {
+    a[0] * b[0] + a[1] * b[1] + a[2] * b[2]
 }
 
 fn cross(a: Vector, b: Vector) -> Vector {
@@ -112,6 +245,10 @@ fn cross(a: Vector, b: Vector) -> Vector {
 }
 
 fn normalize(a: Vector) -> Vector {
-    let length = a[0].hypot(a[1]).hypot(a[2]);
-    a.map(|it| it / length)
+    let length = dot(a, a).sqrt();
+    if length > 0.0 {
+        a.map(|it| it / length)
+    } else {
+        [0.0, 1.0, 0.0]
+    }
 }

@@ -42,7 +42,8 @@ fn project(
 @fragment
 fn shade(in: Fragment) -> @location(0) vec4f {
     let albedo = textureSample(color, color_sampler, in.uv).rgb;
-    let normal = normalize(in.normal);
+    // Light both sides, because OBJ files do not agree on the winding order.
+    let normal = normalize(faceForward(in.normal, -in.to_eye, in.normal));
     let diffuse = max(dot(normal, LIGHT), 0.0);
     let specular = pow(max(dot(normal, normalize(LIGHT + normalize(in.to_eye))), 0.0), 60.0);
     let lit = albedo * (0.25 + 0.75 * diffuse) + 0.4 * specular;

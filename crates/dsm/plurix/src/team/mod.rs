@@ -276,8 +276,8 @@ pub struct TeamOptions {
     /// Logging supports weak and sequential regions, and requires phases that are deterministic
     /// given the same inputs. A mutably borrowed slice is logged as written in its entirety, so no
     /// other worker may write to it during the borrow. Surviving workers still roll back to a phase
-    /// in which they accessed a [cell](Worker::cell) or in which the log overflowed. Cannot be
-    /// combined with [`shrink_on_failure`](Self::shrink_on_failure).
+    /// in which they made a racy access (cells, `publish` or `refresh`) or in which the log
+    /// overflowed. Cannot be combined with [`shrink_on_failure`](Self::shrink_on_failure).
     pub message_logging: Option<u64>,
     /// Exit the process if its workers have not stopped this long after a station failure, so that
     /// a supervisor can restart it. After a failure, workers continue on invalid memory until the

@@ -221,16 +221,19 @@ fn locks_are_exclusive_and_counters_are_atomic() {
 
 const RELAY_ROUNDS: u64 = 10;
 
-/// Workers pass a page around using a flag.
-fn flag_relay() -> impl Program<Output = u64> {
-    let setup = |setup: &mut Setup<'_, '_>| setup.region::<u64>(512);
-    program(setup, |worker, token, phase| {
+/// Workers pass a page around using a flag. With `polls`, they also poll a second region without
+/// synchronization.
+fn flag_relay(polls: bool) -> impl Program<Output = u64> {
+    let setup = |setup: &mut Setup<'_, '_>| Ok([setup.region::<u64>(512)?, setup.region(3000)?]);
+    program(setup, move |worker, [token, polled], phase| {
         let (index, count) = (worker.index() as u64, worker.count() as u64);
         if phase == 1 {
+            let mut found = vec![0; 3000];
+            worker.read_into(polled, 0, &mut found)?;
+            let expected = if polls { RELAY_ROUNDS } else { 0 };
+            assert!(found.iter().all(|value| *value == expected));
             assert_eq!(worker.broadcast(0, 7 + index)?, 7);
-            let mut found = [0];
-            worker.read_into(token, 0, &mut found)?;
-            return Ok(Phase::Done(found[0]));
+            return Ok(Phase::Done(worker.read(token, 0..1)?[0]));
         }
         for round in 0..RELAY_ROUNDS {
             let ticket = round * count + index;
@@ -238,6 +241,14 @@ fn flag_relay() -> impl Program<Output = u64> {
             let found = std::mem::replace(&mut worker.write(token, 0..1)?[0], ticket + 1);
             assert_eq!(found, ticket, "missed a write made before the flag was set");
             worker.set_flag(5, ticket + 1)?;
+        }
+        // The last worker publishes the second region, and all workers poll until they see it.
+        if polls && index == count - 1 {
+            worker.write_from(polled, 0, &[RELAY_ROUNDS; 3000])?;
+            worker.publish(polled, 0..3000)?;
+        }
+        while polls && worker.read(polled, 2999..3000)?[0] != RELAY_ROUNDS {
+            worker.refresh(polled, 0..3000)?;
         }
         Ok(Phase::Continue)
     })
@@ -247,7 +258,10 @@ fn flag_relay() -> impl Program<Output = u64> {
 fn flags_make_earlier_writes_visible() {
     let cluster = Cluster::local(0).unwrap();
     for variant in variants() {
-        let results = outputs(cluster.address(), &team("relay", variant), &flag_relay());
+        let options = team("relay", variant);
+        // A worker cannot poll a range while another worker of its station writes it.
+        let program = flag_relay(options.workers == 1);
+        let results = outputs(cluster.address(), &options, &program);
         let total = results.len() as u64 * RELAY_ROUNDS;
         assert!(results.iter().all(|ticket| *ticket == total), "{variant:?}");
     }

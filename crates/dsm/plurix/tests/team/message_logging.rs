@@ -185,7 +185,7 @@ impl Program for HashChain<'_> {
         *starts.entry((phase, worker.index())).or_default() += 1;
         drop(starts);
         if self.scenario.racy_phase == Some(phase) {
-            drop(worker.cell(*data, 1)?);
+            worker.refresh(*data, 0..1)?;
         }
         self.mix(worker, *data)?;
         worker.barrier()?;
@@ -296,7 +296,7 @@ fn all_workers_roll_back_to_a_racy_phase() {
         racy_phase: Some(2),
         ..failures(&[(0, LATE_TICKET)])
     };
-    for ((phase, worker), times) in run_hash_chain(chain_team(Consistency::Sequential), scenario) {
+    for ((phase, worker), times) in run_hash_chain(chain_team(Consistency::Weak), scenario) {
         let is_reexecuted = phase <= 3 && (phase >= 2 || worker < 2);
         assert_eq!(times > 1, is_reexecuted, "worker {worker} in phase {phase}");
     }

@@ -144,6 +144,7 @@ fn operations_that_cannot_be_undone_are_rejected() {
             1 => {
                 assert_team_error!(worker.lock(0), UnsupportedInTransactions(_));
                 assert_team_error!(worker.cell(region, 0), CellsUnsupported(_));
+                assert_team_error!(worker.publish(region, 0..1), UnsupportedInTransactions(_));
                 worker.atomically(0, |worker| {
                     assert_team_error!(worker.fetch_add(0, 1), SyncInAtomicSection);
                     Ok(())

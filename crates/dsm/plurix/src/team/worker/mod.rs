@@ -328,6 +328,36 @@ impl<'t> Worker<'t> {
         Ok(())
     }
 
+    /// Sends this station's writes to part of a region to the pages' home stations, and waits until
+    /// they are applied. A worker that then calls [`refresh`](Self::refresh) sees them. For
+    /// programs that implement their own synchronization.
+    ///
+    /// # Errors
+    /// [`TeamError::UnsupportedInTransactions`] in a transactional team; otherwise as
+    /// [`read`](Self::read).
+    pub fn publish<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
+        region.locate(&range)?;
+        match self.backing(region)? {
+            Memory::Pages(pages) => pages.publish(region.pages(&range)),
+            Memory::Heap(_) => Err(TeamError::UnsupportedInTransactions("publish").into()),
+            Memory::Threads(_) => Ok(()),
+        }
+    }
+
+    /// Invalidates this station's cached copies of part of a region, so that the next read fetches
+    /// the pages from their home stations. Unpublished local writes are sent first.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish).
+    pub fn refresh<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
+        region.locate(&range)?;
+        match (self.backing(region)?, region.pages(&range)) {
+            (Memory::Pages(memory), Some(pages)) => memory.refresh(pages),
+            (Memory::Heap(_), _) => Err(TeamError::UnsupportedInTransactions("refresh").into()),
+            _ => Ok(()),
+        }
+    }
+
     /// Sets a team-wide flag to the maximum of `value` and its current value. The program chooses
     /// the flag numbers, and all flags start at zero.
     pub fn set_flag(&mut self, flag: u32, value: u64) -> Result<()> {

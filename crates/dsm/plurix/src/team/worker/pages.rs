@@ -56,6 +56,24 @@ impl PageBackend<'_> {
         Ok(())
     }
 
+    pub(super) fn publish(&self, mut pages: Option<PageRange>) -> Result<()> {
+        self.sync.on_racy_access()?;
+        Ok(self.engine.wait_for_worker(|core| {
+            if let Some(pages) = pages.take() {
+                core.peer.flush_range(pages);
+            }
+            Ok(core.peer.is_flushed().then_some(()))
+        })?)
+    }
+
+    pub(super) fn refresh(&self, pages: PageRange) -> Result<()> {
+        self.sync.on_racy_access()?;
+        Ok(self.engine.with_peer(|peer| {
+            peer.refresh_range(pages);
+            Ok(())
+        })?)
+    }
+
     /// Waits for the current checkpoint to complete, if checkpoints are blocking.
     pub(super) fn wait_for_checkpoint(&self) -> Result<()> {
         if self.waits_for_checkpoints {

@@ -222,9 +222,23 @@ impl<V: View> Peer<V> {
             || self.protocols.states().any(|it| it.needs_clock())
     }
 
+    /// Sends the program's stores in `range` to the pages' homes, so that other stations see them
+    /// after [`refresh_range`](Self::refresh_range). [`is_flushed`](Self::is_flushed) reports
+    /// completion. Sequential pages need no flush.
+    pub fn flush_range(&mut self, range: PageRange) {
+        self.each_protocol(|it| it.flush_range(range));
+    }
+
     /// Returns whether all flushed diffs and all invalidations have been acknowledged.
-    pub(super) fn is_flushed(&mut self) -> bool {
+    #[must_use]
+    pub fn is_flushed(&mut self) -> bool {
         self.all_protocols(|it| it.is_released())
+    }
+
+    /// Invalidates the possibly stale copies in `range`, so that the next load fetches the current
+    /// contents.
+    pub fn refresh_range(&mut self, range: PageRange) {
+        self.each_protocol(|it| it.refresh_range(range));
     }
 
     /// Returns the number of pages received from other stations so far.

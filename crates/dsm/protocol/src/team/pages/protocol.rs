@@ -100,6 +100,12 @@ pub(in crate::team) trait PageProtocol {
     /// Performs the acquire for a lock grant or a flag, which carried the write notices `written`.
     fn acquire(&mut self, _written: &[PageRange]) {}
 
+    /// Like [`release`](Self::release), for the stores in `range` only.
+    fn flush_range(&mut self, _range: PageRange) {}
+
+    /// Invalidates the possibly stale copies in `range`.
+    fn refresh_range(&mut self, _range: PageRange) {}
+
     /// Called when all local workers wait at a barrier. Stops prefetching, and returns whether no
     /// requests are in flight.
     fn quiesce(&mut self) -> bool {

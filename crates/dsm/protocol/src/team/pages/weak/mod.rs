@@ -167,6 +167,10 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         }
     }
 
+    fn flush_range(&mut self, range: PageRange) {
+        self.flush(HomeAccess::ReadOnly, |page| range.contains(page));
+    }
+
     fn handle(&mut self, from: Rank, message: &ToPeer) -> Result<(), Error> {
         let ToPeer::Weak(message) = message else {
             return Ok(());
@@ -245,6 +249,10 @@ impl<V: View> PageProtocol for Weak<'_, V> {
             self.context.statistics.count_invalidations(*range);
         }
         self.invalidate(written);
+    }
+
+    fn refresh_range(&mut self, range: PageRange) {
+        self.invalidate(&[range]);
     }
 
     fn arrive(&mut self, arrival: &mut Arrive) {
