@@ -19,7 +19,7 @@ const PHASES: usize = 60;
 /// The file in which the killed process leaves the time of the kill and its figures.
 const KILL_FILE: &str = "killed";
 
-/// Takes measurements between two phases of a program. It gets the start and the end of the previous
+/// Takes measurements between two phases. It gets the start and the end of the previous
 /// phase, and returns the job's output when the measurement is complete.
 type Probe = Box<dyn FnMut([Instant; 2], Statistics) -> Result<Option<String>> + Send>;
 

@@ -1,7 +1,7 @@
 //! Depth-first traversal of a hash map, and the iterator built on it.
 //!
 //! A traversal terminates even on a corrupt map: each node consumes some of the finitely many hash
-//! bits, each node must have a leaf below it, and a leaf that is visited twice has the wrong prefix.
+//! bits, each node must have a leaf below it, and a leaf visited twice has the wrong prefix.
 
 use super::directory::{self, Slot, Slots, Target};
 use super::leaf::{self, LeafHeader, LeafLayout, hash_prefix};
