@@ -279,5 +279,3 @@ fn flag_waiter_sees_earlier_writes() {
     assert!(team.poll_flag(2, flag, 2));
     assert_eq!(team.load(2, P, 5), 2);
 }
-
-}

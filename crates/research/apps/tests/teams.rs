@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 
 use clap::Parser;
-use plurix::team::{Consistency, TeamOptions, run_on_threads};
+use plurix::team::{Consistency, run_on_threads};
 use plurix_apps::app::{Validate, Validated, parse_options};
 use plurix_apps::barnes::BarnesOptions;
 use plurix_apps::fft::FftOptions;

@@ -74,7 +74,7 @@ impl World {
             }
             Err(error) => {
                 self.note_at(Lane::Leader, format_args!("fails to checkpoint: {error}"));
-                let is_full = matches!(error, CheckpointError::NoSpace { .. });
+                let is_full = matches!(error, StoreError::NoSpace(_));
                 let may_fail = is_full || self.disk_fails || self.server.flipped.is_some();
                 require!(may_fail, "a checkpoint failed on a healthy disk: {error}");
                 self.stats.cover(CoveragePoint::CheckpointFailed);
