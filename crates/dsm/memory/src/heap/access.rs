@@ -115,7 +115,7 @@ impl HeapMemory {
             return Ok(());
         }
         if !all_marked(at, bytes.len(), |page| self.table.saved(page)) {
-            self.save_undo_slow(at, bytes.len())?;
+            self.save_undo_slow(at, bytes.len(), false)?;
         }
         self.blind_writes.add(offset..offset + bytes.len() as u64);
         // SAFETY: `&mut self` excludes every reference into the heap, so `bytes` cannot overlap it.
@@ -139,7 +139,7 @@ impl HeapMemory {
         }) {
             Ok(())
         } else {
-            self.record_open_slow(at, length)
+            self.save_undo_slow(at, length, true)
         }
     }
 
@@ -154,16 +154,16 @@ impl HeapMemory {
         Ok(())
     }
 
+    /// Saves the cache lines of an access in the undo log. With `is_read`, also adds them to the
+    /// read set.
     #[cold]
     #[inline(never)]
-    fn record_open_slow(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
-        self.save_undo_slow(at, length)?;
-        self.record_read_slow(at, length)
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn save_undo_slow(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
+    fn save_undo_slow(
+        &mut self,
+        at: usize,
+        length: usize,
+        is_read: bool,
+    ) -> Result<(), AccessError> {
         split_by_page(at, length).try_for_each(|(page, _)| self.table.require_present(page))?;
         let mut unsaved = 0..0;
         for (page, lines) in split_by_page(at, length) {
@@ -181,7 +181,11 @@ impl HeapMemory {
                     self.save(std::mem::replace(&mut unsaved, next));
                 }
             }
-            self.table.touch(page).saved.set(saved | lines.0);
+            let entry = self.table.touch(page);
+            entry.saved.set(saved | lines.0);
+            if is_read {
+                entry.read.set(entry.read.get() | lines.0);
+            }
         }
         self.save(unsaved);
         Ok(())
