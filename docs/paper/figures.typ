@@ -2,7 +2,6 @@
 
 #import "results.typ": *
 
-#let label-width = 27mm
 #let axis-height = 10mm
 
 // Places `body` with its center at (`x`, `y`).
@@ -25,7 +24,17 @@
 
 // Draws a horizontal axis with one row per label. `draw(x, y)` gets functions that map a value to
 // its horizontal position, and a row index to its vertical position.
-#let chart(labels, ticks, title, draw, log: false, mark: none, row: 7mm, width: 125mm) = {
+#let chart(
+  labels,
+  ticks,
+  title,
+  draw,
+  log: false,
+  mark: none,
+  row: 7mm,
+  width: 125mm,
+  label-width: 27mm,
+) = {
   let scale(value) = if log { calc.ln(value) } else { value }
   let (first, last) = (scale(ticks.first()), scale(ticks.last()))
   let x(value) = {

@@ -24,11 +24,20 @@ const EXIT_TIMED_OUT: i32 = 124;
 const INTRODUCTION: &str = "\
 # Benchmarks
 
+![Ten results, as ratios to native runs and to peers](guide/images/benchmarks.svg)
+
+The [paper](paper/paper.pdf) has the results for whole applications on several hosts, including
+their recovery and a comparison with [DMTCP](guide/reference/dmtcp.md). The tables below have all
+measurements, and mark the targets that are missed.
+
+## Method
+
 This page is generated from one run of `cargo xtask bench`. Add `--scale full` for more rounds and
 a larger heap, or `--profile dev` to reuse the development build, which has assertions enabled and
 is slower than the default `dist` profile. `cargo xtask bench NAME...` updates only the rows of the
 named benchmarks, which then state their own commit. The `team-checkpoint-slowdown-*`,
 `native-speed`, `native-jobs` and `native-writes` benchmarks take minutes, and run only if named.
+Afterward, rebuild the charts from [their source](guide/images/benchmarks.typ).
 
 Values and ratios are medians over the rounds, with the 10th and 90th percentiles in parentheses.
 The baseline is a limit of the machine or a competing system, measured in alternating rounds. The
