@@ -66,6 +66,7 @@ pub(crate) fn host_error(error: impl Into<WorkerError>) -> Error {
 /// Returns the exit code after `error`, given whether the program has been started or restored.
 pub(crate) fn exit_code(error: &Error, is_running: bool) -> i32 {
     match error {
+        Error::Unhandled(error) => exit_code(error, is_running),
         Error::Gone => Namespaces::EXIT_KILLED,
         Error::NodeLost(_) => EXIT_RESTART,
         Error::Host { exit_code, .. } => *exit_code,

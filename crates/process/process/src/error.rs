@@ -42,6 +42,21 @@ pub enum Error {
         /// The code with which the companion should exit.
         exit_code: i32,
     },
+    /// An event could not be handled while the threads were being stopped. Its thread cannot
+    /// continue, so this ends the program as it would at any other time.
+    #[error(transparent)]
+    Unhandled(Box<Error>),
+}
+
+impl Error {
+    /// Returns whether the program must end if a checkpoint fails with this error.
+    #[must_use]
+    pub fn is_fatal(&self) -> bool {
+        matches!(
+            self,
+            Self::Host { .. } | Self::NodeLost(_) | Self::Unhandled(_)
+        )
+    }
 }
 
 impl From<FormatError> for Error {

@@ -241,7 +241,7 @@ impl Checkpointer {
                 self.drop_fallback();
             }
             let result = self.checkpoint(resident);
-            if !matches!(result, Err(Process(Error::NodeLost(_)))) {
+            if !matches!(&result, Err(Process(error)) if error.is_fatal()) {
                 self.main.call(|process, _| process.resume())?;
             }
             match result {
@@ -251,9 +251,7 @@ impl Checkpointer {
                     self.store.report(|it| it.obstacle = None);
                 }
                 Err(Process(Error::Gone)) => {}
-                Err(Process(error @ (Error::Host { .. } | Error::NodeLost(_)))) => {
-                    return Err(error);
-                }
+                Err(Process(error)) if error.is_fatal() => return Err(error),
                 Err(error) => self.on_obstacle(&mut obstacle, &error)?,
             }
             period = POLL_PERIOD;
@@ -284,9 +282,7 @@ impl Checkpointer {
         while is_enabled && !has_checkpoint && start.elapsed() < WARN_AFTER {
             match self.checkpoint(resident) {
                 Ok(()) => has_checkpoint = true,
-                Err(Process(error @ (Error::Host { .. } | Error::NodeLost(_)))) => {
-                    return Err(error);
-                }
+                Err(Process(error)) if error.is_fatal() => return Err(error),
                 Err(error) => {
                     failure = Some(error);
                     self.main.call(|process, _| process.resume())?;

@@ -38,7 +38,8 @@ impl Process {
     /// Stops all threads of the job until [`resume`](Self::resume) is called.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if no checkpoint can be taken now. The job then keeps running.
+    /// [`Error::Unsupported`] if no checkpoint can be taken now. The job then keeps running,
+    /// which it cannot after a [fatal](Error::is_fatal) error.
     pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
         self.tasks.check_loaded()?;
         self.check()?;
@@ -180,7 +181,7 @@ impl Process {
                 run_time = self.tasks.get(tid).vdso_backoff.next(registers);
             }
         }
-        self.handle(host, tid, stop)?;
+        ignore_gone(self.handle(host, tid, stop)).map_err(|it| Error::Unhandled(it.into()))?;
         std::thread::sleep(run_time);
         self.tasks.interrupt(&mut self.programs, tid)
     }
