@@ -72,14 +72,19 @@ fn data_of_other_processes_survives_a_rollback() {
 
 #[test]
 fn two_jobs_append_to_one_file_while_one_is_killed() {
-    let sandbox = Sandbox::with_program("streams.c", "");
-    let script = format!(
-        "export STEPS_DELAY=4000; $PLURIX run ../streams log log a & {RUN} --kill 1@300ms --kill \
-         1@600ms ../streams log log b; wait; sort log | uniq -u | wc -l; wc -l <log"
-    );
-    let outcome = sandbox.run_freely(&script);
-    let text = outcome.text();
-    assert!(text.ends_with("\n400\n400\n"), "{text}{}", outcome.log);
+    // If the killed job has created the log, a rollback deletes it. A second rollback may then find
+    // the other job's new file in its place, and turn that into a conflict copy.
+    for (prepare, files) in [(": >log", "log"), (":", "log*")] {
+        let sandbox = Sandbox::with_program("streams.c", "");
+        let script = format!(
+            "{prepare}; export STEPS_DELAY=4000; $PLURIX run ../streams log log a & {RUN} --kill \
+             1@300ms --kill 1@600ms ../streams log log b; wait; sort {files} | uniq -u | wc -l; \
+             cat {files} | wc -l"
+        );
+        let outcome = sandbox.run_freely(&script);
+        let text = outcome.text();
+        assert!(text.ends_with("\n400\n400\n"), "{text}{}", outcome.log);
+    }
 }
 
 #[test]
