@@ -11,7 +11,7 @@ use clap::Parser;
 use plurix::team::{Phase, Program, Worker, launch};
 use plurix_gpu::Gpu;
 use plurix_gpu_examples::heat::Heat;
-use plurix_gpu_examples::render::Render;
+use plurix_gpu_examples::render::{self, Render};
 use plurix_gpu_examples::wrapper::{Wrapped, Wrapper};
 
 const FAULT_PHASE: u64 = 3;
@@ -37,7 +37,7 @@ enum Fault {
 #[derive(clap::Subcommand)]
 enum Example {
     Heat(Heat),
-    Render(Render),
+    Render(render::Arguments),
 }
 
 struct Injector(Fault, PathBuf);
@@ -82,15 +82,18 @@ impl<P: Program> Wrapper<P> for Injector {
 }
 
 fn main() -> anyhow::Result<()> {
-    let arguments = Arguments::parse();
-    let injector = Injector(arguments.fault, arguments.marker);
-    match arguments.example {
+    let Arguments {
+        fault,
+        marker,
+        example,
+    } = Arguments::parse();
+    match example {
         Example::Heat(heat) => {
-            let done = launch(Wrapped(heat, injector))?;
+            let done = launch(Wrapped(heat, Injector(fault, marker)))?;
             done.program.0.write_output(&done)
         }
-        Example::Render(render) => {
-            let done = launch(Wrapped(render, injector))?;
+        Example::Render(args) => {
+            let done = launch(Wrapped(Render::new(args)?, Injector(fault, marker)))?;
             done.program.0.write_output(&done)
         }
     }
