@@ -26,8 +26,7 @@ const INTRODUCTION: &str = "\
 
 ![Ten results, as ratios to native runs and to peers](guide/images/benchmarks.svg)
 
-The [paper](paper/paper.pdf) has the results for whole applications on several hosts, including
-their recovery and a comparison with [DMTCP](guide/reference/dmtcp.md). The tables below have all
+A separate page has a [comparison with DMTCP](guide/reference/dmtcp.md). The tables below have all
 measurements, and mark the targets that are missed.
 
 ## Method
