@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures other people's programs under Plurix and DMTCP. See README.md.
+"""Measures other people's programs under Plurix and DMTCP, and replays their traces. See README.md.
 
 Usage: applications.py PLAN.toml RESULTS.jsonl [NAME...]
 
@@ -24,11 +24,18 @@ from pathlib import Path
 
 HOSTS = [f"10.77.0.{number}" for number in (1, 2, 3)]
 TIMEOUT_S = 900
-# The time of a host's loss, as a fraction of the time without failures.
-LOSS_AT = 0.7
+# The times of the requested checkpoint and of a host's loss, as fractions of the native time.
+CHECKPOINT_AT, LOSS_AT = 0.35, 0.7
 ENVIRONMENT = {"OMP_NUM_THREADS": "2", "PLURIX_LOG": "plurix::jobs=debug"}
 CHECKPOINT = re.compile(r"checkpoint number=.* uploaded=(\d+) pause=(\S+) elapsed=(\S+)")
 RESTORED = "restored the program from checkpoint"
+MODELS = {
+    "weak": "--model weak",
+    "sequential": "--model sequential",
+    "transactional": "--model transactional",
+    "invalidate-independent": "--model transactional --coherence invalidate "
+    "--station-checkpoints independent",
+}
 # With PIN set, each host has one core. The hosts share the file system, as they would through NFS.
 REMOTE_SHELL = """#!/bin/sh
 host=$1; shift
@@ -160,20 +167,37 @@ def lose_host_of_program(run):
     raise RuntimeError("no host runs the program")
 
 
-def plurix(run, loss_s=math.inf):
-    """Runs the program on three hosts with default settings, and loses one of them at `loss_s`."""
+def start_on_hosts(run, *options):
     ssh, is_distributed = run.state / "ssh", run.program.get("distributed", False)
     ssh.write_text(REMOTE_SHELL)
     ssh.chmod(0o755)
-    options = ["--hosts", ",".join(HOSTS), "--ssh", ssh] + ["--stations", "2"] * is_distributed
+    options += ("--hosts", ",".join(HOSTS), "--ssh", ssh) + ("--stations", "2") * is_distributed
+    run.start(["plurix", "run", *options, *run.command], PIN="1" * is_distributed)
+
+
+def plurix(run):
+    """Runs the program on three hosts with default settings."""
     with hosts():
-        run.start(["plurix", "run", *options, *run.command], PIN="1" * is_distributed)
-        checkpoints = follow_checkpoints(run, min(loss_s, TIMEOUT_S))
-        if run.child.returncode is None:
-            lose_host_of_program(run)
-        outcome = run.finish()
-    log = run.log.read_text(errors="replace")
-    return outcome | {"checkpoints": checkpoints, "restores": log.count(RESTORED)}
+        start_on_hosts(run)
+        checkpoints = follow_checkpoints(run, TIMEOUT_S)
+        return run.finish() | {"checkpoints": checkpoints}
+
+
+def plurix_with_loss(run, checkpoint_s, loss_s):
+    """Requests a checkpoint at `checkpoint_s`. Loses a host at `loss_s`, or once it is stored."""
+    with hosts():
+        start_on_hosts(run, "--dir", run.state / "job")
+        earlier = len(follow_checkpoints(run, checkpoint_s))
+        shell(f"plurix checkpoint {run.state}/job", timeout=TIMEOUT_S)
+        checkpoints = follow_checkpoints(run, max(loss_s, run.elapsed() + 0.5))[earlier:]
+        lose_host_of_program(run)
+        lost_s = run.elapsed()
+        is_restored = lambda: RESTORED in run.log.read_text(errors="replace")
+        while not is_restored() and run.runs_until(run.elapsed() + 0.05):
+            assert run.elapsed() < TIMEOUT_S, "the program was not restored"
+        downtime_s = run.elapsed() - lost_s if is_restored() else None
+        loss = {"checkpoints": checkpoints, "lost_s": lost_s, "downtime_s": downtime_s}
+        return run.finish() | loss
 
 
 def dmtcp(run, times, loss_s=math.inf):
@@ -217,7 +241,16 @@ def plurix_with_failures(run, interval_s, failures=()):
     options += [f"--kill=1@{math.ceil(1000 * it)}ms" for it in failures]
     run.start(["plurix", "run", *options, *run.command])
     checkpoints = follow_checkpoints(run, TIMEOUT_S)
-    return run.finish() | {"checkpoints": checkpoints, "interval_s": interval_s}
+    outcome = run.finish() | {"checkpoints": checkpoints, "interval_s": interval_s}
+    return outcome | {"failures": sum(it < outcome["time_s"] for it in failures)}
+
+
+def replay(trace, model):
+    """Replays a trace on two stations. The interval is too long for any checkpoint to be due."""
+    options = "--stations 2 --emulate-network 1gbit --shard-servers 1 --checkpoint-interval 60min"
+    summary = json.loads(shell(f"plurix trace replay {trace} {options} {MODELS[model]} -q --json"))
+    size, is_verified = summary["facts"]["wire_bytes"], summary["verified"]
+    return {"time_s": summary["work_s"], "bytes": size, "result": is_verified}
 
 
 def poisson_process(mtbf_s, seed):
@@ -240,7 +273,7 @@ class Journal:
         """Returns the row with this `key`, and calls `function` if there is none yet."""
         if not self.select(**key):
             self.rows.append(row := key | function())
-            # A result is correct if it equals that of the program's first native run.
+            # A result is correct if it equals that of the program's first run.
             expected = self.select(program=key["program"])[0]["result"]
             row["is_correct"] = bool(expected) and row["result"] == expected
             with self.path.open("a") as file:
@@ -250,13 +283,14 @@ class Journal:
 
 
 def compare_systems(program, new_run, measure):
-    measure(lambda: native(new_run()), system="native")
+    native_s = measure(lambda: native(new_run()), system="native")["time_s"]
     base = measure(lambda: plurix(new_run()), system="plurix")
-    times, loss_s = [it["at_s"] for it in base["checkpoints"]], LOSS_AT * base["time_s"]
-    measure(lambda: plurix(new_run(), loss_s), system="plurix-loss")
+    times = [it["at_s"] for it in base["checkpoints"]]
+    checkpoint_s, loss_s = CHECKPOINT_AT * native_s, LOSS_AT * native_s
+    measure(lambda: plurix_with_loss(new_run(), checkpoint_s, loss_s), system="plurix-loss")
     if not program.get("distributed"):
         measure(lambda: dmtcp(new_run(), times), system="dmtcp")
-        measure(lambda: dmtcp(new_run(), times, loss_s), system="dmtcp-loss")
+        measure(lambda: dmtcp(new_run(), [checkpoint_s], loss_s), system="dmtcp-loss")
 
 
 def vary_failure_rate(program, new_run, measure, seed):
@@ -274,6 +308,14 @@ def vary_failure_rate(program, new_run, measure, seed):
             measure(run, system=system, mtbf_s=mtbf_s)
 
 
+def compare_models(program, inputs, measure):
+    if not (trace := inputs / "trace").exists():
+        record = f"plurix trace record --out {trace} --workers 2 --native {program['record']}"
+        shell(record, cwd=inputs, env=os.environ | {"OMP_NUM_THREADS": "2"})
+    for model in random.sample(list(MODELS), len(MODELS)):
+        measure(lambda: replay(trace, model), system=model)
+
+
 def main(plan, results, *names):
     shell("mount -t tmpfs tmpfs /run; ip link set lo up")
     journal = Journal(results)
@@ -286,7 +328,9 @@ def main(plan, results, *names):
             for number in range(program["rounds"]):
                 common = {"program": program["name"], "round": number}
                 measure = lambda function, **key: journal.measure(function, **common, **key)
-                if "mtbf_s" in program:
+                if "record" in program:
+                    compare_models(program, Path(inputs), measure)
+                elif "mtbf_s" in program:
                     vary_failure_rate(program, new_run, measure, number)
                 else:
                     compare_systems(program, new_run, measure)
