@@ -188,7 +188,7 @@ impl Program {
 
 /// A plan that takes about two minutes on two cores.
 const QUICK: &str = include_str!("../plans/quick.toml");
-/// A plan that takes about 90 minutes.
+/// A plan that takes about 70 minutes.
 const PAPER: &str = include_str!("../plans/paper.toml");
 
 impl Plan {
@@ -450,8 +450,8 @@ mod tests {
         assert!(error_after_replacing("\"1gbit\"", "\"fast\"").contains("network 'fast'"));
         assert!(error_after_replacing("{n}", "9").contains("needs a size"));
         assert!(error_after_replacing("name = \"lu\"", "name = \"fft\"").contains("named fft"));
-        let unsupported = error_after_replacing("\"adaptive\"", "\"transactional\"");
-        assert!(unsupported.contains("cannot combine transactional"));
+        let unsupported = error_after_replacing("\"sequential\"", "\"adaptive\"");
+        assert!(unsupported.contains("cannot combine adaptive"));
         assert!(error_after_replacing("precision = ", "precision = -").contains("at least 0"));
         assert!("title = 3".parse::<Plan>().is_err());
     }

@@ -27,7 +27,7 @@ Examples:
   plurix compare quick --out report
       Takes two minutes; report/report.html shows the checkpoint overhead of each model
   plurix compare paper --out report
-      Takes about 90 minutes; if interrupted, the same command resumes
+      Takes about 70 minutes; if interrupted, the same command resumes
   plurix compare paper --out report --hosts a,b,c,d
       Use real hosts instead of emulated networks
   plurix compare my.toml --out report --repetitions 10
