@@ -425,12 +425,12 @@ mod tests {
     fn real_hosts_replace_the_networks_that_they_can() {
         let mut plan: Plan = paper().parse().expect("the plan is valid");
         assert!(plan.clone().use_hosts(1).is_err());
-        plan.use_hosts(4).unwrap();
+        plan.use_hosts(8).unwrap();
         let all = plan.round(0).into_iter();
         let (real, other): (Vec<_>, _) = all.partition(|it| it.network == HOSTS);
-        assert!(real.iter().all(|it| it.stations <= 4));
+        assert!(real.iter().all(|it| it.stations <= 8));
         assert!(real.iter().all(|it| it.faults == Faults::None));
-        assert!(real.iter().any(|it| it.stations == 4));
+        assert!(real.iter().any(|it| it.stations == 8));
         assert!(other.iter().any(|it| it.study == "snooping"));
     }
 
