@@ -227,7 +227,9 @@ def dmtcp(run, times, loss_s=math.inf):
         run.kill()
         restores = int(bool(images()))
         restart = ["dmtcp_restart", *options, *images()]
-        time.sleep(0.2)
+        # The coordinator refuses a restart until the killed processes have disconnected.
+        while "NUM_PEERS=0" not in shell(f"dmtcp_command {' '.join(port)} --status"):
+            time.sleep(0.05)
         run.start(restart if restores else run.command)
     outcome = run.finish()
     coordinator.kill()

@@ -12,9 +12,10 @@
 )
 
 #let markers = (
-  circle(radius: 2.4pt, fill: black),
-  square(size: 4.6pt, fill: white, stroke: 0.7pt),
-  polygon.regular(size: 6.5pt, vertices: 3, fill: luma(150), stroke: 0.5pt),
+  weak: circle(radius: 2.4pt, fill: black),
+  sequential: square(size: 4.6pt, fill: white, stroke: 0.7pt),
+  transactional: polygon.regular(size: 6.5pt, vertices: 3, fill: luma(150), stroke: 0.5pt),
+  (invalidate): rotate(45deg, square(size: 4.2pt, fill: black)),
 )
 
 #let legend(names, symbols) = {
@@ -66,20 +67,21 @@
 // for each of the `series`.
 #let intervals(rows, ticks, title, series: (), ..options) = box({
   set text(size: 8.5pt)
-  let symbols = series.map(name => markers.at(models.position(it => it == name)))
+  let symbols = series.map(it => markers.at(it))
   let draw(x, y) = for (index, (_, estimates)) in rows.enumerate() {
     for (number, it) in estimates.enumerate().filter(it => it.last() != none) {
       let at = y(index + (number - (estimates.len() - 1) / 2) * 0.28)
       place(line(start: (x(it.low), at), end: (x(it.high), at), stroke: 0.6pt))
-      centered(x(it.median), at, symbols.at(number, default: markers.first()))
+      centered(x(it.median), at, symbols.at(number, default: markers.weak))
     }
   }
   let plot = chart(rows.map(it => it.first()), ticks, title, draw, ..options)
-  if series == () { plot } else { grid(row-gutter: 2mm, legend(series, symbols), plot) }
+  let names = series.map(it => model-names.at(it))
+  if series == () { plot } else { grid(row-gutter: 2mm, legend(names, symbols), plot) }
 })
 
 #let speed-figure(..options) = {
-  let series = ("sequential", "transactional")
+  let series = ("sequential", invalidate, "transactional")
   let row(program, name) = (name, series.map(it => slowdown(program, it)))
   intervals(
     programs.pairs().map(it => row(..it)),
@@ -88,6 +90,7 @@
     series: series,
     log: true,
     mark: 1,
+    row: 8mm,
     ..options,
   )
 }
@@ -109,7 +112,7 @@
   grid(
     row-gutter: 2mm,
     legend(stages, shades.map(it => square(size: 6pt, fill: it, stroke: 0.4pt))),
-    chart(models, range(0, 1001, step: 200), title, draw, ..options),
+    chart(models.map(it => model-names.at(it)), range(0, 1001, step: 200), title, draw, ..options),
   )
 })
 
@@ -117,8 +120,6 @@
   let options = (
     nonblocking: "non-blocking",
     blocking: "blocking",
-    distributed: "distributed servers",
-    log: "built from the WAL",
     logging: "message logging",
     snooping: "snooping",
   )
@@ -126,11 +127,12 @@
     let found = select(results.cells, study: "checkpoints", model: model, strategy: strategy)
     if found != () { overhead(model, strategy) }
   }
+  let series = ("weak", "sequential", invalidate)
   intervals(
-    options.pairs().map(((strategy, name)) => (name, models.map(it => value(it, strategy)))),
-    (0.7, 1, 1.5, 2, 3, 4),
+    options.pairs().map(((strategy, name)) => (name, series.map(it => value(it, strategy)))),
+    (0.7, 1, 1.5, 2),
     "running time relative to the same model without checkpoints",
-    series: models,
+    series: series,
     log: true,
     mark: 1,
     row: 8mm,
@@ -138,27 +140,50 @@
 }
 
 #let snooping-figure = intervals(
-  (100, 300, 1000).map(rate => {
+  (100, 1000).map(rate => {
     let network = if rate < 1000 { str(rate) + "mbit" } else { "1gbit" }
     ([#rate Mbit/s], (snooping(network + "-shared"),))
   }),
-  (0.8, 1, 1.2, 1.4, 1.6),
+  (0.75, 1, 1.25, 1.5, 1.75),
   "running time relative to no snooping",
   mark: 1,
   width: 75mm,
 )
 
 #let logging-figure = intervals(
-  (2, 4, 8).map(it => ([#it stations], (logging(it),))),
+  (2, 8).map(it => ([#it stations], (logging(it),))),
   (0, 0.5, 1, 1.5),
   "recovery time relative to no logging",
   mark: 1,
   width: 75mm,
 )
 
+#let failure-rate-figure = box({
+  set text(size: 8.5pt)
+  let systems = ("restart", "plurix-failures")
+  let symbols = (markers.sequential, markers.weak)
+  let model = rect(width: 1.2pt, height: 9pt, fill: luma(110))
+  let draw(x, y) = for (index, mtbf) in mtbfs.enumerate() {
+    for (number, system) in systems.enumerate() {
+      let (at, times) = (y(index + (number - 0.5) * 0.4), completions(system, mtbf))
+      let (low, high) = extremes(times)
+      place(line(start: (x(low), at), end: (x(high), at), stroke: 0.6pt))
+      centered(x(expected(system, mtbf)), at, model)
+      centered(x(mean(times)), at, symbols.at(number))
+    }
+  }
+  let labels = mtbfs.map(it => [MTBF #it s])
+  let title = "time to completion relative to a native run without failures"
+  grid(
+    row-gutter: 2mm,
+    legend(("starting over", "Plurix", "Daly's model"), symbols + (model,)),
+    chart(labels, (0.75, 1, 1.5, 2, 4, 8, 16), title, draw, log: true, mark: 1, row: 11mm),
+  )
+})
+
 #let simulator-figure = box({
   set text(size: 8.5pt)
-  let counts(metric) = (2, 4, 8, 16).map(it => (metric, it))
+  let counts(metric) = (2, 8, 16).map(it => (metric, it))
   let rows = (("time", 2),) + counts("bytes") + counts("messages")
   let draw(x, y) = for (index, (metric, stations)) in rows.enumerate() {
     let limit = if metric == "time" { 0.25 } else { 0.1 }
@@ -166,7 +191,7 @@
     place(dx: x(1 - limit), dy: y(index - 0.5), band)
     for (number, model) in models.enumerate() {
       for it in select(results.validations, model: model, stations: stations) {
-        let marker = scale(65%, markers.at(number))
+        let marker = scale(65%, markers.at(model))
         centered(x(it.at(metric)), y(index + (number - 1) * 0.28), marker)
       }
     }
@@ -175,8 +200,8 @@
   let title = "simulated value divided by measured value"
   grid(
     row-gutter: 2mm,
-    legend(models, markers),
-    chart(labels, (0.4, 0.5, 0.75, 1, 1.5, 2, 2.5), title, draw, log: true, mark: 1, row: 6mm),
+    legend(models.map(it => model-names.at(it)), models.map(it => markers.at(it))),
+    chart(labels, (0.25, 0.5, 0.75, 1, 1.5, 2, 3), title, draw, log: true, mark: 1, row: 6mm),
   )
 })
 

@@ -43,11 +43,11 @@
   checkpoint of the DSM suffices to survive a node failure. The cost depends on the consistency
   model, but systems with different models also differ in everything else. We implemented three
   designs in one runtime: weak consistency as in Mome, sequential consistency as in Kerrighed, and
-  transactional consistency as in Plurix. We ran six programs on all three over emulated networks.
-  For two of them, we timed checkpoints and each stage of a recovery inside the runtime.
-  #findings.join(" ") We recommend weak consistency with coordinated, non-blocking checkpoints as
-  the default. The measurements come from one machine with #results.machine.processors processors,
-  so they describe mechanisms and not scalability.
+  transactional consistency as in Plurix. We ran six kernels on all three over emulated networks,
+  and replayed traces of five third-party programs. #findings.slice(0, 2).join(" ")
+  Six unmodified programs survived the silent loss of their host. #findings.slice(2).join(" ")
+  The measurements come from one machine with
+  #results.machine.processors processors, so they describe mechanisms and not scalability.
 ]
 
 = Introduction
@@ -66,11 +66,11 @@ planned to compare these choices on three systems: Plurix @wende2002, Kerrighed 
 library, so a difference in their results could have had many causes.
 
 We carry out that comparison in a single runtime, which is also called Plurix. The models share the
-programs, the transport and the storage code, and differ only in their protocols. We ask three
+programs, the transport and the storage code, and differ only in their protocols. We ask four
 questions. What does each model cost without failures? What do checkpoints add, and how long does a
-recovery take? Under which conditions do the refinements that PROCOPE proposed pay, namely snooping,
-message logging, distributed page servers and uncoordinated checkpoints? We also compare three ways
-to recover the state of a GPU, and report how well a trace-driven simulator predicts the real runs.
+recovery take? When do the refinements that PROCOPE proposed pay, namely snooping, message logging,
+distributed page servers and uncoordinated checkpoints? And what do real applications gain, which
+were written without any knowledge of the DSM?
 
 = The three designs
 
@@ -81,7 +81,7 @@ of the original systems, but share no code with them.
 
 #figure(
   designs-figure,
-  caption: [Only the transactional design sends every write to the page server. In the other two,
+  caption: [In the transactional design, data travels through the page server. In the other two,
     stations exchange pages directly, and contact the page server only for checkpoints (dashed).],
 ) <designs>
 
@@ -98,11 +98,13 @@ one writer or any number of readers. A station must own a page and invalidate it
 writes, so false sharing moves the page back and forth.
 
 *Transactional consistency.* Each phase of a worker is a transaction under optimistic concurrency
-control @kung1981. The station sends its read set and its changed bytes to the page server, which
-validates them at the granularity of cache lines, appends them to a write-ahead log (WAL), and
-forwards them to the stations that cache the pages. A rejected transaction is undone and repeated.
-We also implement an _invalidate_ variant that is closer to the original Plurix: a commit only
-announces its changes, and the data stays on the station until it is needed elsewhere.
+control @kung1981. The page server validates it at the granularity of cache lines, and a rejected
+transaction is undone and repeated. In _update mode_, a commit carries all changed bytes. The page
+server appends them to a write-ahead log (WAL), and forwards them to the stations that cache the
+pages. _Invalidate mode_ follows the original Plurix: a commit only announces its changes, and the
+data stays on the writer until another station or a checkpoint needs it. Once another station has
+requested a page, subsequent commits carry that page's data, which saves a miss in every phase. A
+commit then costs one copy of each written page, plus the transfer of the shared ones.
 
 = Checkpointing options
 
@@ -113,9 +115,9 @@ checkpoint. With _blocking_ checkpoints, the workers wait until the pages are on
 _non-blocking_ checkpoints, they continue, and copy a page if they modify it before its upload.
 After a failure, all stations roll back, and fetch the checkpoint's pages on demand.
 
-In the transactional design, the page server already has all committed data. Its checkpoints only
-allow it to truncate the WAL, and it can also build them from the WAL in the background. After the
-failure of a station, only that station's current phase is repeated.
+In update mode, the page server already has all committed data. Its checkpoints only allow it to
+truncate the WAL, and the failure of a station loses only that station's current phase. In
+invalidate mode, the page server collects the modified pages from the stations for each checkpoint.
 
 *Central and distributed page servers.* A central page server receives all uploads over one link.
 With distributed page servers, each host stores its own station's pages, and another host stores a
@@ -123,19 +125,20 @@ second copy.
 
 *Snooping.* The page server listens to the pages that stations send each other by multicast. For a
 checkpoint, a station sends a SHA-256 digest of each page, and uploads only the pages that the
-server lacks.
+server lacks. A page that changes in every short phase is multicast only about ten times per
+interval, because its other versions never reach a checkpoint.
 
 *Message logging.* Each station logs its writes and the order of its synchronization operations in
 its own memory, as in sender-based logging @johnson1987. After a failure, only the replacement
-recomputes, and the survivors serve its requests by replaying their logs. Our first implementation
-copied every written byte at every barrier. The present one copies a write only when its page leaves
-the station, and discards writes that are overwritten before that.
+recomputes, and the survivors serve its requests by replaying their logs. A write is copied
+only when its page leaves the station.
 
-*Independent and communication-induced checkpoints.* In the invalidate variant, a station may hold
+*Independent and communication-induced checkpoints.* In invalidate mode, a station may hold
 the only copy of its commits. With _independent_ checkpoints, it writes back only the pages that are
 requested. Other stations may then depend on commits that a failure loses, and the whole heap must
 roll back. With _communication-induced_ checkpoints @alvisi1999, a station writes back all modified
-pages as soon as one of them is requested, which prevents such dependencies.
+pages as soon as one of them is requested, which prevents such dependencies. Unless stated
+otherwise, invalidate mode uses independent checkpoints.
 
 *Device state.* The memory of a GPU is outside the DSM. A resource can be _re-uploaded_ from a
 master copy in the heap, _read back_ at each checkpoint, or rebuilt from a _journal_ of the commands
@@ -143,11 +146,10 @@ since an occasional read-back.
 
 = Method
 
-*Programs.* We use a Jacobi solver and five programs that are modeled on SPLASH-2 @woo1995: LU
-factorization, FFT, radix sort, Barnes–Hut and Water. Each is written once, and the model is chosen
-when it starts. Two further programs use OpenMP and are compiled with GCC, without any reference to
-Plurix. Three more programs only serve to test the simulator. A run counts only if its result equals
-that of a run without the DSM.
+*Programs.* Our kernels are a Jacobi solver and five programs that are modeled on SPLASH-2 @woo1995:
+LU factorization, FFT, radix sort, Barnes–Hut and Water. Each is written once, and the model is
+chosen when it starts. @real-applications uses other people's programs. A run counts only if its
+result equals that of a run without the DSM.
 
 *Platform.* All runs used a virtual machine (#results.machine.hardware). Each station and the
 central page server run in a network namespace of their own, and communicate over TCP. Token bucket
@@ -157,10 +159,10 @@ than processors are used only to count bytes and messages, except in @crossovers
 processors is the condition that we study.
 
 *Measurements.* The runtime times checkpoint pauses and the stages of a recovery directly. Overheads
-are ratios of running times, from runs that are sized to last at least ten seconds and that take a
-checkpoint every second. This interval is far shorter than one would use in production, and makes
-the overhead large enough to measure. To inject a failure, we kill a station's process; page servers
-never fail. The WAL is not synced at each commit, whereas checkpoints are.
+are ratios of running times, from runs of about ten seconds that take a checkpoint every second.
+This interval is far shorter than one would use in production, and makes the overhead large enough
+to measure. To inject a failure into a kernel, we kill a station's process. The WAL is not synced at
+each commit, whereas checkpoints are.
 
 *Statistics.* Each round runs all configurations in a new random order, and runs are compared only
 within their round. We report medians over at least six rounds. Error bars and ranges in parentheses
@@ -168,76 +170,55 @@ are 95~% confidence intervals from order statistics, which for six rounds span a
 claim a difference only if such an interval excludes equality. The experiment has #runs.len() runs,
 all of which succeeded. Of its #timed-cells.len() timed
 configurations, #timed-cells.filter(it => it.verdict != "conclusive").len() did not reach the
-planned duration or precision, which is 10~% to 25~% of the median; the appendix marks those that it
-lists.
+planned duration or precision, which is 10~% to 25~% of the median, because the speed of the virtual
+machine varies.
 #claim(timed-cells.all(it => it.runs >= 6), "each timed configuration has six runs")
 #claim(runs.all(it => it.error == ""), "all runs succeeded")
 
-= Results
+= Results for the kernels
 
 == Speed without checkpoints
 
-#let traffic(program) = ratio(
-  (study: "designs", program: program),
-  (model: "transactional"),
-  (model: "weak"),
-  metric: it => float(it.bytes_sent),
-).median
+#let traffic(program, model) = slowdown(program, model, metric: it => float(it.bytes_sent)).median
+#let times(program, model) = fixed(slowdown(program, model).median, 1)
+#let weak-times(study) = span(
+  select(results.cells, study: study, model: "weak").map(it => it.metrics.work_s.median),
+  1,
+)
 
 #figure(
   speed-figure(),
-  caption: [Transactions at least double the median running time of the four programs that rewrite
-    their data in every phase. Sequential consistency stays close to weak consistency.],
+  caption: [Transactions cost less if their data stays on the writer. Under weak consistency, the
+    runs take #weak-times("designs")~s. Update mode was measured with smaller inputs, which take
+    #weak-times("commits")~s.],
 ) <speed>
 
-@speed compares the models without checkpoints. In the geometric mean, the programs take
+@speed compares the models without checkpoints. In the geometric mean, the kernels take
 #fixed(geometric-mean(slowdowns("sequential")), 2) times as long under sequential consistency as
-under weak consistency, and #fixed(geometric-mean(slowdowns("transactional")), 1) times as long with
-transactions. Sequential consistency does well because each worker writes mostly to its own pages.
-One cost of transactions is the volume of their commits, which we did not separate from the
-processor time for tracking and validating them. LU sends #fixed(traffic("lu"), 0) times as
-many bytes as under weak consistency, because every changed byte goes to the page server even if no
-other station reads it. Barnes–Hut and Water compute much for each byte that they write, and take
-only #span(("barnes", "water").map(it => slowdown(it, "transactional").median), 1) times as long.
-The slowdown also depends on the data. As Jacobi proceeds, heat reaches more of the grid, and more
-bytes change. In the ten-second runs of the next section, which use a smaller grid, an iteration
-takes #fixed(per-iteration, 0) times as long with transactions as in the corresponding weak run.
-#claim(per-iteration > slowdown("jacobi", "transactional").high, "long runs are slower still")
-#for it in ("jacobi", "lu", "fft", "radix") {
-  let (median, low) = slowdown(it, "transactional")
-  claim(median > 2 and low > 1, it + " takes at least twice as long with transactions")
+under weak consistency, and #fixed(geometric-mean(slowdowns(invalidate)), 2) times as long with
+transactions in invalidate mode. Transactions are competitive for LU, Barnes–Hut and
+Water, which compute much for each byte that they write. Two costs remain. A restartable transaction
+needs a before-image of each written page. Jacobi does little more than copy its grid, so it takes
+#times("jacobi", invalidate) times as long although it sends almost nothing. In addition, shared
+data travels through the page server instead of directly. FFT and Radix exchange most of their data,
+and so send #span(("fft", "radix").map(it => traffic(it, invalidate)), 1) times as many bytes.
+#claim(geometric-mean(slowdowns(invalidate)) <= 1.7, "invalidate mode is competitive")
+#for it in ("lu", "barnes", "water") {
+  claim(slowdown(it, invalidate).median < 1.5, "transactions are competitive for " + it)
 }
-#claim(calc.max(..slowdowns("sequential")) < 2, "sequential consistency stays close to weak")
+#claim(traffic("jacobi", invalidate) < 1, "Jacobi sends almost nothing")
+
+Update mode takes #fixed(geometric-mean(slowdowns("transactional")), 1) times as long as weak
+consistency, because every changed byte goes to the page server even if no other station reads it.
+LU sends #fixed(traffic("lu", "transactional"), 0) times as many bytes. The slowdown depends on the
+data: as Jacobi proceeds, heat reaches more of the grid, and more bytes change. In runs of ten
+seconds on a smaller grid, an iteration takes
+#fixed(per-iteration("update", "transactional").median, 0) times as long in update mode as under
+weak consistency, but only #fixed(per-iteration("checkpoints", invalidate).median, 1) times as long
+in invalidate mode.
+#claim(per-iteration("checkpoints", invalidate).median <= 3, "the long Jacobi run is competitive")
 
 == Cost of checkpoints
-
-#figure(
-  overhead-figure,
-  caption: [For Jacobi, which rewrites its 16~MB between two checkpoints, snooping is by far the
-    most expensive option. The transactional model has already
-    paid for fault tolerance in @speed.],
-) <overheads>
-
-@overheads shows the overhead of each option. Under weak consistency, a blocking checkpoint stops
-the workers for #milliseconds(pause("weak", "blocking")). The 16~MB need about 130~ms
-on the page server's link, which would explain most of that. A non-blocking checkpoint takes
-#milliseconds(pause("weak", "nonblocking")) from
-each worker, for write protection and copies. Under sequential consistency, the pauses are
-#milliseconds(pause("sequential", "blocking")) and
-#milliseconds(pause("sequential", "nonblocking")).
-The pause is not the whole cost, because the upload competes with the workers for processors and
-links. Under weak consistency, the run time grows by #change(overhead("weak", "blocking")) with
-blocking checkpoints, and by #change(overhead("weak", "nonblocking")) with non-blocking ones. These
-intervals overlap, so the run times alone are inconclusive. Under transactional consistency,
-non-blocking checkpoints have no measurable cost. The run time even changes by
-#change(overhead("transactional", "nonblocking")), for a reason that we did not investigate.
-#claim(overhead("weak", "blocking").low < overhead("weak", "nonblocking").high, "intervals overlap")
-#claim(overhead("transactional", "nonblocking").high < 1, "they even shorten the run")
-#for model in ("weak", "sequential") {
-  claim(pause(model, "blocking") > 5 * pause(model, "nonblocking"), "blocking pauses are longer")
-  let others = ("nonblocking", "blocking", "distributed", "logging").map(it => overhead(model, it))
-  claim(others.all(it => it.high < overhead(model, "snooping").low), "snooping costs the most")
-}
 
 #let added(strategy) = ratio(
   (study: "checkpoints", model: "weak"),
@@ -245,28 +226,34 @@ non-blocking checkpoints have no measurable cost. The run time even changes by
   (strategy: "nonblocking"),
 )
 
-With two stations, distributed page servers do not differ measurably from a central one: the run
-time changes by #change(added("distributed")). Their benefit at this size is that the checkpointed
-pages survive the loss of a disk.
-#claim(added("distributed").low < 1 and 1 < added("distributed").high, "they do not differ")
+#figure(
+  overhead-figure,
+  caption: [The cost of a checkpoint every second for Jacobi, which rewrites its 16~MB between two
+    checkpoints.],
+) <overheads>
 
-#let openmp(program) = cell("openmp", program: program, strategy: "nonblocking").metrics.overhead
+@overheads shows the overhead of each option. Under weak consistency, a blocking checkpoint stops
+the workers for #milliseconds(pause("weak", "blocking")), and the 16~MB need about 130~ms on the
+page server's link. A non-blocking checkpoint takes #milliseconds(pause("weak", "nonblocking")) from
+each worker, for write protection and copies. The pause is not the whole cost, because the upload
+competes with the workers for processors and links. The run time changes by
+#change(overhead("weak", "blocking")) with blocking checkpoints, and by
+#change(overhead("weak", "nonblocking")) with non-blocking ones, so the run times alone do not
+separate them. In invalidate mode, checkpoints add #change(overhead(invalidate, "nonblocking")).
+#claim(overhead("weak", "blocking").low < overhead("weak", "nonblocking").high, "intervals overlap")
+#claim(pause("weak", "blocking") > 5 * pause("weak", "nonblocking"), "blocking pauses are longer")
 
-The two OpenMP programs suggest that the overhead follows the size of the data. They use a separate
-protocol for unmodified executables, called _adaptive_, which distributes their threads over the
-stations and checkpoints the entire process. That adds
-#change(openmp("nbody")) to an _n_-body simulation with less than 1~MB of data, and
-#change(openmp("laplace")) to a Laplace solver that rewrites 64~MB. Uploading that much
-takes at least half of each interval. By default, Plurix therefore derives the
-interval from the measured cost of a checkpoint, or from Young's and Daly's optimum @young1974
-@daly2006 if the failure rate is known.
-#claim(openmp("laplace").low > openmp("nbody").high, "laplace has a higher overhead than nbody")
+Distributed page servers pay where the central server's link is the bottleneck. With four hosts,
+links of 200~Mbit/s and two copies of each page, a blocking checkpoint of 128~MiB takes
+#fixed(benchmark("team-checkpoint-hosts-dedicated"), 2) times as long as with a dedicated central
+server. Each link carries a quarter of the data, so 0.25 is the lower bound.
+#claim(benchmark("team-checkpoint-hosts-dedicated") < 0.5, "distributed page servers pay")
 
 == Recovery
 
 #figure(
   recovery-figure(),
-  caption: [A global rollback spends most of its time on recomputation, which transactions avoid.
+  caption: [A global rollback spends most of its time on recomputation, which update mode avoids.
     The bars show the median of each stage for Jacobi, with a station killed after 1.5~s and a
     checkpoint interval of 0.8~s.],
 ) <stages>
@@ -282,27 +269,27 @@ only by a timeout, which is 2~s by default. Under weak consistency, restoring ta
 #milliseconds(stage("weak", "restore")) and recomputing
 #milliseconds(stage("weak", "recomputation")).
 Recomputation grows with the checkpoint interval. Our failure comes late in an interval; on average,
-half an interval is lost. With transactions, the entire recovery takes
+half an interval is lost. In update mode, the entire recovery takes
 #milliseconds(stage("transactional", "recovery")), and does not involve a checkpoint.
 #for it in ("weak", "sequential") {
   claim(stage(it, "recomputation") > stage(it, "recovery") / 2, "recomputation dominates")
   claim(recovery(it).recovery_ms.low > recovery("transactional").recovery_ms.high, "it is slower")
 }
 
-This advantage must make up for the slower execution. If transactions save a time $d$ per failure
-and slow a program down by a factor $s$, then to first order they pay only if failures are less than
+This advantage must make up for the slower execution. If update mode saves a time $d$ per failure
+and slows a program down by a factor $s$, then to first order it pays only if failures are less than
 $d slash (s - 1)$ apart. For Jacobi, that is
 #fixed(saved-seconds / (slowdown("jacobi", "transactional").median - 1), 2)~s. However, $d$ grows
-with the checkpoint interval, and Water's slowdown is not significant. Transactions can therefore
-pay for programs that write little.
+with the checkpoint interval, and Water's slowdown is not significant. Update mode can therefore pay
+for programs that write little.
 #claim(slowdown("water", "transactional").low < 1, "Water's slowdown is not significant")
 
 == When snooping and message logging pay <crossovers>
 
 #figure(
   grid(columns: 2, column-gutter: 4mm, snooping-figure, logging-figure),
-  caption: [Each refinement pays most if the resource that it saves is scarce. Left: snooping on a
-    shared network, with a checkpoint every 0.5~s. Right: message logging with 2 to 8 stations on
+  caption: [Each refinement pays if the resource that it saves is scarce. Left: snooping on a
+    shared network, with a checkpoint every 0.5~s. Right: message logging with 2 and 8 stations on
     #results.machine.processors processors at 10~Gbit/s, with a failure after 1.5~s, before the
     first checkpoint. Both use Barnes–Hut under weak consistency.],
 ) <crossover>
@@ -316,20 +303,11 @@ server snoops #share(snooped.snooped_pages.median / snooped.checkpoint_pages.med
 checkpointed pages. On a shared 100~Mbit/s network like those of the original Plurix, this changes
 the run time by #change(snooping("100mbit-shared")). At 1~Gbit/s, the change is
 #change(snooping("1gbit-shared")), so the crossover lies between these rates (@crossover). The
-result at 300~Mbit/s is inconclusive. The
-stations of Jacobi exchange only boundary rows, but do so in every short phase. Snooping then saves
-almost nothing, and the run takes #fixed(overhead("weak", "snooping").median, 1) times as long.
-Checkpoints and bandwidth do not explain this cost: in short runs that take no checkpoint at all,
-snooping still adds #change(datagrams("1gbit")) at 1~Gbit/s and #change(datagrams("10gbit")) at
-10~Gbit/s. The cost lies in the transfers between stations, and so in part in our implementation,
-which sends each page as a fragmented UDP datagram. The emulated switch also copies these datagrams
-on the sender's processor.
-#for it in ("1gbit", "10gbit") {
-  claim(datagrams(it).low > 1.25, "snooping is expensive without checkpoints")
-}
+stations of Jacobi exchange only boundary rows, so snooping saves almost nothing. In runs
+that take no checkpoint, it has no measurable cost there, although the interval is wide:
+#change(datagrams("1gbit")).
+#claim(datagrams("1gbit").median <= 1.15, "snooping is cheap without checkpoints")
 #claim(snooping("100mbit-shared").high < 1, "snooping pays at 100 Mbit/s")
-#let middle = snooping("300mbit-shared")
-#claim(middle.low < 1 and 1 < middle.high, "snooping is inconclusive at 300 Mbit/s")
 #claim(snooping("1gbit-shared").low > 1, "snooping costs time at 1 Gbit/s")
 
 #let logging-cost = ratio(
@@ -341,56 +319,44 @@ on the sender's processor.
 Message logging saves the survivors' processor time. The replacement must still repeat all phases
 since the checkpoint, so it gains most if it can use the processors that the survivors leave idle.
 With a processor for each station, logging changes the recovery time by #change(logging(2)). With
-four stations on the same processors, the change is #change(logging(4)), and with eight it is
-#change(logging(8)). A replacement on a surviving host would also share processors, but we did
-not measure that case. Without failures, logging adds #change(logging-cost) to Barnes–Hut and
-#change(added("logging")) to Jacobi, relative to non-blocking checkpoints alone. Only the cost for
-Jacobi is significant. The log must still note every written page in every phase, and Jacobi's
-phases are short.
+eight stations on the same processors, the change is #change(logging(8)), and only this gain
+is significant. Without failures, logging
+changes the run time of Barnes–Hut by #change(logging-cost) and that of Jacobi by
+#change(added("logging")), relative to non-blocking checkpoints alone. The log must note every
+written page in every phase, and Jacobi's phases are short.
 #claim(logging-cost.low < 1 and 1 < added("logging").low, "logging costs time only for Jacobi")
-#claim((2, 4, 8).all(it => logging(it).high < 1), "logging shortens recovery")
-#claim(logging(8).high < logging(2).low, "logging gains most with shared processors")
+#claim(logging(8).high < 1 and 1 < logging(2).high, "only the gain with 8 stations is significant")
 
 == Independent and communication-induced checkpoints
 
-#let induced = programs.keys().map(program => ratio(
-  (study: "designs", program: program),
-  (model: "invalidate"),
-  (model: "invalidate-independent"),
-))
 #let delays(model) = {
+  let stages = ("detection_ms", "restart_ms", "restore_ms")
   let failures = select(runs, study: "failures", model: model, has_failures: "true")
-  failures.map(it => float(it.restart_ms) + float(it.restore_ms))
+  failures.map(run => stages.map(it => float(run.at(it))).sum())
 }
-#let stalls(model) = [#delays(model).filter(it => it > 1000).len() of #delays(model).len()]
 #let modeled(strategy, metric) = {
   let cases = select(simulations, study: "simulator", network: none, stations: 16)
   cases.map(it => select(it.estimates, strategy: strategy).first().at(metric))
 }
 
-Keeping commits on the stations does not close the gap to weak consistency. In the geometric mean,
-the invalidate variant takes #fixed(geometric-mean(slowdowns("invalidate")), 1) times as long with
-communication-induced checkpoints, and
-#fixed(geometric-mean(slowdowns("invalidate-independent")), 1) times as long with independent ones.
-Programs that communicate in every phase induce a checkpoint in every phase. Independent checkpoints
-avoid some of these write-backs, but a failure can lose commits that other stations have seen. In
-our runs, neither variant recovered reliably faster. Both sometimes stalled for about one failure
-timeout: in #stalls("invalidate-independent") failures with independent checkpoints, and in
-#stalls("invalidate") with induced ones. A closed connection does not prove that a station has
-failed, so the page server waits for it to reconnect before it gives up the pages that only this
-station holds. We did not measure recomputation in this variant.
-#claim(geometric-mean(slowdowns("invalidate-independent")) > 1.5, "the gap to weak remains")
-#claim(geometric-mean(induced.map(it => it.median)) > 1, "induced checkpoints cost more")
-#for it in ("invalidate", "invalidate-independent") {
-  claim(calc.max(..delays(it)) > 2000, "both variants sometimes stall")
-}
+The speed of invalidate mode depends on independent checkpoints. A program that communicates in
+every phase induces a checkpoint in every phase, so induced checkpoints send all changed data, as
+update mode does. With them, the kernels take #fixed(geometric-mean(slowdowns("invalidate")), 1)
+times as long as under weak consistency. In return, a failure loses only commits that no other
+station has seen. With independent checkpoints, it usually rolls the whole heap back to the last
+checkpoint, as under weak consistency. With either policy, the replacement had restored its state
+#span(delays(invalidate) + delays("invalidate"), 0)~ms after the failure.
+#claim(
+  geometric-mean(slowdowns("invalidate")) > 0.8 * geometric-mean(slowdowns("transactional")),
+  "induced checkpoints are about as slow as update mode",
+)
+#claim(calc.max(..delays(invalidate), ..delays("invalidate")) < 1000, "no recovery stalls")
 
 #let losses = modeled("independent", "work_lost")
 #let coordinated = calc.min(..modeled("coordinated", "work_lost"))
 
 The weak and sequential designs have only coordinated checkpoints, so we evaluate the alternatives
-there on
-recorded traces of the six programs. With 16 stations, 20 checkpoints each and 100 sampled failures,
+there on traces of the six kernels. With 16 stations, 20 checkpoints each and 100 sampled failures,
 a coordinated rollback loses #span(modeled("coordinated", "work_lost"), 1) checkpoint intervals of
 work. Independent checkpoints lose less than that in
 #losses.filter(it => it < coordinated).len() of the programs, but #fixed(calc.max(..losses), 1)
@@ -398,8 +364,7 @@ intervals in Jacobi, where one rollback forces another: the domino effect @elnoz
 that piggybacks checkpoint numbers on messages to induce checkpoints limits the loss to
 #fixed(calc.max(..modeled("induced", "work_lost")), 1) intervals, but a station then takes up to
 #fixed(calc.max(..modeled("induced", "checkpoints")), 0) checkpoints. These figures follow from
-the dependencies
-in the traces alone, and assume no timing model.
+the dependencies in the traces alone, and assume no timing model.
 #let jacobi = select(simulations, network: none, stations: 16, program: "jacobi").first()
 #let worst = select(jacobi.estimates, strategy: "independent").first().work_lost
 #claim(worst == calc.max(..losses) and worst > 2, "Jacobi suffers from the domino effect")
@@ -445,7 +410,7 @@ over to real hardware.
 #figure(
   simulator-figure,
   caption: [Most predictions are within the intended tolerances (gray bands), but some are off by a
-    factor of two. Each point is one program, model and network, including the held-out programs.
+    factor of three. Each point is one program, model and network, including the held-out programs.
     Each row names a quantity and a number of stations.],
 ) <validation>
 
@@ -470,14 +435,145 @@ range from #span(validations.map(it => it.bytes), 2) times the measured value fo
 
 Traffic depends on races for pages and locks. In #misses.filter(it => it > 0.1).len() of the
 #misses.len() misses for bytes and messages, the confidence interval of the real runs is itself
-wider than the tolerance. Other errors come from the traces, which record the ranges that a program
-borrows, and not which bytes it accesses or in which order. A trace also fixes the division of work,
-which in TSP depends on timing; TSP has the largest error in time. We therefore base no claim about
-larger clusters on the simulator, and the tool marks predictions outside the tested cases.
+wider than the tolerance. The traces are another source of error: they record the ranges that a
+program borrows, and not which bytes it accesses or in which order. A trace also fixes the division
+of work, which in TSP depends on timing; TSP has the largest error in time. We therefore base no
+finding on these predictions, and the tool marks predictions outside the tested cases.
 #claim(
   timed(validations).sorted(key: it => calc.abs(calc.ln(it.time))).last().program == "tsp",
   "TSP has the largest error in time",
 )
+
+= Results for real applications <real-applications>
+
+Plurix also runs unmodified executables. It checkpoints their processes and files, and can
+distribute the threads of a program over several stations, with a coherence protocol that it chooses
+for each page.
+
+== Overhead and the loss of a host
+
+#let system-names = (plurix: "Plurix", dmtcp: "DMTCP")
+#let third-party = single-host + distributed
+#let overheads(names, system) = names.map(it => relative(it, system).median)
+#let losses = select(applications, system: "plurix-loss")
+#let with-range(it) = [#fixed(it.median, 2) (#fixed(it.low, 2)–#fixed(it.high, 2))]
+
+#figure(
+  table(
+    columns: 8,
+    align: (left, right, left) + (right,) * 5,
+    table.header[Program][Native (s)][System][Time][Checkpoints][Pause (ms)][Size (MB)][Time with a
+      failure],
+    ..for program in third-party {
+      for system in ("plurix", "dmtcp").slice(0, if program in distributed { 1 } else { 2 }) {
+        let native = fixed(measured(program, "native", it => it.time_s), 0)
+        if system == "plurix" { (program, native) } else { ([], []) }
+        (system-names.at(system), with-range(relative(program, system)))
+        (fixed(measured(program, system, it => it.checkpoints.len()), 0),)
+        (fixed(1000 * requested(program, system, "pause_s"), 0),)
+        (fixed(requested(program, system, "bytes") / 1e6, 0),)
+        (with-range(relative(program, system + "-loss")),)
+      }
+    },
+  ),
+  caption: [Unmodified programs. Times are relative to a native run in the same round, as the mean
+    and the range of two rounds. The last three programs run their two OpenMP threads on two
+    hosts. Pause and size are those of the requested checkpoint.],
+) <third-party>
+
+@third-party covers the compressor xz, a pipeline that aligns and sorts DNA reads, and four proxy
+applications from high-performance computing. Plurix runs with its default settings on three hosts,
+which are network namespaces without a bandwidth limit. It encrypts its traffic, and stores each
+checkpoint on two hosts. DMTCP @ansel2009 takes checkpoints at the same times, and writes one
+uncompressed local copy. In a further run, with a job directory, we request a checkpoint after 35~%
+of the native time, and disconnect the program's host after 70~%, so that its peers receive no TCP
+reset. DMTCP does not detect failures, so we kill its program and restart it immediately.
+
+With default settings, the first three programs take #span(overheads(single-host, "plurix"), 2)
+times their native time under Plurix, and #span(overheads(single-host, "dmtcp"), 2) times under
+DMTCP. Two rounds cannot separate these figures. The pauses differ clearly, because DMTCP stops the
+program while it writes. The distributed programs take #span(overheads(distributed, "plurix"), 2)
+times as long as with two native threads. By default, Plurix spaces checkpoints so that they cost
+3~% of the run time. The programs with the most memory therefore finish before their first one, and
+a failure without our request would have restarted them.
+#claim(calc.max(..pauses("plurix")) < calc.min(..pauses("dmtcp")), "Plurix pauses less")
+#for it in ("XSBench", "HPCCG") {
+  claim(measured(it, "plurix", it => it.checkpoints.len()) == 0, it + " takes no checkpoint")
+}
+
+#let downtimes(names) = span(names.map(it => measured(it, "plurix-loss", it => it.downtime_s)), 1)
+
+All #losses.len() runs with a silent host loss resumed from a checkpoint and gave the native result.
+The small programs were running again after #downtimes(single-host.slice(0, 2))~s, of which 2~s are
+the failure timeout. XSBench and HPCCG, with more than 2~GB each, needed
+#downtimes(("XSBench", "HPCCG"))~s. A failure costs the distributed programs most, because their
+threads occupy both processors, which must also store, restore and re-replicate the checkpoint.
+#claim(applications.all(it => it.is_correct), "all runs of third-party programs are correct")
+#claim(losses.all(it => it.downtime_s != none), "all runs resumed from a checkpoint")
+#for it in ("XSBench", "HPCCG") {
+  claim(requested(it, "plurix", "bytes") > 2e9, it + " has more than 2 GB")
+}
+
+== Time to completion under random failures
+
+#let deviations(system) = mtbfs.map(it => mean(completions(system, it)) / expected(system, it))
+
+#figure(
+  failure-rate-figure,
+  caption: [The time to complete a job of #fixed(solve-time, 0)~s, against the mean time between
+    failures (MTBF). Markers are the means of #completions("restart", mtbfs.first()).len() runs, and
+    lines are their ranges. Both systems suffer the same failures.],
+) <failure-rate>
+
+For @failure-rate, we kill xz at the times of a Poisson process. Without Plurix, it starts over.
+With Plurix, it takes checkpoints at Young's interval $tau = sqrt(2 delta M)$ @young1974, where
+$delta$ is the measured duration of a checkpoint, here #milliseconds(1000 * checkpoint-time), and
+$M$ is the MTBF. Daly's model @daly2006 expects a job of length $T$ to take
+$T M e^(R slash M) (e^((tau + delta) slash M) - 1) slash tau$. We assume a restart time of
+$R = delta$, and fit no parameter. The measured means are #span(deviations("plurix-failures"), 2)
+times the expected values. Starting over is expected to take $M (e^(T slash M) - 1)$, which grows
+exponentially with the job's length. These runs vary much more, and their means are
+#span(deviations("restart"), 2) times that value. According to the model, a job of three days with
+one failure per day takes
+#fixed(3 * daly(1, 3, 0), 0) days without checkpoints, and
+#fixed(3 * daly(1440, calc.sqrt(2 * 1440), 1), 1) days with checkpoints that last a minute.
+#claim(deviations("plurix-failures").all(it => calc.abs(it - 1) < 0.15), "Daly's model holds")
+
+== Replayed traces
+
+#let replayed = ("sequential", invalidate, "transactional")
+#let replay(program, model, key) = relative(program, model, baseline: "weak", key: key)
+
+#figure(
+  table(
+    columns: 5,
+    align: (left,) + (right,) * 4,
+    table.header([Program], ..(("weak",) + replayed).map(it => model-names.at(it))),
+    ..for program in recorded {
+      (program.trim(" trace"),)
+      for model in ("weak",) + replayed {
+        let median(key) = measured(program, model, it => it.at(key))
+        ([#fixed(median("time_s"), 2) s, #fixed(median("bytes") / 1e6, 0) MB],)
+      }
+    },
+  ),
+  caption: [Time and traffic of replayed traces on two stations, as medians of six runs. A replay
+    omits the computation.],
+) <replays>
+
+An unmodified program cannot run as transactions. To compare the models on real access patterns, we
+recorded four programs from SPLASH-3 @sakalis2016 and the OpenMP program HPCCG, and replayed each
+trace under every model (@replays). The recorder notes which pages each thread reads and writes
+between two barriers. Sequential consistency sends
+#span(recorded.map(it => replay(it, "sequential", "bytes").median), 1) times as many bytes as weak
+consistency, because a write moves a whole page instead of a diff.
+#claim(recorded.all(it => replay(it, "sequential", "bytes").median > 1), "it sends more bytes")
+
+A trace lacks locks, the order of accesses within a phase, and the bytes that were accessed. The
+player writes one cache line per worker and page. It therefore reproduces false sharing, but not
+transaction conflicts, and it understates the data that diffs and commits carry. This favors update
+mode most, which is why it looks better here than in @speed. Traces can show a program's sharing
+pattern, but cannot rank the models.
 
 = Choosing a configuration
 
@@ -496,11 +592,15 @@ larger clusters on the simulator, and the tool marks predictions outside the tes
     [sequential consistency],
     [#span(slowdowns("sequential"), 1) times the running time],
 
-    [recovery must be fast, and the program writes little],
-    [transactional consistency],
+    [it needs serializable, restartable transactions],
+    [invalidate mode],
+    [#span(slowdowns(invalidate), 1) times the running time; a failure loses commits],
+
+    [no commit may be lost, and the program writes little],
+    [update mode],
     [#span(slowdowns("transactional"), 1) times the running time, or more in long runs],
 
-    [checkpointed pages must survive the loss of a disk],
+    [the page server's link is the bottleneck, or checkpoints must survive the loss of a disk],
     [distributed page servers],
     [each page is written twice],
 
@@ -522,10 +622,10 @@ larger clusters on the simulator, and the tool marks predictions outside the tes
 = Related work
 
 Frenz et al. @frenz2005 compared the performance of Kerrighed and Plurix, and found strong
-consistency competitive. Badrinath et al. @badrinath2003 added checkpointing and recovery to
-Kerrighed. Morin and Puaut @morin1997 survey recoverable DSMs, and Elnozahy et al. @elnozahy2002
-survey rollback recovery in general. Our contribution is to hold the implementation constant while
-the model and the checkpointing protocol vary.
+consistency competitive, as we do for invalidate mode. Badrinath et al. @badrinath2003 added
+checkpointing and recovery to Kerrighed. Morin and Puaut @morin1997 survey recoverable DSMs, and
+Elnozahy et al. @elnozahy2002 survey rollback recovery in general. Our contribution is to hold the
+implementation constant while the model and the checkpointing protocol vary.
 
 Elnozahy, Johnson and Zwaenepoel @elnozahy1992 showed for message passing that incremental and
 copy-on-write checkpoints matter more than the cost of coordination, and our pause times agree.
@@ -550,12 +650,11 @@ plan also accepts real hosts, but we have tested that only with network namespac
 collisions, and its traffic is not encrypted. Low latency favors sequential consistency, which
 waits for more round trips.
 
-*Programs.* We wrote the programs ourselves. They are regular, have little false sharing, and use at
-most about 100~MB. The runs in @speed last
-#span(select(results.cells, study: "designs").map(it => it.metrics.work_s.median), 1)~s, and so
-include the first access to each page. Each checkpointing option was measured with one or two
-programs, and the crossovers only under weak consistency. For weak and sequential consistency,
-uncoordinated checkpoints were only simulated.
+*Programs.* We wrote the kernels ourselves. They are regular and have little false sharing, and the
+real applications ran on all models only as traces. Each checkpointing option was measured with one
+or two kernels, and the crossovers only under weak consistency. For weak and sequential consistency,
+uncoordinated checkpoints were only simulated. All runs are far shorter than the jobs that need
+checkpoints.
 
 *Implementations.* We compare our implementations of three designs, and not the original systems.
 The original Plurix ran without an underlying operating system, and its commits may have been
@@ -566,12 +665,14 @@ not corrected for multiple comparisons. We chose the conditions in @crossovers a
 
 = Conclusion
 
-The consistency model decides when a DSM pays for fault tolerance. Transactions pay at every commit
-and recover almost immediately. Weak and sequential consistency pay at checkpoints and after
-failures, and for programs that write much, they finish first unless failures are very frequent. The
+The cost of transactions depends on where committed data is kept. Transactions that
+send all data to the page server recover almost immediately, but are too slow for programs that
+write much. Transactions that leave their data on the writer, as the original Plurix did, come
+within a small factor of weak consistency, and like it pay at checkpoints and after failures. The
 refinements that were designed for the clusters of twenty years ago still work, but pay mainly where
-bandwidth or processors are scarce. The source of this paper, its data and the command that repeats
-the experiment are part of the Plurix repository.
+bandwidth or processors are scarce. Unmodified programs can be protected with short pauses, and
+their time to completion follows Daly's model. The source of this paper, its data and the commands
+that repeat the experiments are part of the Plurix repository.
 
 #{
   set text(size: 8.5pt)
@@ -581,7 +682,7 @@ the experiment are part of the Plurix repository.
 #heading(numbering: none)[Appendix: measurements]
 
 The tables give medians, and confidence intervals in parentheses. A dagger marks a configuration
-that did not reach the planned precision or duration. The file `data/runs.csv` has every run with
+that did not reach the planned precision. The file `data/runs.csv` has every run with
 its command line, and `data/results.json` has every comparison with the simulator.
 
 #let entry(it, metric, digits) = if metric in it.metrics {
@@ -592,40 +693,27 @@ its command line, and `data/results.json` has every comparison with the simulato
 #let median(it, metric) = if metric in it.metrics {
   fixed(it.metrics.at(metric).median, 0)
 } else [–]
-#let model-name(model) = {
-  (invalidate: "induced", invalidate-independent: "independent").at(model, default: model)
-}
+#let model-name(model) = model-names.at(model, default: "invalidate, induced")
 
-#let variants = models + ("invalidate", "invalidate-independent")
-#figure(
-  table(
-    columns: 6,
-    align: (left,) + (right,) * 5,
-    table.header([Program], ..variants.map(model-name)),
-    ..for (program, name) in programs {
-      let cells = variants.map(it => cell("designs", program: program, model: it))
-      (name, ..cells.map(it => entry(it, "work_s", 2) + dagger(it)))
-    },
-  ),
-  caption: [Running time in seconds, without periodic checkpoints.],
+#let variants = (
+  designs: ("weak", "sequential", invalidate),
+  commits: ("weak", "transactional", "invalidate"),
 )
-
 #figure(
   table(
-    columns: 8,
-    align: (left,) * 4 + (right,) * 4,
-    table.header[Program][Model][Network][Option][Time (s)][Checkpoints][Pause (ms)][Relative time],
-    ..for study in ("checkpoints", "openmp", "snooping") {
-      for it in select(results.cells, study: study).filter(it => it.strategy != "none") {
-        (it.program, model-name(it.model), it.network)
-        (if it.strategy == "log" { "from WAL" } else { it.strategy },)
-        (fixed(it.metrics.work_s.median, 1), median(it, "checkpoints_taken"))
-        (median(it, "checkpoint_pause_ms"), entry(it, "overhead", 2) + dagger(it))
+    columns: 7,
+    align: (left,) + (right,) * 6,
+    table.header([Program], ..variants.values().flatten().map(model-name)),
+    ..for (program, name) in programs {
+      (name,)
+      for (study, models) in variants {
+        let cells = models.map(it => cell(study, program: program, model: it))
+        cells.map(it => entry(it, "work_s", 1) + dagger(it))
       }
     },
   ),
-  caption: [Cost of checkpoints. Relative times compare with the same run without checkpoints. The
-    number of iterations differs between models.],
+  caption: [Running time in seconds without checkpoints, for the large inputs (left) and the small
+    ones (right).],
 )
 
 #figure(
@@ -639,6 +727,6 @@ its command line, and `data/results.json` has every comparison with the simulato
       (entry(it, "recovery_ms", 0) + dagger(it),)
     },
   ),
-  caption: [Stages of a recovery, in milliseconds. The medians of the induced and independent
-    variants summarize a mixture of fast recoveries and stalls.],
+  caption: [Stages of a recovery, in milliseconds. The runtime does not time recomputation in
+    invalidate mode.],
 )

@@ -1,9 +1,10 @@
-// Access to the measurements, and the three main findings. The paper contains no measured number
+// Access to the measurements, and the main findings. The paper contains no measured number
 // that does not come from here.
 
 #let results = json("data/results.json")
 #let runs = csv("data/runs.csv", row-type: dictionary)
 #let simulations = json("data/estimates.json")
+#let applications = read("data/applications.jsonl").trim().split("\n").map(it => json(bytes(it)))
 
 // Fails the build unless `holds`. With `--input draft=true`, marks the place instead.
 #let claim(holds, statement) = if not holds {
@@ -11,7 +12,7 @@
   text(red)[*(contradicted: #statement)*]
 }
 
-#let matches(row, keys) = keys.pairs().all(((key, value)) => row.at(key) == value)
+#let matches(row, keys) = keys.pairs().all(((key, value)) => row.at(key, default: none) == value)
 #let select(rows, ..keys) = rows.filter(it => matches(it, keys.named()))
 
 // The summary of one configuration: its verdict, and a median and interval for each metric.
@@ -44,6 +45,7 @@
   low: function(it.low),
   high: function(it.high),
 )
+#let mean(values) = values.sum() / values.len()
 #let geometric-mean(values) = calc.exp(values.map(calc.ln).sum() / values.len())
 #let extremes(values) = (calc.min(..values), calc.max(..values))
 
@@ -71,22 +73,33 @@
   water: "Water",
 )
 #let models = ("weak", "sequential", "transactional")
+// The plan's name for invalidate mode with independent checkpoints.
+#let invalidate = "invalidate-independent"
+#let model-names = (
+  weak: "weak",
+  sequential: "sequential",
+  (invalidate): "invalidate mode",
+  transactional: "update mode",
+)
 
-// Running time without checkpoints, relative to weak consistency.
-#let slowdown(program, model) = ratio(
-  (study: "designs", program: program),
+// Running time without checkpoints, relative to weak consistency. The modes that send all changed
+// data have run with smaller inputs.
+#let study-of(model) = if model in ("sequential", invalidate) { "designs" } else { "commits" }
+#let slowdown(program, model, ..options) = ratio(
+  (study: study-of(model), program: program),
   (model: model),
   (model: "weak"),
+  ..options,
 )
 #let slowdowns(model) = programs.keys().map(it => slowdown(it, model).median)
 
-// The time of one iteration of Jacobi with transactions in the long runs, relative to weak.
-#let per-iteration = ratio(
-  (study: "checkpoints", strategy: "none"),
-  (model: "transactional"),
-  (model: "weak"),
+// The time of one iteration of Jacobi on the small grid, relative to weak consistency.
+#let per-iteration(study, model) = ratio(
+  (strategy: "none"),
+  (study: study, model: model),
+  (study: "checkpoints", model: "weak"),
   metric: it => float(it.work_s) / int(it.arguments.split().last()),
-).median
+)
 
 #let checkpoints(model, strategy) = cell("checkpoints", model: model, strategy: strategy)
 #let overhead(model, strategy) = checkpoints(model, strategy).metrics.overhead
@@ -119,26 +132,74 @@
   rows.map(fields).map(it => (it.first(), it)).to-dict()
 }
 
+// The ratio in a row of the table that `cargo xtask bench` writes.
+#let benchmark(name) = {
+  let line = read("../benchmarks.md").split("\n").find(it => it.starts-with("| `" + name + "`:"))
+  assert(line != none, message: "benchmarks.md has no row " + name)
+  float(line.split(" | ").at(3).split(" (").first())
+}
+
+#let single-host = ("xz", "bwa | samtools", "XSBench")
+#let distributed = ("HPCCG", "CoMD", "CloverLeaf")
+#let recorded = applications.filter(it => it.system == "weak").map(it => it.program).dedup()
+
+// The median of `metric` over the runs of a third-party program.
+#let measured(program, system, metric) = {
+  estimate(select(applications, program: program, system: system).map(metric)).median
+}
+
+// Estimates `key` relative to the run of the `baseline` in the same round.
+#let relative(program, system, baseline: "native", key: "time_s") = {
+  let rows = select(applications, program: program)
+  let reference(run) = select(rows, system: baseline, round: run.round).first().at(key)
+  estimate(select(rows, system: system).map(it => it.at(key) / reference(it)))
+}
+
+// The median of `key` for the checkpoint that was requested before the loss of a host.
+#let requested(program, system, key) = {
+  measured(program, system + "-loss", it => it.checkpoints.first().at(key))
+}
+#let pauses(system) = single-host.map(it => 1000 * requested(it, system, "pause_s"))
+
+// The experiment with random failures.
+#let unreliable = "xz under failures"
+#let mtbfs = select(applications, system: "restart").map(it => it.mtbf_s).dedup()
+#let solve-time = mean(
+  select(applications, program: unreliable, system: "native").map(it => it.time_s),
+)
+#let failure-runs(system, mtbf) = select(applications, system: system, mtbf_s: mtbf)
+#let completions(system, mtbf) = failure-runs(system, mtbf).map(it => it.time_s / solve-time)
+#let checkpoint-time = measured(unreliable, "plurix", run => {
+  estimate(run.checkpoints.map(it => it.latency_s)).median
+})
+
+// Daly's expected time to completion, as a multiple of the time without failures or checkpoints.
+// A restart is assumed to take as long as a checkpoint.
+#let daly(mtbf, interval, cost) = {
+  mtbf * calc.exp(cost / mtbf) * (calc.exp((interval + cost) / mtbf) - 1) / interval
+}
+#let expected(system, mtbf) = if system == "restart" { daly(mtbf, solve-time, 0) } else {
+  daly(mtbf, mean(failure-runs(system, mtbf).map(it => it.interval_s)), checkpoint-time)
+}
+
 // The README repeats these sentences, and the paper checks that it does.
 #let findings = (
-  "With transactions, Jacobi recovers in "
+  "Transactions that leave their data on the writer, as in the original Plurix, take "
+    + fixed(geometric-mean(slowdowns(invalidate)), 1)
+    + " times as long as weak consistency, in the geometric mean of six kernels.",
+  "Transactions that send all data to the page server are much slower, but Jacobi recovers in "
     + milliseconds(recovery("transactional").recovery_ms.median)
     + ", against "
     + milliseconds(recovery("weak").recovery_ms.median)
-    + " for a rollback under weak consistency with a 0.8\u{a0}s checkpoint interval, but short "
-    + "runs take "
-    + span(slowdowns("transactional"), 1)
-    + " times as long, and a long one "
-    + fixed(per-iteration, 0)
-    + " times.",
-  "A non-blocking checkpoint pauses the workers for "
-    + milliseconds(pause("weak", "nonblocking"))
-    + ", and a blocking one for "
-    + milliseconds(pause("weak", "blocking"))
-    + ".",
-  "Snooping pays only on a slow shared link, and message logging shortens recovery by "
-    + share(1 - logging(2).median)
-    + " with one station per processor and by "
-    + share(1 - logging(8).median)
-    + " with four.",
+    + " for a rollback with a 0.8\u{a0}s checkpoint interval.",
+  "A checkpoint pauses the three single-host programs for "
+    + span(pauses("plurix"), 0)
+    + "\u{a0}ms, against "
+    + span(pauses("dmtcp").map(it => it / 1000), 1)
+    + "\u{a0}s with DMTCP.",
+  "A job that is about twice as long as the mean time between failures takes "
+    + fixed(mean(completions("plurix-failures", mtbfs.first())), 1)
+    + " times its native time with Plurix, and "
+    + fixed(mean(completions("restart", mtbfs.first())), 1)
+    + " times if it starts over after each failure.",
 )

@@ -2,13 +2,7 @@
 // Build them with `typst compile --root . docs/guide/images/benchmarks.typ --format svg`.
 
 #import "../../paper/figures.typ": chart
-
-#let lines = read("../../benchmarks.md").split("\n")
-#let ratio(name) = {
-  let line = lines.find(it => it.starts-with("| `" + name + "`:"))
-  assert(line != none, message: "benchmarks.md has no row " + name)
-  float(line.split(" | ").at(3).split(" (").first())
-}
+#import "../../paper/results.typ": benchmark
 
 // `rows` maps each label to a ratio.
 #let bars(heading, rows, ticks, title) = {
@@ -28,27 +22,27 @@
   ..bars(
     "Protected jobs against native runs",
     (
-      "bwa | samtools": ratio("native-jobs-bwa"),
-      "make -j2": ratio("native-jobs-make"),
-      "awk writes a file": ratio("native-writes-file"),
-      "SQLite transactions": ratio("native-writes-sqlite"),
-      "tar extracts small files": ratio("native-writes-tar"),
+      "bwa | samtools": benchmark("native-jobs-bwa"),
+      "make -j2": benchmark("native-jobs-make"),
+      "awk writes a file": benchmark("native-writes-file"),
+      "SQLite transactions": benchmark("native-writes-sqlite"),
+      "tar extracts small files": benchmark("native-writes-tar"),
     ),
     (0, 0.5, 1, 1.5, 2, 2.5, 3),
     "running time (1 = native; lower is better)",
   ),
   ..bars(
     "Teams of two stations against two native threads",
-    (Jacobi: 1 / ratio("program-jacobi"), FFT: 1 / ratio("program-fft")),
+    (Jacobi: 1 / benchmark("program-jacobi"), FFT: 1 / benchmark("program-fft")),
     (0, 0.5, 1, 1.5, 2, 2.5, 3),
     "running time (1 = native; lower is better)",
   ),
   ..bars(
     "Transactions against peers",
     (
-      "in memory, against Redis": ratio("counters-shm"),
-      "replicated, against Redis with a replica": ratio("replicated-redis"),
-      "durable, against PostgreSQL": ratio("durable-throughput"),
+      "in memory, against Redis": benchmark("counters-shm"),
+      "replicated, against Redis with a replica": benchmark("replicated-redis"),
+      "durable, against PostgreSQL": benchmark("durable-throughput"),
     ),
     (0, 1, 2, 4, 6, 8, 10, 12, 14),
     "commits per second (1 = the peer; higher is better)",
