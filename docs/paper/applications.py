@@ -229,6 +229,7 @@ def dmtcp(run, times, loss_s=math.inf):
         restart = ["dmtcp_restart", *options, *images()]
         # The coordinator refuses a restart until the killed processes have disconnected.
         while "NUM_PEERS=0" not in shell(f"dmtcp_command {' '.join(port)} --status"):
+            assert run.elapsed() < TIMEOUT_S, "the killed processes are still connected to DMTCP"
             time.sleep(0.05)
         run.start(restart if restores else run.command)
     outcome = run.finish()
@@ -336,6 +337,8 @@ def main(plan, results, *names):
                     vary_failure_rate(program, new_run, measure, number)
                 else:
                     compare_systems(program, new_run, measure)
+    if failed := journal.select(is_correct=False):
+        sys.exit(f"{len(failed)} failed runs; delete their lines in {results} to repeat them")
 
 
 if __name__ == "__main__":
