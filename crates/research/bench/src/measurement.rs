@@ -11,14 +11,18 @@ pub(crate) struct Percentiles {
 }
 
 impl Percentiles {
-    /// Computes nearest-rank percentiles of `samples`.
+    /// Computes the percentiles of `samples`, interpolating linearly between ranks.
     ///
     /// # Panics
     /// If `samples` is empty.
     pub(crate) fn from_samples(mut samples: Vec<f64>) -> Self {
         assert!(!samples.is_empty(), "percentiles need at least one sample");
         samples.sort_by(f64::total_cmp);
-        let percentile = |percent| samples[(samples.len() - 1) * percent / 100];
+        let percentile = |percent: usize| {
+            let rank = (samples.len() - 1) * percent;
+            let (below, above) = (samples[rank / 100], samples[rank.div_ceil(100)]);
+            below + (above - below) * (rank % 100) as f64 / 100.0
+        };
         Self {
             median: percentile(50),
             p10: percentile(10),
@@ -238,9 +242,11 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_use_nearest_rank() {
+    fn percentiles_are_interpolated() {
         let found = Percentiles::from_samples((0..=100).rev().map(f64::from).collect());
         assert_eq!((found.p10, found.median, found.p90), (10.0, 50.0, 90.0));
         assert_eq!(Percentiles::from_samples(vec![7.0]).p90, 7.0);
+        let found = Percentiles::from_samples(vec![10.0, 0.0]);
+        assert_eq!((found.p10, found.median, found.p90), (1.0, 5.0, 9.0));
     }
 }

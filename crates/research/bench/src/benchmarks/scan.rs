@@ -70,7 +70,8 @@ fn cached(plan: &Plan) -> Result<Vec<Measurement>> {
 fn cold(plan: &Plan, transport: Transport) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
     let server = start_filled_server(directory.path(), transport, plan)?;
-    let rounds = repeat(plan.throughput_rounds, || {
+    // A round is short, and both rates vary by a factor of two in a virtual machine.
+    let rounds = repeat(plan.scale.choose(2, 21, 21), || {
         server.process.pause()?;
         let baseline = gb_per_second(plan, stream_seconds(transport, plan.heap_bytes())?);
         server.process.resume()?;

@@ -41,7 +41,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         }
     };
     let bytes = plan.heap_bytes();
-    let measure = |servers: &[usize]| checkpoint_times(&lan.hosts, servers, bytes, plan.pairs);
+    let measure = |servers: &[usize]| checkpoint_times(&lan.hosts, servers, bytes, plan.rounds);
     let distributed = measure(&[0, 1, 2, 3])?;
     let description = format!(
         "blocking checkpoint of {} MiB, 4 hosts with 200 Mbit/s links and a page server each, 2 \
