@@ -173,17 +173,6 @@ impl Program {
         // The plan's validation has rejected unbalanced quotes.
         shlex::split(&self.arguments).unwrap_or_default()
     }
-
-    /// Returns the source code at [`path`](Self::path), if that is one of Plurix's own examples.
-    /// They are built in, so that the built-in plans work in any directory.
-    #[must_use]
-    pub fn example_source(&self) -> Option<&'static str> {
-        match self.path.as_deref()?.strip_prefix("examples/openmp/")? {
-            "laplace.c" => Some(include_str!("../plans/laplace.c")),
-            "nbody.c" => Some(include_str!("../plans/nbody.c")),
-            _ => None,
-        }
-    }
 }
 
 /// A plan that takes about two minutes on two cores.

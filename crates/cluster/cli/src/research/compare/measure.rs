@@ -267,10 +267,6 @@ fn build(runner: &Runner, program: &Program, path: &str, out: &Path) -> anyhow::
     }
     let dir = out.join("programs");
     plurix::private::secure_dir(&dir)?;
-    if let (Some(example), Some(name)) = (program.example_source(), source.file_name()) {
-        source = dir.join(name);
-        fs::write(&source, example)?;
-    }
     ensure!(
         source.is_file(),
         "cannot find {path}, the path of {} in the plan",

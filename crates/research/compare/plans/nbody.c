@@ -1,1 +1,0 @@
-../../../../examples/openmp/nbody.c
