@@ -69,7 +69,7 @@ const ALLOWED_DEV_DEPENDENCIES: [&str; 5] = ["sim", "chaos", "net", "wire", "ski
 
 /// External crates that a pure crate may link, because they only compute and allocate
 /// (`embedded-io` contains only traits). Procedural macros run at compile time and need no entry.
-const PURE_EXTERNAL_CRATES: [&str; 11] = [
+const PURE_EXTERNAL_CRATES: [&str; 12] = [
     "bytes",
     "cfg-if",
     "cobs",
@@ -80,6 +80,7 @@ const PURE_EXTERNAL_CRATES: [&str; 11] = [
     "rustc-hash",
     "serde",
     "serde_core",
+    "smallvec",
     "thiserror",
 ];
 

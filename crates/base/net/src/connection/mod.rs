@@ -254,8 +254,13 @@ impl Connection {
         &mut self,
         read: impl FnOnce(&mut Transport, &mut [u8]) -> Result<usize, NetError>,
     ) -> Result<bool, NetError> {
-        self.reserve_input()?;
-        let count = read(&mut self.transport, &mut self.input[self.filled.end..])?;
+        let length = self.reserve_input()?;
+        let mut end = self.input.len();
+        if length >= MIN_ZERO_COPY_FRAME_BYTES && length > self.filled.len() {
+            // `take_frame` copies whatever follows a large frame, so read only the next header.
+            end = end.min(self.filled.start + length + frame::HEADER_BYTES);
+        }
+        let count = read(&mut self.transport, &mut self.input[self.filled.end..end])?;
         self.filled.end += count;
         self.traffic.received += count as u64;
         Ok(count > 0)
@@ -512,14 +517,15 @@ impl Connection {
         }
     }
 
-    /// Makes space in the input buffer for the next read, by compacting or growing it.
-    fn reserve_input(&mut self) -> Result<(), NetError> {
+    /// Makes space in the input buffer for the next read, by compacting or growing it. Returns the
+    /// length of the first buffered frame, or 0 if its header is incomplete.
+    fn reserve_input(&mut self) -> Result<usize, NetError> {
         let buffered = &self.input[self.filled.clone()];
         let frame = frame::length(buffered, self.max_frame_bytes)?.unwrap_or(0);
         if self.filled.end + READ_BYTES / 2 <= self.input.len()
             && self.filled.start + frame <= self.input.len()
         {
-            return Ok(());
+            return Ok(frame);
         }
         self.input.copy_within(self.filled.clone(), 0);
         self.filled = 0..self.filled.len();
@@ -531,7 +537,7 @@ impl Connection {
             // Add headroom, so that slowly growing frames do not reallocate each time.
             self.input.resize(wanted + wanted / 8, 0);
         }
-        Ok(())
+        Ok(frame)
     }
 }
 

@@ -1,12 +1,13 @@
 //! Tracks the holders of each page: the members that cache it and must receive its updates.
 
 use plurix_wire::PageNumber;
+use smallvec::SmallVec;
 
 use super::{PageTable, Slot};
 use crate::state_hash::Unordered;
 
-/// The members that hold a copy of one page.
-pub(super) type Holders = Unordered<Vec<Slot>>;
+/// The members that hold a copy of one page. Most pages have few, which need no allocation.
+pub(super) type Holders = Unordered<SmallVec<[Slot; 4]>>;
 
 impl PageTable {
     /// Returns the members that cache `page`.
@@ -25,7 +26,7 @@ impl PageTable {
         if holders.is_empty() {
             // Free the allocation, because a station with a small cache cycles through every page
             // of a large heap.
-            *holders = Vec::new();
+            *holders = SmallVec::new();
         }
     }
 }
