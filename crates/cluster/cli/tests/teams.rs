@@ -76,13 +76,12 @@ fn slow_jacobi_resumes_from_last_checkpoint() {
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");
         let failures = run["failures"].as_array().unwrap();
         let shrinks = extra_args.ends_with("--on-failure shrink");
-        let is_not_restarted = |failure: &Value| failure["ready_after_ms"].is_null();
-        // A station is replaced if the others have reported waiting for it to form the team.
-        let was_awaited = |it: &Value| it["ready_after_ms"].as_f64() > Some(4000.0);
-        let is_consistent =
-            !shrinks || failures.iter().all(is_not_restarted) || failures.iter().any(was_awaited);
-        assert!(is_consistent, "{extra_args}: {run}");
-        run["facts"]["first_phase"].as_u64() > Some(0)
+        let is_replaced = |it: &Value| !it["ready_after_ms"].is_null();
+        // A station is replaced if it fails before the team has formed.
+        let is_resumed = run["facts"]["first_phase"].as_u64() > Some(0);
+        let has_shrunk = !failures.last().is_some_and(is_replaced);
+        assert!(!shrinks || !is_resumed || has_shrunk, "{extra_args}: {run}");
+        is_resumed
     };
     for extra_args in [
         "--stations 2 --kill 1@200ms",

@@ -64,7 +64,8 @@ impl SessionWatch {
     pub fn set_health(&self, health: TeamHealth) {
         let served = |health: &TeamHealth| health.checkpoints.map(|it| it.served_request);
         let mut shared = self.lock();
-        shared.is_report_urgent |= served(&health) > served(&shared.health).max(Some(0));
+        shared.is_report_urgent |= served(&health) > served(&shared.health).max(Some(0))
+            || health.is_incomplete != shared.health.is_incomplete;
         shared.health = health;
     }
 

@@ -51,7 +51,7 @@ pub struct TeamHealth {
     /// What the team is waiting for. The text stays the same while the cause does, so that the
     /// leader can log each warning once.
     pub warning: Option<String>,
-    /// Set if ranks of the team have been vacant for several seconds.
+    /// Set if ranks of the team have been vacant for several seconds, or have never been filled.
     pub is_incomplete: bool,
     /// Milliseconds since the team's last checkpoint if the next one is overdue, otherwise 0. Only
     /// rank 0 reports it.

@@ -61,12 +61,13 @@ impl Warnings {
 
     /// Warns if ranks of the team have been vacant for several seconds.
     pub(crate) fn check_vacancies(&mut self, station: &mut Station, size: u16) -> Result<()> {
-        let missing = station.transaction(|tx| record::vacancies(tx, &self.team))?;
+        let (missing, has_formed) = station.transaction(|tx| record::vacancies(tx, &self.team))?;
         let since = self.incomplete_since.unwrap_or_else(Instant::now);
         self.incomplete_since = (missing > 0).then_some(since);
         let is_long = missing > 0 && since.elapsed() > REPORT_AFTER;
         let warning = is_long.then(|| format!("waiting for {missing} of {size} stations to join"));
-        self.publish(warning, None, is_long);
+        // A team that has not formed cannot shrink, so its launcher need not wait for that.
+        self.publish(warning, None, is_long || !has_formed);
         Ok(())
     }
 

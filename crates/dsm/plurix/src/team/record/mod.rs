@@ -104,10 +104,8 @@ pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result
 
 /// Returns whether the team is unfinished, has had all its ranks filled, and has a failed station.
 pub(super) fn has_failed_station(tx: &Transaction<'_>, name: &str) -> Result<bool> {
-    let Some(team) = stations(tx, name)?.filter(|team| !team.is_over) else {
-        return Ok(false);
-    };
-    Ok(!team.incarnations.contains(&None) && vacancies(tx, name)? > 0)
+    let is_running = stations(tx, name)?.is_some_and(|team| !team.is_over);
+    Ok(is_running && matches!(vacancies(tx, name)?, (1.., true)))
 }
 
 /// Returns the team's record, the incarnation of each rank, the rank that this station holds or can
@@ -147,11 +145,12 @@ pub(super) fn fence(tx: &Transaction<'_>, incarnation: Incarnation) -> Result<()
     Ok(())
 }
 
-/// Number of the team's ranks that no live station holds.
-pub(super) fn vacancies(tx: &Transaction<'_>, name: &str) -> Result<usize> {
+/// Number of the team's ranks that no live station holds, and whether each rank has had a station.
+pub(super) fn vacancies(tx: &Transaction<'_>, name: &str) -> Result<(usize, bool)> {
     let holders = stations(tx, name)?.map_or_else(Vec::new, |team| team.incarnations);
     let is_vacant = |holder: &Option<Incarnation>| holder.is_none_or(|it| !tx.is_alive(it));
-    Ok(holders.into_iter().filter(is_vacant).count())
+    let has_formed = !holders.contains(&None);
+    Ok((holders.into_iter().filter(is_vacant).count(), has_formed))
 }
 
 fn is_alive(tx: &Transaction<'_>, incarnation: u64) -> bool {
