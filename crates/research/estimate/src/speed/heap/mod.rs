@@ -26,6 +26,9 @@ const FOREVER: Span = Span::from_millis(1 << 31);
 const LOG_SPACE: u64 = 1 << 40;
 /// Number of unsent bytes at which a TCP connection stops accepting messages.
 const UNSENT_BYTES_MAX: u64 = 128 << 10;
+/// The library splits such a phase into several commits, which is not simulated.
+const OVERSIZED_COMMIT: Error =
+    Error::NotTransactional("a phase writes more data than fits into one commit");
 
 enum Message {
     ToLeader(ConnectionId, ToLeader),
@@ -208,9 +211,7 @@ impl Machines for Heap<'_> {
             // Heartbeats have no timer of their own, so that a deadlock still ends the simulation.
             client.station.tick(self.network.time());
             while let Some(message) = client.station.poll() {
-                let error =
-                    Error::NotTransactional("a phase writes more data than fits into one commit");
-                let bytes = self.network.frame_len(message).ok_or(error)?;
+                let bytes = self.network.frame_len(message).ok_or(OVERSIZED_COMMIT)?;
                 let message = Message::ToLeader(ConnectionId(connection as u64), message.clone());
                 self.network.send(machine, self.workers(), message, bytes);
             }

@@ -10,11 +10,11 @@ use plurix::team::Event;
 use plurix_protocol::Span;
 use plurix_protocol::station::{Miss, Outcome, State};
 use plurix_wire::PageNumber;
-use plurix_wire::message::CommitRejection;
+use plurix_wire::message::{COMMIT_BYTES_MAX, CommitRejection};
 
-use super::Heap;
 use super::client::Client;
 use super::progress::{JOURNAL_PAGES, Journal, METADATA_PAGES, Word};
+use super::{Heap, OVERSIZED_COMMIT};
 use crate::Error;
 use crate::script::{Action, MICROSECOND, Script};
 use crate::speed::costs;
@@ -339,6 +339,9 @@ impl<'h> Worker<'h> {
     /// Tries to commit. Returns `false` on a conflict.
     async fn commit(&self) -> Result<bool, Error> {
         let writes = self.client().memory.writes();
+        if writes.as_bytes().len() > COMMIT_BYTES_MAX && !self.client().station.retains_writes() {
+            return Err(OVERSIZED_COMMIT);
+        }
         let work = writes.as_bytes().len() as u64 * costs::COMMITTED_BYTE;
         self.heap.network.compute(self.index, work).await;
         self.with(|it| it.station.commit(it.memory.reads(), writes));
