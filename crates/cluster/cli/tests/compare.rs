@@ -74,7 +74,7 @@ fn slow_interrupted_comparison_resumes_and_writes_report() {
 #[test]
 fn any_command_is_compared_with_a_check_of_its_output() {
     let dir = Scratch::new();
-    let compare = |name: &str, check: &str| {
+    let compare = |name: &str, script: &str, check: &str| {
         let plan = format!(
             r#"title = "A pipeline"
             repetitions = 1
@@ -83,16 +83,23 @@ fn any_command_is_compared_with_a_check_of_its_output() {
             [[programs]]
             name = "sum"
             path = "sh"
-            arguments = "-c 'date +%N; seq 3 | tail -1'"
+            arguments = "-c 'echo 4 >&2; {script}'"
             {check}"#
         );
         let path = dir.join(format!("{name}.toml"));
         fs::write(&path, plan).unwrap();
         format!("compare {path} --out {dir}/{name} --json")
     };
-    assert_eq!(json(&compare("right", "check = 'grep -x 3'"))["runs"], 1);
-    fails(&compare("wrong", "check = 'grep -x 4'"), 1, &["grep -x 4"]);
-    fails(&compare("exact", ""), 1, &["wrong result"]);
+    let varying = |name, check| compare(name, "date +%N; seq 3 | tail -1", check);
+    assert_eq!(json(&varying("right", "check = 'grep -x 3'"))["runs"], 1);
+    fails(&varying("wrong", "check = 'grep -x 4'"), 1, &["grep -x 4"]);
+    fails(&varying("exact", ""), 1, &["wrong result"]);
+    // A plan that has measured nothing can be corrected.
+    fails(&compare("binary", "exit 3", ""), 1, &["exit status: 3"]);
+    json(&compare("binary", "seq 9 | gzip", "check = 'gzip -t'"));
+    json(&compare("same", "seq 9 | gzip", ""));
+    let invalid_utf8 = r#"date +%N | tr 0-9 \"\\200-\\211\""#;
+    fails(&compare("bytes", invalid_utf8, ""), 1, &["wrong result"]);
 }
 
 #[test]

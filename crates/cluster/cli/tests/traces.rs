@@ -8,8 +8,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::common::{
-    Scratch, assert_fails, assert_succeeds, fails, items, json, output, stderr_text, text,
-    verified, write_file,
+    Scratch, assert_contains, assert_fails, assert_succeeds, fails, items, json, output,
+    stderr_text, text, verified, write_file,
 };
 
 #[test]
@@ -60,11 +60,8 @@ fn ordinary_threaded_program_is_recorded_and_replayed() {
     compile_native(&source, &program);
     let record = format!("trace record --json --out {trace} --workers 5 --native {program}");
     let result = output(&format!("{record} --threads 4"));
-    // The program's own output precedes the JSON summary.
-    let end = result.stdout.iter().position(|it| *it == b'\n').unwrap();
-    let (printed, recorded) = result.stdout.split_at(end);
-    assert_eq!(printed, b"12096, 6", "{}", stderr_text(&result));
-    let recorded: Value = serde_json::from_slice(recorded).unwrap();
+    assert_contains(&stderr_text(&result), "12096, 6");
+    let recorded: Value = serde_json::from_slice(&result.stdout).unwrap();
     // The main thread is a worker too.
     assert_eq!(recorded["workers"], 5, "{recorded}");
     assert!(recorded["phases"].as_u64() >= Some(7), "{recorded}");
@@ -85,6 +82,8 @@ fn ordinary_threaded_program_is_recorded_and_replayed() {
     compile_native(&source, &path("serial"));
     let line = format!("trace record --native {dir}/serial");
     fails(&line, 1, &["has not run several threads"]);
+    let line = format!("trace record --out {dir}/missing/trace --native false");
+    fails(&line, 1, &["cannot write"]);
     fails("trace record", 2, &["what to record"]);
 }
 

@@ -244,7 +244,10 @@ impl Configuration {
             arguments.push(format!("--station-checkpoints={policy}"));
         } else if INVALIDATION_POLICIES.contains(&self.model.as_str()) {
             arguments.push(format!("--invalidation={}", self.model));
-        } else if self.model != ADAPTIVE {
+        } else if self.model == ADAPTIVE {
+            // `--invalidation` implies this option, so the models would otherwise be incomparable.
+            arguments.push("--always-distribute".to_owned());
+        } else {
             arguments.push(format!("--model={}", self.model));
         }
         arguments.push(format!("--stations={}", self.stations));

@@ -121,6 +121,7 @@ pub struct Outcome {
 pub(crate) const NO_CHECKPOINTS: &str = "none";
 /// The error of a run that was too short for its injected failure.
 const FINISHED_EARLY: &str = "the run finished before the failure was injected";
+const WRONG_RESULT: &str = "the run computed a wrong result (varying output needs a check)";
 
 impl Outcome {
     /// Creates the outcome of a run that is about to start. `program` has its final size, and
@@ -186,17 +187,14 @@ impl Outcome {
         self.server_memory_bytes = memory("server_bytes");
         self.read_times(&result);
         self.retries = fact("team_restarts") + fact("retries");
-        self.checksum = match result["facts"]["output"].as_str() {
-            Some(output) => checksum_of(output),
-            None => result["facts"]["checksum"].as_str().unwrap_or("").into(),
-        };
+        self.checksum = result["facts"]["checksum"].as_str().unwrap_or("").into();
         let is_correct = match expected {
             // With a known checksum, the run skips its own verification, so `verified` may be null.
             Some(checksum) => result["verified"] != false && checksum == self.checksum,
             None => result["verified"] == true,
         };
         self.error = match is_correct {
-            false => Some("the run computed a wrong result".to_owned()),
+            false => Some(WRONG_RESULT.to_owned()),
             true if self.has_failures && self.failures == 0 => Some(FINISHED_EARLY.to_owned()),
             true if !self.has_failures && self.failures > 0 => {
                 Some("a station failed, although no failure was injected".to_owned())
@@ -241,9 +239,9 @@ impl Outcome {
 
 /// Returns the checksum of an executable's output (FNV-1a).
 #[must_use]
-pub fn checksum_of(output: &str) -> String {
-    let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    format!("{:016x}", output.bytes().fold(0xcbf2_9ce4_8422_2325, add))
+pub fn checksum_of(output: &[u8]) -> String {
+    let add = |hash: u64, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    format!("{:016x}", output.iter().fold(0xcbf2_9ce4_8422_2325, add))
 }
 
 /// An append-only file of run outcomes.

@@ -51,7 +51,9 @@ pub enum PlanError {
     )]
     AmbiguousProgram(String, String),
     /// A program, model or checkpoint strategy is not part of any supported configuration.
-    #[error("study '{0}' cannot combine {1} with its other settings; remove it, or change them")]
+    #[error(
+        "study '{0}' cannot combine {1} with its other settings; remove it, or change them (only programs with a path have the models adaptive, delayed and immediate, and they have no others)"
+    )]
     Unused(String, String),
     /// The named setting is negative or not a number.
     #[error("invalid {0} {1}: expected a number of at least 0")]
@@ -198,10 +200,8 @@ impl Plan {
     /// [`PlanError::TooFewHosts`] if a study would have no team left, and
     /// [`PlanError::HostsUnused`] if no study can use the hosts.
     pub fn use_hosts(&mut self, count: usize) -> Result<(), PlanError> {
-        let needs_emulation = |it: &&Study| {
-            let has_failures = it.single_failure || it.failure_period_s.is_some();
-            has_failures || it.checkpoints.iter().any(|it| it == "snooping")
-        };
+        let needs_emulation =
+            |it: &&Study| it.has_failures() || it.checkpoints.iter().any(|it| it == "snooping");
         // Studies with the same name are compared with each other, so they must move together.
         let emulated = self.studies.iter().filter(needs_emulation);
         let emulated: Vec<String> = emulated.map(|it| it.name.clone()).collect();
@@ -247,6 +247,10 @@ impl Plan {
 }
 
 impl Study {
+    fn has_failures(&self) -> bool {
+        self.single_failure || self.failure_period_s.is_some()
+    }
+
     /// Returns all supported configurations of `program` under `model`.
     fn configurations(&self, program: &Program, model: &str) -> Vec<Configuration> {
         let mut checkpoints = vec![None];
@@ -310,6 +314,8 @@ impl Study {
         require(!self.stations.is_empty(), "number of stations")?;
         let has_interval = self.checkpoints.is_empty() || !self.intervals.is_empty();
         require(has_interval, "checkpoint interval")?;
+        let can_recover = !self.has_failures() || !self.checkpoints.is_empty();
+        require(can_recover, "checkpoint strategy for a study with failures")?;
         require(!self.networks.is_empty(), "network")?;
         let is_invalid = |it: &&String| *it != LOCAL && it.parse::<Link>().is_err();
         if let Some(network) = self.networks.iter().find(is_invalid) {

@@ -13,6 +13,7 @@ mod stdin;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use plurix::envelope::Format;
 use plurix::{Ptr, Station, Transaction, plain};
 use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
@@ -130,8 +131,9 @@ impl JobApp {
 
     /// Adds the job's output to `report`, if that output was captured.
     fn add_output(&mut self, report: Report) -> Report {
-        match self.output.captured.take() {
-            Some(output) => report.with("output", output),
+        match self.output.captured.take().map(String::from_utf8) {
+            Some(Ok(text)) => report.with("output", text),
+            Some(Err(it)) => report.with("output_base64", BASE64_STANDARD.encode(it.as_bytes())),
             None => report,
         }
     }

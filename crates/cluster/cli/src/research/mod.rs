@@ -3,6 +3,7 @@
 
 mod compare;
 mod demo;
+mod runner;
 mod trace;
 
 use clap::ArgMatches;

@@ -83,8 +83,8 @@ impl Record {
 #[derive(Debug)]
 pub(super) struct Delivery {
     pub(super) reader: OutputReader,
-    /// The whole output, if it is captured instead of being written to standard output.
-    pub(super) captured: Option<String>,
+    /// The job's standard output, if it is captured instead of being written.
+    pub(super) captured: Option<Vec<u8>>,
     pub(super) tail: Option<OutputTail>,
     /// The entries that have been read, but not completely written.
     queue: VecDeque<Entry>,
@@ -109,7 +109,7 @@ impl Delivery {
         destinations.dedup_by_key(|it| it.id);
         Ok(Self {
             reader: OutputReader::new(0),
-            captured: is_captured.then(String::new),
+            captured: is_captured.then(Vec::new),
             tail: options.tail.clone(),
             queue: VecDeque::new(),
             destinations,
@@ -232,11 +232,8 @@ impl Delivery {
                 if !written.map_err(AppError::file(NAMES[index]))? {
                     break;
                 }
-            }
-            if let Some(captured) = &mut self.captured
-                && !entry.is_diagnostic
-            {
-                *captured += &String::from_utf8_lossy(&entry.bytes);
+            } else if let Some(captured) = self.captured.as_mut().filter(|_| !entry.is_diagnostic) {
+                captured.extend_from_slice(&entry.bytes);
             }
             for Destination { history, .. } in &mut self.destinations {
                 history.written = history.written.max(Position::after(entry));

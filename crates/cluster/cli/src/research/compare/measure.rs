@@ -12,10 +12,10 @@ use plurix_compare::{
 };
 use serde_json::Value;
 
-use super::runner::Runner;
 use super::{Options, load_json, processors, save_json};
 use crate::control::quote;
 use crate::executable::find_program;
+use crate::research::runner::{Runner, program_output};
 use crate::units::parse_duration;
 
 /// Timeout for each run. Longer than any program in a plan should take.
@@ -28,6 +28,8 @@ const EXTRAPOLATION_MIN: f64 = 0.4;
 const CALIBRATIONS_MAX: usize = 12;
 /// The variable through which an OpenMP program learns its number of threads.
 const THREADS: &str = "OMP_NUM_THREADS";
+/// The file in the output directory that has the checksums of the executables.
+pub(super) const CHECKSUMS: &str = "programs/checksums.json";
 
 /// Executes the runs of a plan.
 pub(super) struct Measurer<'m> {
@@ -128,17 +130,21 @@ impl<'m> Measurer<'m> {
             self.execute((configuration, &program), context, expected.is_none())?;
         (outcome.command, outcome.wall_s) = (command, start.elapsed().as_secs_f64());
         outcome.is_oversubscribed = configuration.is_oversubscribed(processors());
-        if let (Some(check), Ok(summary)) = (&program.check, &mut result) {
-            match self.check(check, summary["facts"]["output"].as_str().unwrap_or(""))? {
-                Ok(_) => summary["verified"] = true.into(),
-                Err(reason) => result = Err(format!("the check '{check}' has failed: {reason}")),
+        if let (Some(_), Ok(summary)) = (&program.path, &mut result) {
+            let output = program_output(summary)?;
+            summary["facts"]["checksum"] = checksum_of(&output).into();
+            if let Some(check) = &program.check {
+                match self.check(check, &output)? {
+                    Ok(_) => summary["verified"] = true.into(),
+                    Err(why) => result = Err(format!("the check '{check}' has failed: {why}")),
+                }
             }
         }
         Ok(outcome.with_result(result, expected.as_deref()))
     }
 
     /// Runs a program's `check` on its `output`, which remains in a file for inspection.
-    fn check(&self, check: &str, output: &str) -> anyhow::Result<Result<String, String>> {
+    fn check(&self, check: &str, output: &[u8]) -> anyhow::Result<Result<Vec<u8>, String>> {
         let path = self.options.out.join("programs/output");
         fs::write(&path, output).with_context(|| format!("cannot write {}", path.display()))?;
         let mut shell = Command::new("sh");
@@ -249,7 +255,7 @@ fn calibrate(
 fn check_unchanged(path: &str, file: &Path, out: &Path) -> anyhow::Result<()> {
     let contents = fs::read(file).with_context(|| format!("cannot read {path}"))?;
     let checksum = crc32fast::hash(&contents);
-    let list = out.join("programs/checksums.json");
+    let list = out.join(CHECKSUMS);
     let mut known: BTreeMap<String, u32> = load_json(&list)?;
     ensure!(
         *known.entry(path.to_owned()).or_insert(checksum) == checksum,

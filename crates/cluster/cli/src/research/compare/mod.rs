@@ -2,7 +2,6 @@
 //! writes a report.
 
 mod measure;
-mod runner;
 mod simulate;
 
 use std::fs;
@@ -16,11 +15,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use super::runner::{Interrupted, Runner};
 use crate::checkpoint::with_progress;
 use crate::units::format_date;
 use crate::{Exit, output};
 use measure::Measurer;
-use runner::{Interrupted, Runner};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -85,8 +84,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     }
     let out = &options.out;
     fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
-    save_or_check_plan(out, &text)?;
-    let mut journal = Journal::open(&out.join("runs.jsonl"))?;
+    let mut journal = open_journal(out, &text)?;
     let machine = measuring_machine(out, &plan, &journal)?;
     let is_complete = match run_plan(options, &plan, &mut journal) {
         Err(error) if error.is::<Interrupted>() => false,
@@ -168,22 +166,24 @@ fn write_results(
     Ok(page)
 }
 
-/// Saves the plan in `out`, or checks that it matches the saved one. Results of different plans are
-/// not comparable.
-fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
-    let (file, dir) = (out.join("plan.toml"), out.display());
-    if let Ok(existing) = fs::read_to_string(&file) {
-        ensure!(
-            existing == text,
-            "{dir} holds results of a different plan or other hosts; choose another --out or remove it"
-        );
-        return Ok(());
-    }
+/// Opens the journal of the plan `text` in `out`. Fails if `out` has results of another plan, which
+/// are not comparable. A plan that has failed before its first measurement is replaced.
+fn open_journal(out: &Path, text: &str) -> anyhow::Result<Journal> {
+    let (file, runs, dir) = (out.join("plan.toml"), out.join("runs.jsonl"), out.display());
     ensure!(
-        fs::read_dir(out)?.next().is_none(),
+        runs.exists() || fs::read_dir(out)?.next().is_none(),
         "{dir} is not empty and holds no comparison; choose another --out"
     );
-    output::write_file(file, text)
+    let journal = Journal::open(&runs)?;
+    if !fs::read_to_string(&file).is_ok_and(|it| it == text) {
+        ensure!(
+            journal.outcomes().is_empty() && !out.join("sizes.json").exists(),
+            "{dir} holds results of a different plan or other hosts; choose another --out or remove it"
+        );
+        let _ = fs::remove_file(out.join(measure::CHECKSUMS));
+        output::write_file(file, text)?;
+    }
+    Ok(journal)
 }
 
 /// Returns the description of the machine that took the measurements in `out`, which is saved when

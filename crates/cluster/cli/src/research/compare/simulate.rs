@@ -8,9 +8,9 @@ use plurix_netns::Link;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::runner::Runner;
 use super::{load_json, processors, save_json};
 use crate::output;
+use crate::research::runner::Runner;
 
 /// Number of checkpoints (and, below, of failures) in each estimate that is computed from a trace.
 const CHECKPOINTS: u32 = 20;

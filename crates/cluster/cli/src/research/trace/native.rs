@@ -3,76 +3,81 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use plurix::team::Event;
 use plurix_native::{RECORDING_VARIABLE, Record};
 use plurix_trace::{PAGE_BYTES, Recorded, Trace};
-use rustix::fs::{SeekFrom, seek, tell};
+use rustix::fs::{FileType, SeekFrom, fstat, seek, tell};
+use serde_json::Value;
 use signal_hook::consts::SIGINT;
 
-use crate::EXIT_INTERRUPTED;
+use crate::research::runner::{Interrupted, Runner, program_output};
+use crate::{EXIT_INTERRUPTED, output};
 
-/// Runs the command line `program` twice: natively with its output discarded, and then recorded.
-/// Temporary files are created in `directory`. Returns `None` if the user has interrupted a run.
-pub(super) fn record(
-    program: &[OsString],
-    workers: u16,
-    directory: &Path,
-) -> Result<Option<Recorded>> {
-    let (records, input) = (directory.join("records"), tell(io::stdin()));
+/// The resolution of [`children_cpu_time`].
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+/// Runs the command line `program` twice: natively, and then recorded. Returns the recording, and
+/// the standard output of the second run. Fails with [`Interrupted`] after a signal.
+pub(super) fn record(program: &[OsString], workers: u16) -> Result<(Recorded, Vec<u8>)> {
+    let (runner, directory) = (Runner::start()?, plurix::TemporaryDir::new()?);
+    let (records, input) = (directory.path().join("records"), tell(io::stdin()));
     fs::create_dir(&records)?;
+    if FileType::from_raw_mode(fstat(io::stdin())?.st_mode).is_fifo() {
+        output::eprint_line("warning: the program runs twice, but can read its pipe only once");
+    }
     let mut native = Command::new(&program[0]);
     native.args(&program[1..]);
     native.stdout(Stdio::null()).stderr(Stdio::null());
-    let Some(untraced_time) = run(native, workers)? else {
-        return Ok(None);
-    };
-    let cpu_time = children_cpu_time()?;
+    let (untraced_time, _) = run(&runner, native, workers)?;
+    let cpu_time = children_cpu_time()?.max(untraced_time.min(CLOCK_TICK));
     // Only a file can be read again.
     let _ = input.and_then(|it| seek(io::stdin(), SeekFrom::Start(it)));
-    let mut recorded = Command::new(env::current_exe()?);
-    recorded.args(["run", "--quiet", "--always-distribute"]);
+    let mut recorded = runner.plurix();
+    recorded.args(["run", "--quiet", "--json", "--always-distribute"]);
     recorded.arg("--checkpoint-interval=1000h");
     recorded.arg(format!("--stations={workers}"));
-    recorded.arg("--dir").arg(directory.join("job"));
-    recorded.arg("--").args(program);
+    recorded.arg("--dir").arg(directory.path().join("job"));
+    recorded.arg("--").args(program).stdout(Stdio::piped());
     recorded.env(RECORDING_VARIABLE, &records);
-    let Some(traced_time) = run(recorded, workers)? else {
-        return Ok(None);
-    };
+    let (traced_time, summary) = run(&runner, recorded, workers)?;
+    let summary: Value = serde_json::from_slice(&summary)?;
+    ensure!(
+        summary["failures"][0].is_null(),
+        "a process of Plurix has failed, so the trace would repeat accesses; record it again"
+    );
     let nodes = (0..workers.into()).map(|it| Record::read_all(&records, it));
     let trace = merge(&nodes.collect::<io::Result<Vec<_>>>()?, cpu_time);
     ensure!(
         trace.workers.len() > 1,
-        "the program has not run several threads for long enough to record them; use a larger input"
+        "the program has not run several threads on separate stations; it may have only one \
+         thread, need a larger input, or have been kept on one station with a warning"
     );
-    Ok(Some(Recorded {
+    let recorded = Recorded {
         trace,
         untraced_time,
         traced_time,
-    }))
+    };
+    Ok((recorded, program_output(&summary)?))
 }
 
-/// Returns how long `command` takes, or `None` if it is interrupted.
-fn run(mut command: Command, workers: u16) -> Result<Option<Duration>> {
+/// Returns how long `command` takes, and its output if that is piped.
+fn run(runner: &Runner, mut command: Command, workers: u16) -> Result<(Duration, Vec<u8>)> {
     let threads = env::var_os("OMP_NUM_THREADS").unwrap_or_else(|| workers.to_string().into());
     let start = Instant::now();
-    let status = command.env("OMP_NUM_THREADS", threads).status();
-    let status =
-        status.with_context(|| format!("cannot start {}", command.get_program().display()))?;
+    let Output { status, stdout, .. } = runner.wait(command.env("OMP_NUM_THREADS", threads))?;
     if status.signal() == Some(SIGINT) || status.code() == Some(EXIT_INTERRUPTED.into()) {
-        return Ok(None);
+        return Err(Interrupted.into());
     }
     ensure!(
         status.success(),
         "the program failed ({status}); no trace was recorded"
     );
-    Ok(Some(start.elapsed()))
+    Ok((start.elapsed(), stdout))
 }
 
 /// Returns the user time of the children that have exited.

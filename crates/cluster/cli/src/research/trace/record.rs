@@ -3,18 +3,18 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
-use std::process::exit;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
 use plurix_apps::team::{RecordArguments, SyntheticCommand};
 use serde_json::json;
+use tempfile::NamedTempFile;
 
+use crate::research::runner::Interrupted;
 use crate::units::{format_bytes, format_duration};
-use crate::{EXIT_INTERRUPTED, Exit, UsageError, output, signals};
+use crate::{Exit, UsageError, output};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,21 +54,21 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     let (native, out) = (options.native, options.out);
+    let cannot_write = || format!("cannot write {}", out.display());
+    save(&out, None).with_context(cannot_write)?;
     let recorded = match options.app {
         Some(app) if native.is_empty() => app.record()?,
         None if !native.is_empty() => {
-            let directory = plurix::TemporaryDir::new()?;
-            let temp_path = directory.path().to_owned();
-            signals::on_stop(move || {
-                // Ctrl-C also reaches the recorded program, so only the temporary files need to be
-                // cleaned up.
-                let _ = fs::remove_dir_all(&temp_path);
-                exit(i32::from(EXIT_INTERRUPTED));
-            })?;
-            match super::native::record(&native, options.workers, directory.path())? {
-                Some(recorded) => recorded,
-                None => return Ok(Exit::Interrupted),
-            }
+            let (recorded, printed) = match super::native::record(&native, options.workers) {
+                Err(error) if error.is::<Interrupted>() => return Ok(Exit::Interrupted),
+                result => result?,
+            };
+            // A closed pipe must not cost the trace.
+            let _ = match options.json {
+                true => io::stderr().write_all(&printed),
+                false => io::stdout().write_all(&printed),
+            };
+            recorded
         }
         _ => {
             let message = "specify what to record: either APP or --native PROGRAM";
@@ -76,11 +76,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         }
     };
     let encoded = recorded.trace.encode();
-    let mut private = fs::File::options();
-    private.write(true).create(true).truncate(true).mode(0o600);
-    let write = |mut it: fs::File| it.write_all(&encoded).and_then(|()| output::sync(it));
-    let written = private.open(&out).and_then(write);
-    written.with_context(|| format!("cannot write {}", out.display()))?;
+    save(&out, Some(&encoded)).with_context(cannot_write)?;
     let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
     let untraced = recorded.untraced_time.as_secs_f64();
     let traced = recorded.traced_time.as_secs_f64();
@@ -104,5 +100,20 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
             format_duration(recorded.traced_time),
             traced / untraced
         ));
+    })
+}
+
+/// Replaces the file `out` atomically by `bytes`. Without bytes, only checks that this is possible.
+fn save(out: &Path, bytes: Option<&[u8]>) -> io::Result<()> {
+    let out = fs::canonicalize(out).or_else(|_| std::path::absolute(out))?;
+    if out.is_dir() {
+        return Err(io::ErrorKind::IsADirectory.into());
+    } else if out.exists() && !out.is_file() {
+        return bytes.map_or(Ok(()), |it| fs::write(&out, it));
+    }
+    let mut file = NamedTempFile::new_in(out.with_file_name(""))?;
+    bytes.map_or(Ok(()), |bytes| {
+        file.write_all(bytes).and_then(|()| output::sync(&file))?;
+        Ok(file.persist(&out).map(drop)?)
     })
 }

@@ -1,17 +1,18 @@
-//! Runs the subprocesses of a comparison, and stops them at a signal.
+//! Runs the subprocesses of a comparison or a recording, and stops them at a signal.
 
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use anyhow::Context as _;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::signals;
 
-/// The comparison was stopped by SIGINT or SIGTERM.
+/// The command was stopped by SIGINT or SIGTERM.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted")]
 pub(super) struct Interrupted;
@@ -49,17 +50,15 @@ impl Runner {
 
     /// Like [`run`](Self::run), for a command that prints JSON.
     pub(super) fn json(&self, command: &mut Command) -> anyhow::Result<Result<Value, String>> {
-        let parse = |text: String| serde_json::from_str(&text).map_err(|it| it.to_string());
+        let parse = |text: Vec<u8>| serde_json::from_slice(&text).map_err(|it| it.to_string());
         Ok(self.run(command)?.and_then(parse))
     }
 
-    /// Runs `command`. Returns its output, or its error message if it failed.
+    /// Runs `command` with the standard streams that it has been given.
     ///
     /// # Errors
     /// [`Interrupted`] after a signal, or if the command cannot be started.
-    pub(super) fn run(&self, command: &mut Command) -> anyhow::Result<Result<String, String>> {
-        command.stdin(Stdio::null());
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    pub(super) fn wait(&self, command: &mut Command) -> anyhow::Result<Output> {
         let child = command.spawn();
         let child =
             child.with_context(|| format!("cannot execute {}", command.get_program().display()))?;
@@ -74,19 +73,36 @@ impl Runner {
         if self.is_stopped.load(Ordering::SeqCst) {
             return Err(Interrupted.into());
         }
+        Ok(finished)
+    }
+
+    /// Runs `command` without input. Returns its output, or its error message if it failed.
+    pub(super) fn run(&self, command: &mut Command) -> anyhow::Result<Result<Vec<u8>, String>> {
+        command.stdin(Stdio::null());
+        let finished = self.wait(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
         let stderr = String::from_utf8_lossy(&finished.stderr);
         let summary: Value = serde_json::from_slice(&finished.stdout).unwrap_or_default();
         if !finished.status.success() {
             // The last line of a usage error is only a hint.
             let error = stderr.lines().rfind(|line| line.starts_with("error: "));
-            let error = error.or(stderr.lines().last());
-            return Ok(Err(error.unwrap_or("no error message").to_owned()));
+            let last_line = stderr.lines().last().unwrap_or("no error message");
+            let fallback = || format!("{last_line} ({})", finished.status);
+            return Ok(Err(error.map_or_else(fallback, str::to_owned)));
         }
         Ok(match summary.get("excluded_hosts") {
             // A job survives the loss of a host, but its times are not those of the planned hosts.
             Some(hosts) => Err(format!("the run started without the hosts {hosts}")),
-            None => Ok(String::from_utf8_lossy(&finished.stdout).into_owned()),
+            None => Ok(finished.stdout),
         })
+    }
+}
+
+/// Returns an executable's standard output from the JSON `summary` of its run.
+pub(super) fn program_output(summary: &Value) -> anyhow::Result<Vec<u8>> {
+    let fact = |name| summary["facts"][name].as_str();
+    match fact("output_base64") {
+        Some(encoded) => Ok(BASE64_STANDARD.decode(encoded)?),
+        None => Ok(fact("output").unwrap_or_default().into()),
     }
 }
 
