@@ -256,7 +256,9 @@ impl Connection {
     ) -> Result<bool, NetError> {
         let length = self.reserve_input()?;
         let mut end = self.input.len();
-        if length >= MIN_ZERO_COPY_FRAME_BYTES && length > self.filled.len() {
+        let is_incomplete = length >= MIN_ZERO_COPY_FRAME_BYTES && length > self.filled.len();
+        // TLS needs space for a whole record.
+        if is_incomplete && self.transport.tls.is_none() {
             // `take_frame` copies whatever follows a large frame, so read only the next header.
             end = end.min(self.filled.start + length + frame::HEADER_BYTES);
         }
