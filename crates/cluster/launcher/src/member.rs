@@ -98,7 +98,7 @@ pub enum Failure {
     /// The member has exited with [`EXIT_FATAL`] and this message.
     #[error("{0}: {1}")]
     Fatal(MemberId, String),
-    #[error("{0} failed {1} times right after starting; last error: {2}")]
+    #[error("{0} failed {1} times in a row; last error: {2}")]
     CrashLoop(MemberId, u32, String),
     #[error(
         "{0} was killed {1} times ({2}); provide more memory, or use a smaller problem or more \

@@ -398,6 +398,9 @@ fn a_page_server_that_keeps_failing_slowly_is_given_up() {
         (true, vec![&oom, &error, &oom, &error, &oom]),
         (true, vec![&ExitCause::Code(EXIT_FATAL.into())]),
         (false, vec![&error; 5]),
+        (true, vec![&error; 5]),
+        (true, vec![&ExitCause::Code(101); 5]),
+        (true, vec![&ExitCause::Signal(6); 5]),
     ] {
         let mut host = World::new(3, None).supervisors.remove(0);
         let member = MemberId::Server(1);

@@ -22,8 +22,9 @@ use crate::protocol::Reply;
 
 /// For the restart policy, a member has made progress if its process has run for this long.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
-/// Replaces [`PROGRESS_AFTER`] for the count of OOM kills, because memory takes time to fill.
-const OOM_PROGRESS_AFTER: Duration = Duration::from_secs(3600);
+/// Replaces [`PROGRESS_AFTER`] for failures that recur after a while: memory takes time to fill,
+/// and a page server may work until it receives the request that makes it fail.
+const STABLE_AFTER: Duration = Duration::from_secs(3600);
 /// Time that a live station has to rejoin after the cluster has dropped it.
 const REJOIN_GRACE: Duration = Duration::from_millis(200);
 /// Interval between checks for suspended processes.
@@ -59,7 +60,8 @@ pub(super) struct Process {
 struct Slot {
     start_at: Duration,
     restarts: Restarts,
-    oom_restarts: Restarts,
+    /// The failures that [`STABLE_AFTER`] applies to.
+    recurring: Restarts,
 }
 
 /// The members that this host is responsible for.
@@ -172,6 +174,7 @@ impl Slots {
             ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
             ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
             ExitCause::Code(1) => Cause::Error,
+            ExitCause::Code(1..) | ExitCause::Signal(_) if member.is_server() => Cause::Error,
             _ if process.ready_at.is_none() => Cause::Error,
             // A task may have crashed its station. Such a task is abandoned after a few attempts.
             _ => Cause::Interrupted,
@@ -184,11 +187,12 @@ impl Slots {
         if has_progressed || *exit == ExitCause::Injected || cx.has(Mutant::ForgetFailures) {
             slot.restarts = Restarts::default();
         }
-        if has_started && lifetime >= OOM_PROGRESS_AFTER {
-            slot.oom_restarts = Restarts::default();
+        if has_started && lifetime >= STABLE_AFTER {
+            slot.recurring = Restarts::default();
         }
         let restarts = match cause {
-            Cause::OutOfMemory => &mut slot.oom_restarts,
+            Cause::OutOfMemory => &mut slot.recurring,
+            Cause::Error if member.is_server() && has_started => &mut slot.recurring,
             _ => &mut slot.restarts,
         };
         let (delay, count) = (restarts.fail(cause, lifetime), restarts.count());
