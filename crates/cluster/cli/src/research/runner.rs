@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -11,6 +12,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::signals;
+
+/// Time between SIGTERM and SIGKILL for a subprocess that must stop.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The command was stopped by SIGINT or SIGTERM.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +36,9 @@ impl Runner {
         let (stop, pid) = (Arc::clone(&is_stopped), Arc::clone(&child_pid));
         signals::on_stop(move || {
             stop.store(true, Ordering::SeqCst);
-            terminate_child(&pid);
+            signal_child(&pid, Signal::TERM);
+            std::thread::sleep(GRACE_PERIOD);
+            signal_child(&pid, Signal::KILL);
         })?;
         Ok(Self {
             plurix: std::env::current_exe()?,
@@ -65,7 +71,7 @@ impl Runner {
         self.child_pid.store(child.id() as i32, Ordering::SeqCst);
         if self.is_stopped.load(Ordering::SeqCst) {
             // The signal handler may have run before the process id was stored.
-            terminate_child(&self.child_pid);
+            signal_child(&self.child_pid, Signal::TERM);
         }
         let finished = child.wait_with_output();
         self.child_pid.store(0, Ordering::Release);
@@ -106,10 +112,10 @@ pub(super) fn program_output(summary: &Value) -> anyhow::Result<Vec<u8>> {
     }
 }
 
-/// Sends SIGTERM to the current subprocess, if any.
-fn terminate_child(child_pid: &AtomicI32) {
+/// Sends `signal` to the current subprocess, if any.
+fn signal_child(child_pid: &AtomicI32, signal: Signal) {
     if let Some(process) = Pid::from_raw(child_pid.load(Ordering::SeqCst)) {
         // The process may already have exited.
-        let _ = kill_process(process, Signal::TERM);
+        let _ = kill_process(process, signal);
     }
 }
