@@ -65,6 +65,7 @@ fn ordinary_threaded_program_is_recorded_and_replayed() {
     // The main thread is a worker too.
     assert_eq!(recorded["workers"], 5, "{recorded}");
     assert!(recorded["phases"].as_u64() >= Some(7), "{recorded}");
+    assert_eq!(recorded["complete"], true);
 
     let found = json(&format!("trace simulate {trace} --json"));
     // In each of six iterations, each of the four threads reads a page of its neighbor.
@@ -77,6 +78,9 @@ fn ordinary_threaded_program_is_recorded_and_replayed() {
     ] {
         verified(&format!("trace replay {trace} --stations 2 {team} --json"));
     }
+
+    let forked = json(&format!("{record} --threads 4 true"));
+    assert_eq!(forked["complete"], false);
 
     let source = write_file(&dir, "serial.c", b"int main() { return 0; }");
     compile_native(&source, &path("serial"));

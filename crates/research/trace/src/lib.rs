@@ -35,6 +35,8 @@ pub struct Recorded {
     pub untraced_time: Duration,
     /// The program's run time with tracing.
     pub traced_time: Duration,
+    /// Whether the trace covers the whole parallel part of the run.
+    pub is_complete: bool,
 }
 
 /// Runs `program` on `workers` threads twice, first without tracing and then with it.
@@ -64,6 +66,7 @@ pub fn record<P: Program>(workers: u16, program: &P) -> plurix::Result<Recorded>
         workers: events.collect(),
     };
     Ok(Recorded {
+        is_complete: true,
         trace,
         untraced_time,
         traced_time,

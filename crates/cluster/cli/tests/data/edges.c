@@ -1,5 +1,5 @@
 /* Threads exchange the boundaries of their chunks of an array, and accumulate a sum under a
- * lock. */
+ * lock. After `--threads N`, an argument is a command to run in the third iteration. */
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -14,6 +14,7 @@ struct shared {
   double now[PAGES * PAGE_DOUBLES], then[PAGES * PAGE_DOUBLES];
 } *all;
 int threads = 4;
+const char *command;
 
 void *work(void *number) {
   long me = (long)number, first = me * PAGES / threads, end = (me + 1) * PAGES / threads;
@@ -23,6 +24,7 @@ void *work(void *number) {
     for (long page = first; page < end; page++)
       for (int at = 0; at < PAGE_DOUBLES; at++)
         to[page * PAGE_DOUBLES + at] = from[(page + 1) % PAGES * PAGE_DOUBLES + at] + page;
+    if (command && me == 0 && step == 2 && system(command)) abort();
     pthread_barrier_wait(&all->step);
   }
   for (long page = first; page < end; page++) mine += all->now[page * PAGE_DOUBLES];
@@ -34,6 +36,7 @@ void *work(void *number) {
 
 int main(int count, char **words) {
   if (count > 2) threads = atoi(words[2]);
+  if (count > 3) command = words[3];
   all = calloc(1, sizeof *all);
   pthread_barrier_init(&all->step, NULL, threads);
   pthread_mutex_init(&all->lock, NULL);

@@ -61,6 +61,7 @@ pub(super) fn record(program: &[OsString], workers: u16) -> Result<(Recorded, Ve
         trace,
         untraced_time,
         traced_time,
+        is_complete: !Record::has_gap(&records),
     };
     Ok((recorded, program_output(&summary)?))
 }

@@ -77,6 +77,12 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     };
     let encoded = recorded.trace.encode();
     save(&out, Some(&encoded)).with_context(cannot_write)?;
+    if !recorded.is_complete {
+        output::eprint_line(
+            "warning: the trace is incomplete: the program's threads returned to one station for \
+             a while, where their accesses are not recorded",
+        );
+    }
     let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
     let untraced = recorded.untraced_time.as_secs_f64();
     let traced = recorded.traced_time.as_secs_f64();
@@ -84,6 +90,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         "trace": out,
         "workers": recorded.trace.workers.len(),
         "phases": recorded.trace.phases(),
+        "complete": recorded.is_complete,
         "events": events,
         "bytes": bytes,
         "bytes_per_event": bytes as f64 / events as f64,

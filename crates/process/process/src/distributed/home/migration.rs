@@ -20,7 +20,7 @@ use crate::distributed::layout::Layout;
 use crate::distributed::message::{Setup, ToHome, ToNode};
 use crate::distributed::node::{RESERVE_BYTES, measurement_period, result_of};
 use crate::distributed::team::Team;
-use crate::distributed::{RECORDING_VARIABLE, REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now, receive};
+use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, Record, now, receive};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::abi::{Time, TimerSetting};
@@ -388,9 +388,8 @@ impl Home {
             let text = format!("the program's threads return to one station whenever it {reason}");
             self.warn(host, text);
         }
-        if !is_routine && std::env::var_os(RECORDING_VARIABLE).is_some() {
-            let text = "the trace is incomplete: it lacks the time on one station";
-            self.warn(host, text.to_owned());
+        if !is_routine {
+            Record::mark_gap()?;
         }
         self.retry_at = (self.retry_at).max(now() + STAY_MIN.max(STAY_FACTOR * (now() - start)));
         self.clear(process)

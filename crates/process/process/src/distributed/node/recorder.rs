@@ -27,6 +27,7 @@ use crate::error::{Context as _, Result};
 
 /// The environment variable that enables recording, and names an empty directory for the result.
 pub const RECORDING_VARIABLE: &str = "PLURIX_RECORD";
+const GAP_FILE: &str = "gap";
 const ACTION: &str = "record the program's memory accesses";
 
 /// An event of one node.
@@ -55,6 +56,18 @@ impl Record {
         let kinds = [Self::Phase, Self::Read, Self::Write, Self::Compute];
         let words = bytes.as_chunks().0.iter().map(|it| u64::from_ne_bytes(*it));
         Ok(words.map(|it| kinds[it as usize & 3](it >> 2)).collect())
+    }
+
+    /// Returns whether the threads have run on one node for a while, which `directory` then lacks.
+    pub fn has_gap(directory: &Path) -> bool {
+        directory.join(GAP_FILE).exists()
+    }
+
+    /// Notes for [`has_gap`](Self::has_gap) that the recording, if any, is interrupted.
+    pub(crate) fn mark_gap() -> Result<()> {
+        let mark = |directory| std::fs::write(Path::new(&directory).join(GAP_FILE), "");
+        let directory = std::env::var_os(RECORDING_VARIABLE);
+        directory.map_or(Ok(()), mark).context(ACTION)
     }
 
     fn encode(self) -> u64 {
