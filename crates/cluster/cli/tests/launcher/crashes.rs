@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use super::sshd::{Cluster, HOSTS};
 use super::{JACOBI, assert_clean, iterations_for, processes_using, start_long_job};
-use crate::common::assert_contains;
 use crate::common::workload::parse_app;
+use crate::common::{assert_contains, wait_until};
 
 /// Time that the computation takes without a fault.
 const WORK: Duration = Duration::from_secs(3);
@@ -112,6 +112,20 @@ fn join(cluster: &Cluster) -> Option<Station> {
         options.connect_timeout = Duration::from_secs(2);
         Station::join(&address.parse().ok()?, options).ok()
     })
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_a_run_is_repeated_after_its_launcher_has_crashed_during_start_up() {
+    let Some(cluster) = Cluster::start(None) else {
+        return;
+    };
+    let (network, line) = (&cluster.network, format!("--dir job {JACOBI} 10"));
+    let _first = cluster.run(network.host(LEADER), &line);
+    let entries = || std::fs::read_dir(network.dir().join("job")).map_or(0, Iterator::count);
+    wait_until("the agents' leases", || entries() >= HOSTS);
+    network.crash(LEADER);
+    cluster.run(network.switch(), &line).summary();
 }
 
 #[test]

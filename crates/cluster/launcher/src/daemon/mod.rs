@@ -91,6 +91,8 @@ struct Daemon {
     members: Option<Members>,
     /// The lease on the data directory, and the number of the launcher that last used it.
     lease: Option<(Lease, u64)>,
+    /// Number of `Reserve` requests that are waiting for a lease.
+    contenders: u32,
     stop_signal: Option<StopSignal>,
 }
 
@@ -127,6 +129,7 @@ pub fn serve(in_step: bool) -> Result<()> {
         responder: None,
         members: None,
         lease: None,
+        contenders: 0,
         stop_signal: None,
     };
     let result = daemon.serve(&inbox);
@@ -216,6 +219,7 @@ impl Daemon {
 
     /// Handles one input event. Returns `false` if the daemon should exit.
     fn handle(&mut self, input: Input) -> Result<bool> {
+        self.contenders -= u32::from(matches!(input, Input::Reserved(..)));
         match input {
             Input::Connected(stream) => self.attach(stream)?,
             Input::Received(number, request) => {
@@ -373,10 +377,8 @@ impl Daemon {
     /// Starts to acquire a lease for the launcher `number`, which has found no job with a quorum.
     /// The remains of a job are stopped, unless another launcher is working on them.
     fn reserve(&mut self, number: u64, dir: PathBuf, run: u64) -> io::Result<()> {
-        if !self.is_lease_attended(self.last_seen) {
-            self.stop_members();
-            self.lease = None;
-        }
+        self.contenders += 1;
+        self.update_lease(self.last_seen);
         let replies = self.launchers.get(&number).map(|it| it.replies.clone());
         let inputs = self.inputs.clone();
         spawn("plurix-reserve", move || {
@@ -403,22 +405,23 @@ impl Daemon {
         Ok(())
     }
 
-    /// Whether the launcher that uses the lease is connected and responsive.
-    fn is_lease_attended(&self, now: Duration) -> bool {
-        let lease = self.lease.as_ref();
-        let launcher = lease.and_then(|(_, it)| self.launchers.get(it));
-        launcher.is_some_and(|it| now - it.last_seen < SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT)
-    }
-
     /// Releases an unused lease, and lets other runs wait for a job that cannot continue.
     fn update_lease(&mut self, now: Duration) {
+        let lease = self.lease.as_ref();
+        let launcher = lease.and_then(|(_, it)| self.launchers.get(it));
+        let silence = launcher.map_or(Duration::MAX, |it| now - it.last_seen);
+        if self.contenders > 0 && silence >= SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT {
+            self.stop_members();
+            self.lease = None;
+        }
         let members = self.members.as_ref();
         self.lease
             .take_if(|(_, it)| members.is_none() && !self.launchers.contains_key(it));
         let is_running =
             members.is_some_and(|it| it.job.is_committed && now - it.status_at < FAILURE_TIMEOUT);
         if let Some((lease, _)) = &self.lease {
-            lease.set_active(is_running || self.is_lease_attended(now));
+            // A launcher that has just failed must not cause the refusal of its successor.
+            lease.set_active(is_running || silence < FAILURE_TIMEOUT / 2);
         }
     }
 
