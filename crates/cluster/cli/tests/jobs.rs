@@ -323,9 +323,12 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [Reso
     let mut observer = join(&address);
     let mut last = 0;
     let usages = batches.map(|count| {
-        for _ in 0..count {
+        for remaining in (0..count).rev() {
             last += 1;
-            let line = format!("--workers 1 --checkpoint-interval 1ms {program} fill {kib} {last}");
+            // Reusing a large region takes a second, so only the last jobs of a batch have one.
+            let mib = if remaining < 8 { 512 } else { 16 };
+            let job = format!("{program} fill {kib} {last} {mib}");
+            let line = format!("--workers 1 --checkpoint-interval 1ms {job}");
             assert_eq!(submit(&address, &line), last);
             assert_eq!(logs(&address, last), format!("filled\n{last}\n"));
         }

@@ -9,8 +9,6 @@ use std::time::Duration;
 use plurix::Result;
 use plurix::team::{self, Phase, Program, Region, Setup, Worker};
 
-/// Length of the region of [`Fill`], most of which stays untouched.
-const FILL_REGION_BYTES: usize = 512 << 20;
 const SIDE: usize = 64;
 const STEPS_PER_REPORT: u64 = 10;
 
@@ -38,16 +36,17 @@ impl Program for Count {
     }
 }
 
-/// `fill KIB TEXT`: checks that new memory is zero, fills it, and prints `filled` and the text.
+/// `fill KIB TEXT [MIB]`: checks that the first KiB of a new region (default 512 MiB) are zero,
+/// fills them, and prints `filled` and the text.
 #[derive(Debug)]
-struct Fill(usize);
+struct Fill(usize, usize);
 
 impl Program for Fill {
     type Data = Region<u8>;
     type Output = ();
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u8>> {
-        setup.region(FILL_REGION_BYTES)
+        setup.region(self.1 << 20)
     }
 
     fn phase(&self, worker: &mut Worker<'_>, bytes: &Region<u8>, phase: u64) -> Result<Phase<()>> {
@@ -116,7 +115,10 @@ fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["count", stop] => team::launch(Count(stop.into())).map(|_| println!("end")),
-        ["fill", kib, text] => team::launch(Fill(kib.parse().unwrap())).map(|_| println!("{text}")),
+        ["fill", kib, text, ref rest @ ..] => {
+            let mib = rest.first().map_or(512, |it| it.parse().unwrap());
+            team::launch(Fill(kib.parse().unwrap(), mib)).map(|_| println!("{text}"))
+        }
         ["stencil", dir, steps, delay_ms] => team::launch(Stencil {
             dir: dir.into(),
             steps: steps.parse().unwrap(),
