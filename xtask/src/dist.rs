@@ -15,8 +15,8 @@ const TARGET: &str = "x86_64-unknown-linux-gnu";
 const PLATFORM: &str = "manylinux_2_28";
 const BINARY_BYTES_MAX: u64 = 25_000_000;
 
-/// Builds the packages in `target/dist`, and returns their paths.
-pub(crate) fn build(root: &Path) -> Result<[PathBuf; 3]> {
+/// Builds the packages in `target/dist`, and returns the paths of the binary and the packages.
+pub(crate) fn build(root: &Path) -> Result<(PathBuf, Vec<PathBuf>)> {
     let metadata = metadata(root)?;
     let cli = metadata.packages.iter().find(|it| it.name == "plurix-cli");
     let cli = cli.context("the workspace has no package plurix-cli")?;
@@ -45,7 +45,7 @@ pub(crate) fn build(root: &Path) -> Result<[PathBuf; 3]> {
         "the binary has {size} bytes, but a release may have only {BINARY_BYTES_MAX}"
     );
     let mut package = command(root.join("deploy/package.sh"), &out);
-    package.arg(binary).arg(version.to_string());
+    package.arg(&binary).arg(version.to_string());
     let error_message = "cannot build the tarball or the Debian package";
     run_checked(&mut package, error_message)?;
 
@@ -59,5 +59,5 @@ pub(crate) fn build(root: &Path) -> Result<[PathBuf; 3]> {
         ensure!(package.exists(), "{} was not built", package.display());
         println!("built {}", package.display());
     }
-    Ok(packages)
+    Ok((binary, packages.into()))
 }

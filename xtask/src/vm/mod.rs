@@ -13,8 +13,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use crate::metadata;
 use crate::shell::build_plurix;
+use crate::{dist, metadata};
 use guest::Cluster;
 use scenarios::ALL;
 
@@ -41,14 +41,12 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
         return Ok(());
     }
     let target = metadata(root)?.target_directory.into_std_path_buf();
-    let plurix = match &options.plurix {
-        Some(path) => path.clone(),
-        None => build_plurix(root)?,
-    };
-    let packages = match options.selects("packages") {
-        true => crate::dist::build(root)?.to_vec(),
-        false => Vec::new(),
-    };
+    let release = options.selects("packages").then(|| dist::build(root));
+    let (binary, packages) = release.transpose()?.unzip();
+    // The release binary is much faster in an emulator, but takes long to build.
+    let plurix = options.plurix.clone().or(binary);
+    let plurix = plurix.map_or_else(|| build_plurix(root), Ok)?;
+    let packages = packages.unwrap_or_default();
     let images = image::build(root, &target.join("vm"), &plurix, &packages)?;
     if !guest::has_kvm() {
         println!("KVM is not available, so the guests are emulated");
