@@ -12,10 +12,10 @@
 
 use std::sync::RwLock;
 
-use plurix_wire::PageNumber;
+use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use super::read_lock;
-use crate::checkpoint_file::format::Entry;
+use crate::checkpoint_file::format::{Codec, ENTRY_BYTES, Entry};
 use crate::checkpoint_file::locations::{LiveData, Locations};
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
@@ -30,8 +30,8 @@ const SLACK_PAGES: u64 = 4096;
 /// A checkpoint file is compacted when its size exceeds four times its live bytes plus this many.
 const SLACK_BYTES: u64 = 16 << 20;
 /// During one checkpoint, compaction copies at most this many pages plus twice the number of
-/// changed pages.
-const BUDGET_PAGES: u64 = 1024;
+/// changed pages. A zero page counts only with its index entry, because discards leave millions.
+const BUDGET_PAGES: usize = 1024;
 
 /// Copies live pages from old files into `writer`. Returns the number of pages copied.
 pub(super) fn compact(
@@ -50,20 +50,20 @@ pub(super) fn compact(
     drop(live);
     let changed = writer.sorted_entries().iter();
     let changed: Vec<PageNumber> = changed.map(|entry| entry.page).collect();
-    let mut budget = 2 * changed.len() as u64 + BUDGET_PAGES;
+    let mut budget = (2 * changed.len() + BUDGET_PAGES) * PAGE_BYTES;
     let mut compacted = 0;
     while let Some(victim) = pick_victim(&chain) {
         let (record, _) = chain.remove(victim);
         let file = CheckpointFile::open(directory, manifest.cluster, record)?;
-        let entries = live_entries(&file, locations, &changed)?;
-        for entry in entries.iter().take(budget as usize) {
-            writer.write_blob(files, entry.page, entry.blob.codec, &file.blob(entry)?)?;
+        for entry in live_entries(&file, locations, &changed)? {
+            let is_zero = entry.blob.codec == Codec::Zero;
+            let cost = if is_zero { ENTRY_BYTES } else { PAGE_BYTES };
+            if cost > budget {
+                return Ok(compacted);
+            }
+            writer.write_blob(files, entry.page, entry.blob.codec, &file.blob(&entry)?)?;
+            (budget, compacted) = (budget - cost, compacted + 1);
         }
-        compacted += budget.min(entries.len() as u64);
-        let Some(rest) = budget.checked_sub(entries.len() as u64) else {
-            break;
-        };
-        budget = rest;
     }
     Ok(compacted)
 }
