@@ -241,8 +241,10 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     ensure!(survivors.len() == 2, "FastTree ended before the power cut");
     job.wait_for(&login, "grep -x 0 exit")?;
     // FastTree writes the elapsed time after this stage both to its standard error, which is not
-    // rolled back, and to a file, which is. The two would differ if the stage had been repeated.
-    let compare = "diff <(grep 'Total branch-length' log) <(grep 'Total branch-length' progress)";
+    // rolled back, and to a file, which is. It reads the clock for each, but they would differ by
+    // more than the failure timeout if the stage had been repeated.
+    let compare = "awk '/Total branch-length/ { print; time[++n] = $5 }
+        END { exit n != 2 || time[2] - time[1] >= 1 }' log progress";
     job.run(&login, compare)?;
     job.finish(&login)
 }
