@@ -294,7 +294,13 @@ impl Home {
                 let registers = ptrace::registers(tid).context(ACTION)?;
                 let result = match registers.rip {
                     RETURN if self.continue_write(tid, registers.rax) => return Ok(()),
-                    RETURN if !registers.is_restarting() => registers.rax,
+                    // The call may have raised a signal, which must be reported before the result.
+                    // The deputy stops again for one or the other, without another interrupt.
+                    RETURN if !registers.is_restarting() => {
+                        process.tasks.get(tid).is_paused = false;
+                        self.interrupted.insert(tid);
+                        return process.tasks.resume(tid, 0);
+                    }
                     CALL | RETURN => {
                         self.set_stage(tid, Stage::Waiting(now() + BACKOFF));
                         return Ok(());
