@@ -4,7 +4,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use plurix_protocol::leader::Event;
-use plurix_protocol::{ConnectionId, Time, replication};
+use plurix_protocol::{ConnectionId, Span, Time, replication};
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::{Request, SessionRejection, Status, ToLeader, ToStation};
 use plurix_wire::wal_record::Body;
@@ -29,6 +29,8 @@ const LEADER_POLLS_PER_YIELD: u32 = 64;
 /// After a sleep of this length, the server skips spinning once. The next event is probably just as
 /// far away, and spinning after each heartbeat would slow down the programs on this host.
 const IDLE_SLEEP: Duration = Duration::from_millis(2);
+/// Maximum time between two polls of all sockets, unless a single iteration takes longer.
+const EPOLL_PERIOD: Span = Span::from_millis(5);
 
 /// What the event loop does after an iteration.
 pub(super) enum LoopAction {
@@ -75,6 +77,11 @@ impl PageServer {
             self.wait_for_events(events)?;
         }
         let now = self.now();
+        // Stations that keep the loop busy must not hide new and closed connections.
+        if now >= self.epoll_at {
+            self.epoll_at = now + EPOLL_PERIOD;
+            self.peers.poll_epoll(Duration::ZERO, events)?;
+        }
         if self.peers.stopped {
             if self.replicated.is_some() {
                 return Ok(LoopAction::Leave);

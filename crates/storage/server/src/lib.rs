@@ -231,6 +231,8 @@ pub struct PageServer {
     spinner: Spinner,
     /// Whether the latest wait for events was long.
     is_idle: bool,
+    /// When the event loop must poll all sockets again.
+    epoll_at: Time,
     log_dir: PathBuf,
     events: EventReporter,
     monitor: Monitor,
@@ -350,6 +352,7 @@ impl PageServer {
             startup_info,
             spinner: Spinner::new(options.spin, origin).for_server(),
             is_idle: false,
+            epoll_at: Time(0),
             log_dir: options.dir.join("log"),
             events: EventReporter::default(),
             monitor: Monitor::new(wakers.status_requested),

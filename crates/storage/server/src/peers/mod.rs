@@ -324,7 +324,7 @@ impl Peers {
     }
 
     /// Waits in `epoll` for at most `timeout`, and handles the events that it reports.
-    fn poll_epoll(
+    pub(super) fn poll_epoll(
         &mut self,
         timeout: Duration,
         events: &mut Vec<PeerEvent>,
