@@ -26,11 +26,10 @@ fn station_out_of_address_space_fails_without_restart() {
     let station = with_address_limit(&format!("station --join {address}"));
     assert_fails(&{ station }.output().unwrap(), 3, &parts);
 
-    let run = with_address_limit("demo bank --heap-bytes 1TiB --timeout 60s");
-    let run = { run }.output().unwrap();
+    let mut command = with_address_limit("demo bank --heap-bytes 1TiB --timeout 60s");
+    let run = command.output().unwrap();
     assert_fails(&run, 1, &parts);
-    let errors = stderr_text(&run);
-    assert!(!errors.contains(" failed ("), "{errors}");
+    assert!(!stderr_text(&run).contains(" failed ("), "{run:?}");
 }
 
 /// Runs `plurix` with every `flock` call failing. Returns `None` if `strace` is unavailable.

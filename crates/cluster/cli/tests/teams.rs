@@ -1,8 +1,11 @@
 //! Tests of `plurix run` with team apps: real processes under weak consistency, with stations
 //! killed mid-run.
+use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{Scratch, assert_fails, items, json, output, verified};
+use crate::common::{
+    Logged, Scratch, assert_fails, find_member, items, json, output, plurix, verified,
+};
 
 /// Runs `app` once with each of the `options`, and compares its result with that on one station.
 /// Returns the summaries.
@@ -49,18 +52,16 @@ fn a_station_runs_more_than_64_workers() {
 #[test]
 #[ignore = "slow"]
 fn slow_team_of_128_stations_resumes_from_a_checkpoint() {
-    let line =
-        "demo jacobi --stations 128 --side 512 --checkpoint-interval 1s --timeout 5min --json";
-    // The time until the first checkpoint depends on the machine.
-    let is_resumed = [(15, 300), (45, 900)].iter().any(|(seconds, iterations)| {
-        let command = format!("{line} --iterations {iterations} --kill 77@{seconds}s");
-        let run = verified(&command);
-        run["facts"]["first_phase"].as_u64() > Some(0)
-    });
-    assert!(
-        is_resumed,
-        "the team never lost a station after a checkpoint"
-    );
+    let mut run = Logged::spawn(plurix(
+        "demo jacobi --stations 128 --side 512 --iterations 300 --checkpoint-interval 1s --json \
+         --log plurix::team=debug",
+    ));
+    // Only a checkpoint that has ended successfully is logged with a commit number.
+    run.wait_for_log(" commit=");
+    let station = find_member(run.pid(), "--station=77");
+    kill_process(station.unwrap(), Signal::KILL).unwrap();
+    let facts = &run.summary()["facts"];
+    assert!(facts["first_phase"].as_u64() > Some(0), "{facts}");
 }
 
 #[test]

@@ -41,9 +41,9 @@ impl Program for Lu {
             }
             return Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?));
         } else if phase % 2 == 1 {
-            self.solve(worker, matrix, &layout, step)?;
+            self.solve(worker, matrix, step)?;
         } else {
-            self.update(worker, matrix, &layout, step - 1)?;
+            self.update(worker, matrix, step - 1)?;
         }
         Ok(Phase::Continue)
     }
@@ -55,14 +55,8 @@ impl Lu {
     }
 
     /// Solves this worker's blocks to the right of and below the diagonal block of `step`.
-    fn solve(
-        &self,
-        worker: &Worker<'_>,
-        matrix: Region<f64>,
-        layout: &BlockLayout,
-        step: usize,
-    ) -> Result<()> {
-        let (rank, side) = (worker.index(), self.block());
+    fn solve(&self, worker: &Worker<'_>, matrix: Region<f64>, step: usize) -> Result<()> {
+        let (rank, side, layout) = (worker.index(), self.block(), self.layout(worker.count()));
         let diagonal = worker.read(matrix, layout.range((step, step)))?;
         if layout.rows(rank, step).next() == Some(step) {
             for column in layout.columns(rank, step + 1) {
@@ -81,14 +75,8 @@ impl Lu {
 
     /// Updates this worker's blocks of the trailing submatrix. The owner of the next diagonal block
     /// also factors it.
-    fn update(
-        &self,
-        worker: &Worker<'_>,
-        matrix: Region<f64>,
-        layout: &BlockLayout,
-        step: usize,
-    ) -> Result<()> {
-        let (rank, side) = (worker.index(), self.block());
+    fn update(&self, worker: &Worker<'_>, matrix: Region<f64>, step: usize) -> Result<()> {
+        let (rank, side, layout) = (worker.index(), self.block(), self.layout(worker.count()));
         let columns = layout.columns(rank, step + 1);
         let read_upper = |column| worker.read(matrix, layout.range((step, column)));
         let uppers: Vec<_> = columns.clone().map(read_upper).collect::<Result<_>>()?;
