@@ -85,8 +85,6 @@ impl MembershipChange {
 pub(super) struct Cache {
     held: PageSet,
     arrived: Unordered<FxHashMap<PageNumber, QueuedPage>>,
-    /// The pages in `arrived` whose batch group is incomplete.
-    incomplete_pages: Vec<PageNumber>,
     queue: VecDeque<Entry>,
     /// Number of leading entries of `queue` that belong to complete batch groups.
     complete_len: usize,
@@ -226,7 +224,6 @@ impl Cache {
                 StreamItem::Page(page) => {
                     let number = page.page;
                     self.arrived.insert(number, QueuedPage::new(page));
-                    self.incomplete_pages.push(number);
                     Entry::Page(number)
                 }
                 StreamItem::CacheLines(mut lines) => {
@@ -262,14 +259,14 @@ impl Cache {
     }
 
     fn complete_group(&mut self) {
+        for entry in self.queue.range(self.complete_len..) {
+            if let Entry::Page(page) = entry {
+                (self.arrived.entry(*page)).and_modify(|it| it.is_group_complete = true);
+            }
+        }
         self.complete_len = self.queue.len();
         if !self.updated_pages.is_empty() {
             self.updated_pages = PageSet::default();
-        }
-        for page in self.incomplete_pages.drain(..) {
-            if let Some(arrived) = self.arrived.get_mut(&page) {
-                arrived.is_group_complete = true;
-            }
         }
     }
 
@@ -483,7 +480,6 @@ impl Cache {
     /// the held pages that the station will have once it has applied the remaining queue.
     pub(super) fn on_disconnect(&mut self) -> (CommitNumber, Vec<PageNumber>) {
         self.latest.on_disconnect();
-        self.incomplete_pages.clear();
         let orphans = self.orphans.len();
         for entry in self.queue.drain(self.complete_len..) {
             if let Entry::Page(page) = entry

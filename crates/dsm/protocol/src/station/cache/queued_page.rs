@@ -6,8 +6,8 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, PageNumber};
 
 use super::super::InstallPages;
-use super::Cache;
 use super::apply::install;
+use super::{Cache, Entry};
 
 /// A fetched page that has not reached the front of the update queue.
 #[derive(Debug, Clone, Hash)]
@@ -72,7 +72,27 @@ impl Cache {
             *installed_count += 1;
             next = neighbor.0.checked_add(1);
         }
+        self.retire_installed();
         InstallResult::Installed
+    }
+
+    /// Applies the leading queue entries that would not change memory, so that a long scan does not
+    /// accumulate them. The end of the last complete group stays, and advances the snapshot later.
+    fn retire_installed(&mut self) {
+        let is_current = |it: &QueuedPage| it.installed_at.is_some() && it.page.deltas.is_empty();
+        while self.complete_len > 1 && self.watch.is_none() {
+            match self.queue[0] {
+                Entry::GroupEnd(_) => {}
+                Entry::Page(page) if is_current(&self.arrived[&page]) => {
+                    self.queued_bytes -= self.entry_bytes(&self.queue[0]);
+                    self.arrived.remove(&page);
+                    self.held.insert(page);
+                }
+                _ => return,
+            }
+            self.queue.pop_front();
+            self.complete_len -= 1;
+        }
     }
 
     /// Returns whether `page` is queued and can be installed now without having to be reinstalled
