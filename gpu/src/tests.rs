@@ -224,10 +224,8 @@ fn checkpoints_save_only_what_has_changed() {
         rig.recover();
         // The replay needs two buffers. The third is uploaded on first use.
         assert_eq!(rig.gpu().statistics().restored_bytes, 2 * SIZE as u64);
-        assert_eq!(
-            rig.gpu().read_buffer(journaled, 4..8)?,
-            40_u32.to_le_bytes()
-        );
+        let replayed = rig.gpu().read_buffer(journaled, 4..8)?;
+        assert_eq!(replayed, 40_u32.to_le_bytes());
         assert!(rig.gpu().read_buffer(constant, 0..SIZE as u64)? == cast_slice(&contents));
         assert_eq!(rig.save(), 0);
         Ok(())
@@ -281,10 +279,8 @@ fn textures_that_the_device_writes_are_saved() {
             rig.recover();
             dispatch(&mut rig.gpu(), pipeline, &[(0, Binding::TextureView(view))])?;
             rig.recover();
-            assert_eq!(
-                rig.gpu().read_texture(texture)?,
-                [255, 0, 0, 255, 255, 255, 255, 255]
-            );
+            let texels = rig.gpu().read_texture(texture)?;
+            assert_eq!(texels, [255, 0, 0, 255, 255, 255, 255, 255]);
         }
         Ok(())
     });

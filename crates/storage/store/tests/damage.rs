@@ -143,10 +143,8 @@ fn bit_flip_in_preallocated_segment_is_harmless_or_reported() {
     for boot in [1, 2] {
         for bit in 0..256 * 8 {
             let loaded = read_flipped(&machine, SECOND, bit, boot);
-            assert!(
-                loaded.is_none_or(|(_, _, read)| read == records),
-                "bit {bit}"
-            );
+            let is_intact_or_refused = loaded.is_none_or(|(_, _, read)| read == records);
+            assert!(is_intact_or_refused, "bit {bit}");
         }
     }
 }

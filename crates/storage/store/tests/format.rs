@@ -82,10 +82,8 @@ fn reads_fixture_of_current_format_version() {
     let directory = copy();
     let restored = open(&directory);
     assert_eq!(restored.skipped, 0);
-    assert_eq!(
-        describe(&restored),
-        fs::read_to_string(fixture("txt")).unwrap()
-    );
+    let expected = fs::read_to_string(fixture("txt")).unwrap();
+    assert_eq!(describe(&restored), expected);
     // The store accepts new commits and checkpoints, and can be reopened.
     let mut leader = TestLeader::start(restored, 5).unwrap();
     for strategy in STRATEGIES {

@@ -471,10 +471,7 @@ fn secret_proof_cannot_be_relayed_to_another_connection() {
         let answer: ServerFrame = next_message(&mut server, &mut client).unwrap();
         client.queue(&answer).unwrap();
         let proof: Option<ClientProof> = next_message(&mut client, &mut server);
-        assert!(
-            proof.is_none(),
-            "the client must detect the relay before it sends its proof"
-        );
+        assert!(proof.is_none(), "the client sent its proof to a relay");
     });
     let result = connect_as(&address, &with_secret("client"));
     assert_eq!(rejection(&result), Rejection::BadSecret);

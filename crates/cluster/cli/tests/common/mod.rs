@@ -217,10 +217,8 @@ pub(crate) fn poll_every<T>(
             return value;
         }
         let waited = start.elapsed().div_duration_f64(WAIT_TIMEOUT);
-        assert!(
-            waited < 1.0 || waited < slowdown(),
-            "timed out waiting for {what}"
-        );
+        let is_in_time = waited < 1.0 || waited < slowdown();
+        assert!(is_in_time, "timed out waiting for {what}");
         // A poll that starts a process must leave the processors to the job under test.
         let backoff = (4 * started.elapsed()).min(Duration::from_millis(100));
         std::thread::sleep(period.max(backoff));

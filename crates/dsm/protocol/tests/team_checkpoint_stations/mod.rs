@@ -225,10 +225,7 @@ fn checkpoint_waits_for_a_deferred_write_and_contains_its_result() {
     range.pages().for_each(|page| store(&mut team, 0, page, 1));
     team.checkpoint_all();
     team.wait_for_access(1, range.first, Access::Read);
-    assert!(
-        !team.stations[1].begin_deferred_write(range),
-        "not its home"
-    );
+    assert!(!team.stations[1].begin_deferred_write(range)); // Not the page's home.
     assert!(team.stations[0].begin_deferred_write(range));
     assert!(!team.stations[0].begin_deferred_write(range), "in progress");
     team.finish_phase();
