@@ -1,9 +1,9 @@
 //! Accepts connections without exhausting the process's file descriptors.
 //!
-//! The kernel always assigns the lowest free descriptor. The page server stops accepting when that
-//! number approaches the limit, so the highest descriptors remain for the WAL and for checkpoints,
-//! regardless of what uses the lower ones. Unauthenticated connections are shed to free
-//! descriptors, oldest first.
+//! The kernel assigns the lowest free descriptor. The page server stops accepting when that number
+//! approaches the limit, so the highest descriptors remain for the WAL and for checkpoints.
+//! Unauthenticated connections are shed, oldest first. They may hold only an eighth of the limit,
+//! because the server opens its files and its links to other servers without shedding any.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
@@ -108,7 +108,7 @@ impl Peers {
     fn is_crowded(&self) -> bool {
         let count = self.unauthenticated.len();
         let is_full = count >= UNAUTHENTICATED_MAX || self.peers.len() >= self.peers_max;
-        count > 0 && (is_full || self.is_in_reserve(4))
+        count > 0 && (is_full || count as u64 >= descriptor_limit() / 8 || self.is_in_reserve(4))
     }
 
     /// Closes the oldest unauthenticated connection, or pauses until its grace period has ended.
