@@ -1,7 +1,7 @@
 //! The station's page cache: the pages it holds, the queue of unapplied updates, and its snapshot.
 //!
 //! A *batch group* is a sequence of batches that ends with one marked `last`. Batches are queued on
-//! arrival, regardless of which thread reads them. Only complete groups are applied, and only
+//! arrival, regardless of which thread reads them. Only complete groups change memory, and only
 //! between transactions, so a transaction sees a single snapshot.
 //!
 //! ```text
