@@ -12,7 +12,7 @@ const SCENARIO_VARIABLE: &str = "PLURIX_VIEW_SCENARIO";
 /// Runs `scenario` in a child process.
 fn run_scenario(scenario: &str) -> Output {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "view::tests::subprocess::scenario_entry_point"])
+        .args(["--exact", "view::tests::subprocess::not_a_test_scenario"])
         .args(["--ignored", "--nocapture"])
         .env(SCENARIO_VARIABLE, scenario)
         .stdout(Stdio::null())
@@ -30,7 +30,7 @@ fn stderr_of(output: &Output) -> String {
 
 #[test]
 #[ignore = "run in a child process by the tests below"]
-fn scenario_entry_point() {
+fn not_a_test_scenario() {
     match std::env::var(SCENARIO_VARIABLE).as_deref() {
         Ok("unrelated sigsegv") => with_view(|| read_byte(16)),
         Ok("unrelated sigbus") => with_view(read_past_end_of_file),
