@@ -1,13 +1,12 @@
 //! Page server addresses: a Unix socket, a TCP address, or a list of alternatives.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::{fmt, io};
 
 use plurix_wire::HostId;
 

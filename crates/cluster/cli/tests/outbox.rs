@@ -1,10 +1,9 @@
 //! Tests exactly-once delivery from an outbox to a file, while the page server is killed and the
 //! delivering station crashes.
-use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use plurix::outbox::{Delivery, Entry, Journal, Sink};
 use plurix::{ErrorKind, Options, Station};

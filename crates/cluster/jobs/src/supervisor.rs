@@ -24,11 +24,10 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use tracing::debug;
 
-use crate::OomWatch;
 use crate::restart::{Cause, Restarts};
 use crate::rust_job::Capture;
 use crate::slots::Session;
-use crate::{EXIT_RESTART, EXIT_RETRY, Obstacle};
+use crate::{EXIT_RESTART, EXIT_RETRY, Obstacle, OomWatch};
 
 /// Maximum number of bytes of a worker process's diagnostic messages that are kept. The oldest
 /// bytes are dropped.

@@ -11,13 +11,11 @@
     reason = "this example kills real processes at arbitrary wall-clock times"
 )]
 
-use std::env;
 use std::error::Error;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::thread;
 use std::time::Duration;
+use std::{env, fs, thread};
 
 use plurix::net::Address;
 use plurix::outbox::{Delivery, Journal};

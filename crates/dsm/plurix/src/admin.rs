@@ -7,7 +7,6 @@ use plurix_net::handshake::{Client, ConnectError, connect};
 use plurix_net::{Address, Credentials, LeaderLocator, MAX_TIMEOUT, NetError};
 use plurix_wire::PageNumber;
 pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
-use plurix_wire::message::PageRange;
 pub use plurix_wire::message::introspection::{
     CacheLineConflicts, CheckpointTiming, Conflicts, PageRangeInfo, ProcessStats, ProgramStats,
     StationConflicts, StationStats, Transfer,
@@ -17,7 +16,7 @@ use plurix_wire::message::shards::{StoreRequest, StoreResponse};
 pub use plurix_wire::message::{
     CheckpointStatus, RaftRole, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus,
 };
-use plurix_wire::message::{ToLeader, ToStation};
+use plurix_wire::message::{PageRange, ToLeader, ToStation};
 
 use crate::error::{ErrorKind, Result};
 

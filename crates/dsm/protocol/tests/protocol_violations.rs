@@ -1,9 +1,8 @@
 //! Protocol violations. A station returns a typed error for an invalid message and leaves its state
 //! unchanged. The leader rejects a misbehaving station. The targets in `fuzz/` cover combinations
 //! of these cases.
-use plurix_protocol::Time;
-use plurix_protocol::leader;
 use plurix_protocol::station::{Miss, Station, StreamError};
+use plurix_protocol::{Time, leader};
 use plurix_wire::message::{
     Commit, FetchedPage, PageContent, Request, Resume, SessionRejection, StreamItem, ToLeader,
     ToStation, Violation, Welcome,

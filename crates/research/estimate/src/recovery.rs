@@ -5,9 +5,8 @@ use plurix::team::Event;
 
 use crate::dependency_graph::DependencyGraph;
 use crate::last_access::{AccessMap, IntervalId};
-use crate::schedule;
 use crate::script::Access;
-use crate::{Error, Estimate, Settings, Strategy};
+use crate::{Error, Estimate, Settings, Strategy, schedule};
 
 /// Returns element `index` of the golden-ratio sequence, scaled to `0..over`. Every prefix of the
 /// sequence is evenly distributed.

@@ -15,7 +15,6 @@ use plurix_wire::handshake::{
     ClientHello, ClientProof, MAGIC, Nonce, Proof, Rejection, ServerFrame, VERSION,
 };
 
-use super::MAX_TIMEOUT;
 use super::address::Address;
 use super::connection::{Connection, NetError};
 use super::credentials::Credentials;
@@ -24,7 +23,7 @@ use super::peer_user::is_trusted_server;
 use super::secret::{ProofContext, Side};
 use super::tls::{Session, TlsError};
 use super::transport::Stream;
-use super::unix;
+use super::{MAX_TIMEOUT, unix};
 pub use server::{Progress, ServerHandshake, ServerRole};
 
 /// An error while connecting to a page server.

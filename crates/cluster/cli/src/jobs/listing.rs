@@ -5,9 +5,8 @@ use serde_json::{Value, json};
 
 use super::join_observer;
 use crate::client::args::QueryArgs;
-use crate::table;
 use crate::units::{format_duration, or_dash};
-use crate::{Exit, output};
+use crate::{Exit, output, table};
 
 pub(crate) const EXAMPLES: &str = "\
 Example:

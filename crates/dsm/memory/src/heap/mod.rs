@@ -24,8 +24,7 @@ mod undo_log;
 mod write_set;
 
 use std::collections::VecDeque;
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use plurix_wire::message::PageRange;
 use plurix_wire::{

@@ -6,9 +6,8 @@
 
 #![allow(unsafe_code)]
 
-use std::fmt;
-use std::slice;
 use std::sync::Mutex;
+use std::{fmt, slice};
 
 use plurix_protocol::station::InstallPages;
 use plurix_wire::message::PageRange;

@@ -3,10 +3,9 @@
 
 #![allow(unsafe_code)]
 
-use std::io;
 use std::marker::PhantomData;
 use std::ops::Deref;
-use std::slice;
+use std::{io, slice};
 
 use plurix_wire::PAGE_BYTES;
 use zerocopy::FromZeros;

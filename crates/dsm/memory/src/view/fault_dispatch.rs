@@ -22,10 +22,9 @@
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::ptr;
 use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
+use std::{ptr, thread};
 
 use plurix_wire::{PAGE_BYTES, PageNumber};
 

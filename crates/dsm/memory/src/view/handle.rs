@@ -32,9 +32,8 @@
 
 #![allow(unsafe_code)]
 
-use std::fmt;
-use std::slice;
 use std::sync::Arc;
+use std::{fmt, slice};
 
 use plurix_wire::{PAGE_BYTES, PageNumber};
 use zerocopy::{FromBytes, Immutable, IntoBytes};

@@ -38,11 +38,10 @@ mod retained;
 mod signal_stack;
 mod twins;
 
-use std::fmt;
-use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::{fmt, io};
 
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 

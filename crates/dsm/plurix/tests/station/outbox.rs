@@ -1,8 +1,7 @@
 //! Tests of the transactional outbox: numbering, ordering, delivery claims and sinks.
 
-use std::io;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use plurix::outbox::{Delivery, Entry, Journal, Sink};
 use plurix::{ErrorKind, Result, Station};

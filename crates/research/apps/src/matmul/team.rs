@@ -1,9 +1,8 @@
 //! The parallel matrix multiplication program. Each worker initializes its rows of A and of B, in
 //! one phase each, and then reads all of B to compute its rows of the product.
 
-use plurix::Result;
-use plurix::plain;
 use plurix::team::{Phase, Program, Region, Setup, Worker};
+use plurix::{Result, plain};
 
 use super::{Matmul, Operand, Outcome, kernel};
 

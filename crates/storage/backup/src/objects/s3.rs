@@ -1,11 +1,10 @@
 //! Object store backed by an S3-compatible bucket.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{env, thread};
 
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};

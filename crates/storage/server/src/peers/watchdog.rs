@@ -5,11 +5,10 @@
 //! block. A call that returns quickly costs two uncontended locks, and the watchdog never touches
 //! the connections.
 
-use std::io;
 use std::mem::take;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use plurix_net::handshake::ClientKind;
 use plurix_protocol::ConnectionId;

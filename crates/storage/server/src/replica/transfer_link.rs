@@ -4,11 +4,10 @@
 //! sends heartbeats meanwhile, so the timeout expires only if the peer's process or the network has
 //! failed.
 
-use std::io;
 use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use plurix_net::{Connection, NetError};
 use plurix_wire::message::replication::{SnapshotChunk, ToServer};

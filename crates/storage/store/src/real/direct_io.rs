@@ -1,12 +1,11 @@
 //! Writes checkpoint files from background jobs, using direct I/O and large buffers.
 
 use std::fs::{self, File};
-use std::io;
-use std::mem;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::{io, mem};
 
 use plurix_sys::private;
 use rustix::fs::{FallocateFlags, OFlags};

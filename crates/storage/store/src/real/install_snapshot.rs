@@ -7,9 +7,8 @@
 //!   heap/incoming/cluster, …     the snapshot, complete once its identity file exists
 //! ```
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use plurix_wire::ServerId;
 use plurix_wire::server_membership::HardState;

@@ -12,9 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use plurix_wire::policy;
 use plurix_wire::wal_record::{Body, Record};
-use plurix_wire::{CheckpointId, CommitNumber, Generation};
+use plurix_wire::{CheckpointId, CommitNumber, Generation, policy};
 
 use super::{Model, Result, require};
 

@@ -18,13 +18,12 @@ use plurix_protocol::{Span, station};
 use plurix_wire::CheckpointStrategy::{Blocking, Log, NonBlocking};
 use plurix_wire::{Coherence, Compression, Durability, PAGE_BYTES, StationCheckpoints};
 
-use crate::Target;
-use crate::library;
 use crate::nemesis::Fault;
 use crate::network::NetworkConditions;
 use crate::random::{Random, RandomStream};
 use crate::station_driver::Role;
 use crate::workload::ScriptKind;
+use crate::{Target, library};
 use fault_mix::FaultMix;
 use scenario::Scenario;
 pub(crate) use stores::StorePlan;

@@ -21,8 +21,7 @@ mod host;
 
 use std::collections::BTreeMap;
 
-use plurix_protocol::replication;
-use plurix_protocol::{Span, Time};
+use plurix_protocol::{Span, Time, replication};
 use plurix_wire::message::replication::{LogId, ToServer};
 use plurix_wire::message::{ToLeader, ToStation};
 use plurix_wire::{PageNumber, ServerId, Term};

@@ -16,8 +16,7 @@ mod wal;
 
 use std::collections::BTreeSet;
 
-use plurix_protocol::leader;
-use plurix_protocol::{ConnectionId, Time};
+use plurix_protocol::{ConnectionId, Time, leader};
 use plurix_server::ServerError;
 use plurix_server::core::{Core, Output};
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};

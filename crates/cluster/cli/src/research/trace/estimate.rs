@@ -1,11 +1,10 @@
 //! `plurix trace estimate`: estimates from a trace how much work each checkpoint strategy loses
 //! when a station fails.
 
-use std::fs;
 use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::sync::mpsc;
-use std::thread;
+use std::{fs, thread};
 
 use anyhow::Context as _;
 use clap::Args;

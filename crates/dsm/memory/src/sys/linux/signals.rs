@@ -4,10 +4,8 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
-use std::io;
-use std::mem;
-use std::ptr;
 use std::sync::OnceLock;
+use std::{io, mem, ptr};
 
 use libc::{sigaction, siginfo_t, stack_t, ucontext_t};
 use plurix_wire::PAGE_BYTES;

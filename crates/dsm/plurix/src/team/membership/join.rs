@@ -20,13 +20,12 @@ use super::mesh::{MeshBuilder, scale_period};
 use super::watchdog::{Warnings, Watchdog};
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
-use crate::team::CheckpointPolicy;
 use crate::team::engine::datagram_transport::DatagramTransport;
 use crate::team::engine::{Engine, EpochResources};
 use crate::team::record::{self, Epoch};
 use crate::team::recovery::checkpoint::Checkpoints;
 use crate::team::recovery::local::LocalPages;
-use crate::team::{TeamError, TeamOptions};
+use crate::team::{CheckpointPolicy, TeamError, TeamOptions};
 
 /// Interval at which a joining station checks for membership changes.
 const POLL_PERIOD: Duration = Duration::from_millis(20);

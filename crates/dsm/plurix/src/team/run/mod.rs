@@ -17,9 +17,8 @@ use plurix_wire::{PageNumber, Rank, TeamId};
 use tracing::warn;
 
 use super::engine::{AccessTimer, Counts, Engine};
-use super::membership::join;
 use super::membership::watchdog::Warnings;
-use super::membership::{Membership, is_recoverable};
+use super::membership::{Membership, is_recoverable, join};
 use super::record::fingerprint::Fingerprint;
 use super::record::lifecycle;
 use super::recovery::local::LocalPages;

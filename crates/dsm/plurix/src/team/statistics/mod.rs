@@ -14,10 +14,9 @@ use super::record::{self, PREFIX};
 use super::region::RegionRecord;
 use super::{Consistency, Counts, RegionCounts};
 use crate::error::Result;
-use crate::heap;
-use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
+use crate::{heap, plain};
 
 /// The latest statistics of one station.
 #[plain]

@@ -14,12 +14,11 @@ use plurix_wire::message::peer::ToPeer;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase};
 use plurix_wire::{CommitNumber, Rank, SyncId};
 
-use super::costs;
 use super::dirty_bytes::changed_ranges;
 use super::network::{
     Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion, wait_until,
 };
-use super::{CheckpointPolicy, Cluster, Layout, Model, SECOND, Speed};
+use super::{CheckpointPolicy, Cluster, Layout, Model, SECOND, Speed, costs};
 use crate::Error;
 use crate::script::{self, Action, Script};
 use view::SimView;
