@@ -61,6 +61,25 @@ fn increments_of_several_stations_all_count() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn pipelines_restart_while_a_slow_station_holds_the_token() {
+    let (all, _) = &mut stations::<3>();
+    let slow_rounds = AtomicU64::new(0);
+    in_parallel(all, |index, station| {
+        while slow_rounds.load(Ordering::Relaxed) < 40 {
+            if index > 0 {
+                let _ = station.submit(|tx| increment(tx, word(0)));
+                continue;
+            }
+            let pause = |_| thread::sleep(std::time::Duration::from_millis(5));
+            // A failure must not leave the other stations running.
+            let _ = station.transaction(|tx| increment(tx, word(0)).map(pause));
+            slow_rounds.fetch_add(1, Ordering::Relaxed);
+        }
+        station.flush().unwrap();
+    });
+}
+
 /// Tests opacity with transfers between accounts: every attempt, even one that later restarts, must
 /// see the correct total.
 #[test]

@@ -158,9 +158,12 @@ impl Runner {
                     // The handle is no longer usable.
                     ErrorKind::RolledBack { .. }
                     | ErrorKind::NotRun
-                    | ErrorKind::Refused(_)
                     | ErrorKind::ServerUnreachable { .. }
                     | ErrorKind::Connect(_) => return,
+                    // A correct station never violates the protocol.
+                    ErrorKind::Refused(it) if !matches!(it, SessionRejection::Violation(_)) => {
+                        return;
+                    }
                     _ if env.machine.is_killed() => return,
                     other => env.report_violation("library", format!("unexpected error: {other}")),
                 }

@@ -132,8 +132,14 @@ impl PriorityToken {
         settings: &Settings,
     ) -> Result<(), Violation> {
         let own = self.waiting.iter().filter(|(writer, _)| *writer == slot);
+        // After a rejection, a station acknowledges the successors without waiting for their
+        // outcomes. Up to one window of them may still be deferred, and they are not in flight.
+        let acknowledged = own
+            .clone()
+            .filter(|it| it.1.sequence <= commit.acknowledged);
+        let in_flight = own.count() - acknowledged.take(settings.outcomes_max).count();
         outcomes.check(&commit)?;
-        if !outcomes.has_capacity(&commit, own.count(), settings.outcomes_max) {
+        if !outcomes.has_capacity(&commit, in_flight, settings.outcomes_max) {
             return Err(Violation::TooManyInFlight);
         }
         self.waiting_bytes += commit_size(&commit);
