@@ -149,7 +149,7 @@ pub enum AppendError {
         available: u64,
     },
     /// The identity file could not be replaced. The previous identity remains in effect.
-    #[error("the new term could not be recorded: {0}; check the disk and `ulimit -n`")]
+    #[error("the new term could not be recorded: {0}; if the disk is full, free some disk space")]
     Identity(FileError),
 }
 
