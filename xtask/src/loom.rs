@@ -22,10 +22,9 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     command.args(PACKAGES.iter().flat_map(|name| ["--package", name]));
     // Run only the loom tests. Each uses one CPU and prints a one-line result.
     command.args(["--", "models::"]);
-    command
-        .env("RUSTFLAGS", format!("{rustflags} --cfg loom"))
-        .env("CARGO_TARGET_DIR", target)
-        .stdout(Stdio::piped());
+    command.env("RUSTFLAGS", format!("{rustflags} --cfg loom"));
+    command.env("CARGO_TARGET_DIR", target);
+    command.stdout(Stdio::piped());
     let started = Instant::now();
     let mut child = command.spawn().context("cargo could not be started")?;
     let output = child.stdout.take().context("stdout is not piped")?;

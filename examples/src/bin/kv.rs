@@ -75,10 +75,8 @@ fn show(value: Option<&str>) {
 fn set(station: &mut Station, map: Map, key: &str, value: &str) -> plurix::Result<()> {
     station.transaction(|tx| {
         let value = HeapStr::new(tx, value)?;
-        match map.insert(tx, key, value)? {
-            Some(old) => old.destroy(tx),
-            None => Ok(()),
-        }
+        let old = map.insert(tx, key, value)?;
+        old.map_or(Ok(()), |old| old.destroy(tx))
     })
 }
 

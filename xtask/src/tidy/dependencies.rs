@@ -150,10 +150,8 @@ fn must_be_optional(user: &str, used: &str) -> bool {
 
 /// Returns a chain of dependencies from `package` to each impure external crate that it links.
 fn impure_chains(package: &Package, metadata: &Metadata) -> Vec<String> {
-    let graph = metadata
-        .resolve
-        .as_ref()
-        .expect("dependencies are resolved");
+    let graph = metadata.resolve.as_ref();
+    let graph = graph.expect("dependencies are resolved");
     let is_linked = |used: &&NodeDep| {
         let mut targets = metadata[&used.pkg].targets.iter();
         let is_macro = targets.any(|target| target.is_proc_macro());

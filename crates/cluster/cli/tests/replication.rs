@@ -55,10 +55,8 @@ impl Servers {
     fn start_all(&mut self) {
         (0..3).for_each(|index| self.launch(index));
         self.wait_for_catch_up();
-        self.members
-            .iter_mut()
-            .flatten()
-            .for_each(|it| _ = it.next_json());
+        let running = self.members.iter_mut().flatten();
+        running.for_each(|it| _ = it.next_json());
     }
 
     /// Returns the leader's member list, which is empty if there is no leader.

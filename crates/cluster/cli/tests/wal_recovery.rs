@@ -191,8 +191,7 @@ fn corrupt_wal_is_reported_and_not_loaded() {
     fails(&server_args(&heap), 1, &["damaged", "nothing was loaded"]);
 }
 
-/// Changes the boot ID recorded for the last term, so that the next start assumes a power
-/// failure.
+/// Changes the boot ID recorded for the last term, so that the next start assumes a power failure.
 pub(crate) fn simulate_reboot(heap: &Path) {
     let file = heap.join("cluster");
     let mut identity = fs::read(&file).unwrap();

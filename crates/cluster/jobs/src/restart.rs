@@ -1,7 +1,6 @@
 //! The restart policy for worker processes, stations and page servers: back-off and limits.
 //!
-//! Only failures since the job last made progress count, so a long job survives any number of
-//! them.
+//! Only failures since the job last made progress count, so a long job survives any number of them.
 
 use std::time::Duration;
 

@@ -104,12 +104,9 @@ impl Executable {
             None => Stdio::null(),
         };
         let mut command = Command::new(&self.path);
-        command
-            .arg0(&self.invocation.name)
-            .args(&self.invocation.arguments)
-            .env_clear()
-            .stdin(input)
-            .process_group(0);
+        command.arg0(&self.invocation.name);
+        command.args(&self.invocation.arguments);
+        command.env_clear().stdin(input).process_group(0);
         for text in &self.invocation.environment {
             let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=');
             let mut next = || OsStr::from_bytes(parts.next().unwrap_or_default());

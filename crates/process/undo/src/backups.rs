@@ -17,9 +17,8 @@ use super::access::{Inode, create_private, open_as_owner, with_owner_access};
 use super::contents::Target;
 use super::location::has_name_prefix;
 use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, nfs, space};
-use crate::Host;
 use crate::error::{Context as _, Error, Result};
-use crate::{PAGE_BYTES, RangeSet, data_pages, procfs};
+use crate::{Host, PAGE_BYTES, RangeSet, data_pages, procfs};
 
 /// Old contents of at least this size are saved in a backup instead of the log.
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;

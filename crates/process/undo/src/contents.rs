@@ -14,10 +14,9 @@ use rustix::fs::{OFlags, fcntl_getfl};
 use super::{
     Change, Changed, FileId, Files, Location, Outcome, Purpose, Request, is_unlinked, nfs, space,
 };
-use crate::Host;
 use crate::backups::CHUNK_BYTES;
 use crate::error::{Context as _, Result};
-use crate::{RangeSet, procfs};
+use crate::{Host, RangeSet, procfs};
 
 /// A write is emulated in parts of this size.
 const PART_BYTES: u64 = 16 << 20;

@@ -7,10 +7,9 @@ use std::fs;
 use super::backups::Backup;
 use super::inventory::{Catalog, Marker, Recovery, remove_mounted_directories};
 use super::{Change, FileId, Files, Location, Root, Snapshot, grants, nfs};
-use crate::Host;
 use crate::error::Result;
 use crate::record::decode;
-use crate::{GrantTable, LoadPages, Replay};
+use crate::{GrantTable, Host, LoadPages, Replay};
 
 type Previous<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 

@@ -29,9 +29,8 @@ impl Process {
     /// because the kernel kills the child when the spawning thread exits.
     pub(crate) fn start(command: &mut Command, log: &Path) -> Result<Self> {
         let stderr = File::options().append(true).create(true).open(log)?;
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
             .stderr(stderr)
             // Only the runner should receive Ctrl-C from the terminal.
             .process_group(0)

@@ -65,11 +65,8 @@ pub(crate) fn run(
 
 /// Runs the workload for one round while injecting faults.
 fn run_round(cluster: &mut Cluster, round: u64, length: Duration, stop: &AtomicBool) -> Result<()> {
-    let mut faults = cluster
-        .scenario
-        .schedule(round, length)
-        .into_iter()
-        .peekable();
+    let schedule = cluster.scenario.schedule(round, length);
+    let mut faults = schedule.into_iter().peekable();
     let mut injected = BTreeMap::<_, u64>::new();
     cluster.broadcast(Directive::Run);
     let begin = Instant::now();

@@ -151,10 +151,8 @@ pub struct Report {
 /// If `options` enables a mutant in a build without debug assertions.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Report {
-    assert!(
-        options.mutant.is_none() || mutant::AVAILABLE,
-        "mutants require a build with debug assertions"
-    );
+    let is_supported = options.mutant.is_none() || mutant::AVAILABLE;
+    assert!(is_supported, "mutants require debug assertions");
     #[cfg(debug_assertions)]
     let _enabled = options.mutant.map(|it| mutant::enable(it, seed));
     match options.target {

@@ -368,10 +368,8 @@ impl World {
         }
         let stalled_until = self.store_stalled_until(event);
         let cpu = self.target_cpu(event)?;
-        let later = cpu
-            .frozen_until
-            .max(cpu.slowdown.busy_until)
-            .max(stalled_until);
+        let cpu_ready = cpu.frozen_until.max(cpu.slowdown.busy_until);
+        let later = cpu_ready.max(stalled_until);
         (later > now).then_some(later)
     }
 

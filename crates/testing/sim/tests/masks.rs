@@ -73,11 +73,7 @@ fn shrunk_run_is_smaller_and_fails_the_same_way() {
     assert_ne!(options.mask, Mask::default());
     options.retained_events = 20;
     let shrunk = plurix_sim::run_twice(seed, &options);
-    assert!(
-        shrunk
-            .failure
-            .unwrap()
-            .is_same_bug(&failed.failure.unwrap())
-    );
+    let original = failed.failure.unwrap();
+    assert!(shrunk.failure.unwrap().is_same_bug(&original));
     assert_eq!(shrunk.trace.lines.len(), 20);
 }

@@ -194,10 +194,9 @@ impl Checkpointer {
             if is_enabled {
                 self.obstacles.poll(&self.main, &self.shared.heap)?;
             }
-            let state = self
-                .shared
-                .heap
-                .transaction(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
+            let heap = &self.shared.heap;
+            let state =
+                heap.transaction(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
             let now = Instant::now();
             if now >= measure_at {
                 resident = job_memory()[0] / PAGE_BYTES;
@@ -403,19 +402,14 @@ impl Checkpointer {
     /// Uploads `state`, commits the checkpoint, and frees what only older checkpoints need.
     fn commit(&mut self, state: State) -> Result<(), CheckpointError> {
         // Zero pages take no space, and let the page servers delete old shards.
-        for pages in self
-            .stored
-            .difference(&state.index.pages)
-            .chunks(64 * BATCH_BYTES)
-        {
+        let obsolete = self.stored.difference(&state.index.pages);
+        for pages in obsolete.chunks(64 * BATCH_BYTES) {
             self.send(&pages, Bytes::new())?;
         }
         for numbers in self.map.obsolete.clone() {
-            let unused = self
-                .map
-                .addresses(numbers)
-                .filter(|it| self.map.is_free(it.0.start))
-                .map(|it| (it.0, Bytes::new()));
+            let ranges = self.map.addresses(numbers);
+            let free = ranges.filter(|it| self.map.is_free(it.0.start));
+            let unused = free.map(|it| (it.0, Bytes::new()));
             self.store.send(unused.collect()).map_err(host_error)?;
         }
         self.map.retain(&state.index.pages);

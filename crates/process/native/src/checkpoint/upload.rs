@@ -251,15 +251,10 @@ impl Checkpointer {
 /// Copies `pages` of the paused program, using the cores that it has vacated.
 fn read_in_parallel(tracker: &Tracker, pages: &RangeSet, buffer: &mut [u8]) -> Result<()> {
     let cores = std::thread::available_parallelism().map_or(1, |it| it.get().min(4) as u64);
-    let share = pages
-        .len()
-        .div_ceil(cores)
-        .max(PRECOPY_BYTES_MIN)
-        .next_multiple_of(PAGE_BYTES);
-    let mut parts = pages
-        .chunks(share)
-        .into_iter()
-        .zip(buffer.chunks_mut(share as usize));
+    let share = pages.len().div_ceil(cores).max(PRECOPY_BYTES_MIN);
+    let share = share.next_multiple_of(PAGE_BYTES);
+    let buffers = buffer.chunks_mut(share as usize);
+    let mut parts = pages.chunks(share).into_iter().zip(buffers);
     let read = |(pages, buffer): (RangeSet, &mut [u8])| tracker.read(&pages, buffer).map(drop);
     std::thread::scope(|scope| {
         let own = parts.next();

@@ -5,10 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Resource;
 use crate::error::{Context as _, Result, unsupported};
-use crate::sys::Pid;
 use crate::sys::abi::{SignalAction, SignalInfo};
-use crate::sys::ptrace;
 use crate::sys::stop_signals::{add_sender, is_external};
+use crate::sys::{Pid, ptrace};
 use crate::tracer::translation::{has_sender, restored};
 use crate::tracer::{Batch, Target};
 

@@ -13,8 +13,7 @@ use crate::error::{Context as _, Result};
 use crate::files::{FileCalls, FileId, Files, Outcome};
 use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
-use crate::sys::ptrace;
-use crate::sys::{Pid, stub};
+use crate::sys::{Pid, ptrace, stub};
 use crate::{CpuFeatures, procfs, xsave};
 
 /// Separates the randomized addresses of executables from those of other mappings.

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use super::{Events, Tracee};
 use crate::error::{Context as _, Result};
-use crate::procfs;
-use crate::sys;
 use crate::sys::ptrace::{self, Registers, Stop};
+use crate::{procfs, sys};
 
 const RUN_TIME_MIN: Duration = Duration::from_micros(10);
 const RUN_TIME_MAX: Duration = Duration::from_millis(20);

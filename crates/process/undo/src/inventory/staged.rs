@@ -9,9 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::verify::OVERRIDE;
 use super::{Entry, Inventory, Recovery, Role, Status, Usage, is_own};
-use crate::Host;
 use crate::error::{Error, Result};
-use crate::{Change, Files, Location, Root, location::has_name_prefix};
+use crate::{Change, Files, Host, Location, Root, location::has_name_prefix};
 
 const FILES_MAX: usize = 1000;
 pub(super) const BYTES_MAX: u64 = 256 << 20;

@@ -1,12 +1,11 @@
 //! Undoes changes to directories. An entry that another process has made is never deleted.
 
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 

@@ -30,10 +30,9 @@ pub struct TeamArguments {
 
 fn parse_block_size(text: &str) -> Result<u8, &'static str> {
     let is_valid = |kib: &u8| kib.is_power_of_two() && (4..=64).contains(kib);
-    text.strip_suffix("KiB")
-        .and_then(|kib| kib.parse().ok())
-        .filter(is_valid)
-        .ok_or("expected 4KiB, 8KiB, 16KiB, 32KiB or 64KiB")
+    let kib = text.strip_suffix("KiB").and_then(|kib| kib.parse().ok());
+    let kib = kib.filter(is_valid);
+    kib.ok_or("expected 4KiB, 8KiB, 16KiB, 32KiB or 64KiB")
 }
 
 impl TeamArguments {

@@ -234,10 +234,8 @@ impl Link for SimulatedLink {
     fn poll_input(&mut self) -> Result<bool, NetError> {
         let mut state = self.machine.state();
         state.polls_this_instant += 1;
-        assert!(
-            state.polls_this_instant < MAX_POLLS_PER_INSTANT,
-            "the library busy-polls its connection without ever waiting"
-        );
+        let has_waited = state.polls_this_instant < MAX_POLLS_PER_INSTANT;
+        assert!(has_waited, "the library busy-polls its connection");
         let is_replaced = state.connection_count != self.connection;
         if is_replaced || state.input.is_empty() && state.open.is_none() {
             return Err(NetError::Closed);

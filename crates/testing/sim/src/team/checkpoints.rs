@@ -196,11 +196,8 @@ impl World {
                 self.on_shard_placed(id);
             }
             TeamCheckpointResponse::Committed { number, .. } => {
-                let synced = self
-                    .server
-                    .process
-                    .as_ref()
-                    .map(|it| it.core.store().synced());
+                let server = self.server.process.as_ref();
+                let synced = server.map(|it| it.core.store().synced());
                 require!(
                     synced.is_none_or(|synced| number <= synced),
                     "checkpoint {number} is acknowledged before its manifest is on disk"

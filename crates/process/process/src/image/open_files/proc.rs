@@ -1,9 +1,8 @@
 //! The files of a process in `/proc`, and the job's namespaces. A restore opens their paths again.
 
-use std::fs;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use libc::{O_CLOEXEC, O_PATH};
 use rustix::fs::OFlags;

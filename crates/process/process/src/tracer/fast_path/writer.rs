@@ -7,8 +7,7 @@
 //! The calls that open such descriptors stop, and clear the writers. Others can arrive through
 //! sockets, so a grant also names the descriptor, and the handler still identifies it periodically.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use libc::*;
 use rustix::fs::{OFlags, fcntl_getfl};
