@@ -356,6 +356,13 @@ pub(crate) fn is_station_error(kind: &ErrorKind) -> bool {
     )
 }
 
+/// Whether a station cannot open its endpoint or use the address of another member.
+pub(crate) fn is_address_error(error: &Error) -> bool {
+    use TeamError::{Connect, Listen, UnreachableAddress};
+    let reason = error.team();
+    matches!(reason, Some(Connect(_) | Listen(_) | UnreachableAddress(_)))
+}
+
 /// Whether a team cannot read its checkpoint. The work must not be recorded as failed, because it
 /// can resume when the missing page servers return, or with the version that wrote the checkpoint.
 pub(crate) fn is_checkpoint_unavailable(error: &Error) -> bool {

@@ -78,7 +78,7 @@ pub trait Task: Sized + 'static {
     /// station runs the task again, so everything before `complete` must be idempotent.
     ///
     /// # Errors
-    /// Returning an error marks the task as failed, and it is not retried.
+    /// An error marks the task as permanently failed, unless the station or its host caused it.
     fn run(context: TaskContext<'_, Self>, argument: Self::Argument) -> Result<Done<Self>>;
 }
 

@@ -9,7 +9,8 @@ use zerocopy::FromBytes;
 use super::queue::{self, SearchResult};
 use super::{Done, Task, TaskContext, TaskCounts, TaskHandle, fingerprint};
 use crate::error::{
-    ErrorKind, OrCorrupt as _, Result, is_checkpoint_unavailable, is_station_error,
+    ErrorKind, OrCorrupt as _, Result, is_address_error, is_checkpoint_unavailable,
+    is_station_error,
 };
 use crate::plain::Plain;
 use crate::station::{Claim, RegisteredTask, Station};
@@ -221,7 +222,9 @@ fn run<A: Task>(station: &mut Station, claim: Claim) -> Result<()> {
     let Err(error) = A::run(context, argument) else {
         return Ok(());
     };
-    if is_station_error(error.kind()) || is_checkpoint_unavailable(&error) {
+    let lacks_memory = matches!(error.team(), Some(TeamError::Reservation(_)));
+    let is_host_error = lacks_memory || is_address_error(&error);
+    if is_station_error(error.kind()) || is_checkpoint_unavailable(&error) || is_host_error {
         // The error is not caused by the task, so release the task to be run again.
         let released = station.transaction(|tx| queue::release(tx, claim));
         return match (error.kind(), released) {

@@ -16,9 +16,9 @@ use plurix_protocol::team::{CheckpointClientSettings, Peer};
 use plurix_wire::message::PageRange;
 use plurix_wire::{Incarnation, PAGE_BYTES, PageNumber, Rank, Snooping};
 
-use super::mesh::{MeshBuilder, scale_period};
+use super::mesh::{Links, MeshBuilder, scale_period};
 use super::watchdog::{Warnings, Watchdog};
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, Result, is_address_error};
 use crate::station::Station;
 use crate::team::engine::datagram_transport::DatagramTransport;
 use crate::team::engine::{Engine, EpochResources};
@@ -170,36 +170,21 @@ pub(crate) fn connect(
     endpoint: &mut Endpoint,
 ) -> Result<(EpochResources, Epoch)> {
     let deadline = Instant::now() + team.join_timeout.min(MAX_TIMEOUT);
-    let credentials = station.shared.driver().options.credentials.clone();
+    // After a restart of the page server, failed stations hold their ranks for a failure timeout.
+    // Their addresses may belong to another network or, by now, to another process.
+    let all_expired = deadline.min(Instant::now() + 2 * station.failure_timeout());
     let (epoch, mut links) = loop {
-        let epoch = await_epoch(station, team, endpoint, deadline)?;
-        let mesh = MeshBuilder {
-            listener: &endpoint.listener,
-            cluster: station.cluster(),
-            credentials: &credentials,
-            shm_transport: team.shm_transport,
-            team: epoch.id,
-            rank: Rank(epoch.rank),
-            addresses: &epoch.addresses,
-            deadline,
-        };
-        let mut last_check = Instant::now();
-        let mut watchdog = Watchdog::new(station.watch_session(), &team.name, &epoch);
-        let is_current = |connected: &[Rank]| {
-            if last_check.elapsed() < scale_period(POLL_PERIOD, epoch.addresses.len()) {
-                return Ok(true);
+        match try_connect(station, team, endpoint, deadline) {
+            Ok(Some(connected)) => break connected,
+            Ok(None) if Instant::now() > deadline => {
+                return Err(TeamError::JoinTimeout(Rank(team.stations - 1)).into());
             }
-            last_check = Instant::now();
-            station.latest()?;
-            watchdog.check_connecting(connected)?;
-            let current = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
-            Ok(current.as_ref() == Some(&epoch))
-        };
-        if let Some(links) = mesh.connect_all(is_current)? {
-            break (epoch, links);
-        }
-        if Instant::now() > deadline {
-            return Err(TeamError::JoinTimeout(Rank(team.stations - 1)).into());
+            Ok(None) => {}
+            Err(error) if is_address_error(&error) && Instant::now() < all_expired => {
+                std::thread::sleep(5 * POLL_PERIOD);
+                station.latest()?;
+            }
+            Err(error) => return Err(error),
         }
     };
     let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
@@ -215,6 +200,40 @@ pub(crate) fn connect(
         checkpoints,
     };
     Ok((resources, epoch))
+}
+
+/// Connects to the peers of the next membership epoch. Returns `None` if that epoch ends first.
+fn try_connect(
+    station: &mut Station,
+    team: &TeamOptions,
+    endpoint: &mut Endpoint,
+    deadline: Instant,
+) -> Result<Option<(Epoch, Links)>> {
+    let credentials = station.shared.driver().options.credentials.clone();
+    let epoch = await_epoch(station, team, endpoint, deadline)?;
+    let mesh = MeshBuilder {
+        listener: &endpoint.listener,
+        cluster: station.cluster(),
+        credentials: &credentials,
+        shm_transport: team.shm_transport,
+        team: epoch.id,
+        rank: Rank(epoch.rank),
+        addresses: &epoch.addresses,
+        deadline,
+    };
+    let mut last_check = Instant::now();
+    let mut watchdog = Watchdog::new(station.watch_session(), &team.name, &epoch);
+    let is_current = |connected: &[Rank]| {
+        if last_check.elapsed() < scale_period(POLL_PERIOD, epoch.addresses.len()) {
+            return Ok(true);
+        }
+        last_check = Instant::now();
+        station.latest()?;
+        watchdog.check_connecting(connected)?;
+        let current = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
+        Ok(current.as_ref() == Some(&epoch))
+    };
+    Ok(mesh.connect_all(is_current)?.map(|links| (epoch, links)))
 }
 
 /// Returns the connector for the station's checkpoints, or `None` if the page server has no
@@ -289,5 +308,33 @@ fn await_epoch(
         warnings.check_vacancies(station, team.stations)?;
         station.wait_for_update(POLL_PERIOD)?;
         station.latest()?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn team_forms_although_a_failed_station_has_left_an_unusable_address() {
+        let ([mut failed, mut first, mut second], _cluster) = crate::test_support::stations();
+        let team = &TeamOptions::new("team").stations(2);
+        let fingerprint = record::fingerprint::Fingerprint {
+            team: 0,
+            process: 0,
+        };
+        record::lifecycle::enter(&mut failed, team, fingerprint).unwrap();
+        let (address, incarnation) = ("192.0.2.1:1".parse().unwrap(), failed.incarnation());
+        record::register(&mut failed, team, &address, incarnation).unwrap();
+        let join = |station: &mut Station| {
+            record::lifecycle::enter(station, team, fingerprint)?;
+            connect(station, team, &mut Endpoint::open(station, team)?)
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| join(&mut first).unwrap());
+            std::thread::sleep(10 * POLL_PERIOD);
+            drop(failed);
+            join(&mut second).unwrap();
+        });
     }
 }
