@@ -322,9 +322,11 @@ With a processor for each station, logging changes the recovery time by #change(
 eight stations on the same processors, the change is #change(logging(8)), and only this gain
 is significant. Without failures, logging
 changes the run time of Barnes–Hut by #change(logging-cost) and that of Jacobi by
-#change(added("logging")), relative to non-blocking checkpoints alone. The log must note every
-written page in every phase, and Jacobi's phases are short.
-#claim(logging-cost.low < 1 and 1 < added("logging").low, "logging costs time only for Jacobi")
+#change(added("logging")), relative to non-blocking checkpoints alone. Neither change is
+significant, but the intervals are too wide to show that logging is free.
+#for it in (logging-cost, added("logging")) {
+  claim(it.low < 1 and 1 < it.high, "the cost of logging is not significant")
+}
 #claim(logging(8).high < 1 and 1 < logging(2).high, "only the gain with 8 stations is significant")
 
 == Independent and communication-induced checkpoints
@@ -437,12 +439,11 @@ Traffic depends on races for pages and locks. In #misses.filter(it => it > 0.1).
 #misses.len() misses for bytes and messages, the confidence interval of the real runs is itself
 wider than the tolerance. The traces are another source of error: they record the ranges that a
 program borrows, and not which bytes it accesses or in which order. A trace also fixes the division
-of work, which in TSP depends on timing; TSP has the largest error in time. We therefore base no
-finding on these predictions, and the tool marks predictions outside the tested cases.
-#claim(
-  timed(validations).sorted(key: it => calc.abs(calc.ln(it.time))).last().program == "tsp",
-  "TSP has the largest error in time",
-)
+of work, which in TSP depends on timing. The simulator overestimates the time of TSP most, and
+underestimates that of Radix most. We therefore base no finding on these predictions, and the tool
+marks predictions outside the tested cases.
+#let by-error = timed(validations).sorted(key: it => it.time).map(it => it.program)
+#claim(by-error.first() == "radix" and by-error.last() == "tsp", "these have the largest errors")
 
 = Results for real applications <real-applications>
 
@@ -456,6 +457,13 @@ for each page.
 #let third-party = single-host + distributed
 #let overheads(names, system) = names.map(it => relative(it, system).median)
 #let losses = select(applications, system: "plurix-loss")
+#let default-runs = select(applications, system: "plurix").filter(it => it.program in third-party)
+#let checkpoint-count(run) = run.checkpoints.len()
+#let unprotected = default-runs.filter(it => checkpoint-count(it) == 0)
+#let native-variation(program) = {
+  let times = select(applications, program: program, system: "native").map(it => it.time_s)
+  100 * (calc.max(..times) / calc.min(..times) - 1)
+}
 #let with-range(it) = [#fixed(it.median, 2) (#fixed(it.low, 2)–#fixed(it.high, 2))]
 
 #figure(
@@ -469,7 +477,7 @@ for each page.
         let native = fixed(measured(program, "native", it => it.time_s), 0)
         if system == "plurix" { (program, native) } else { ([], []) }
         (system-names.at(system), with-range(relative(program, system)))
-        (fixed(measured(program, system, it => it.checkpoints.len()), 0),)
+        (span(select(applications, program: program, system: system).map(checkpoint-count), 0),)
         (fixed(1000 * requested(program, system, "pause_s"), 0),)
         (fixed(requested(program, system, "bytes") / 1e6, 0),)
         (with-range(relative(program, system + "-loss")),)
@@ -491,14 +499,16 @@ reset. DMTCP does not detect failures, so we kill its program and restart it imm
 
 With default settings, the first three programs take #span(overheads(single-host, "plurix"), 2)
 times their native time under Plurix, and #span(overheads(single-host, "dmtcp"), 2) times under
-DMTCP. Two rounds cannot separate these figures. The pauses differ clearly, because DMTCP stops the
-program while it writes. The distributed programs take #span(overheads(distributed, "plurix"), 2)
-times as long as with two native threads. By default, Plurix spaces checkpoints so that they cost
-3~% of the run time. The programs with the most memory therefore finish before their first one, and
-a failure without our request would have restarted them.
+DMTCP. Two rounds cannot separate these figures from each other or from 1, because even the two
+native runs of a program differ by #span(third-party.map(native-variation), 0)~%. The pauses differ
+clearly, because DMTCP stops the program while it writes. The distributed programs take
+#span(overheads(distributed, "plurix"), 2) times as long as with two native threads. By default,
+Plurix spaces checkpoints so that they cost 3~% of the run time. Programs with much memory can
+therefore finish before their first one, as #unprotected.len() of these #default-runs.len() runs
+did. A failure without our request would have restarted them.
 #claim(calc.max(..pauses("plurix")) < calc.min(..pauses("dmtcp")), "Plurix pauses less")
-#for it in ("XSBench", "HPCCG") {
-  claim(measured(it, "plurix", it => it.checkpoints.len()) == 0, it + " takes no checkpoint")
+#for it in unprotected {
+  claim(requested(it.program, "plurix", "bytes") > 5e8, it.program + " has much memory")
 }
 
 #let downtimes(names) = span(names.map(it => measured(it, "plurix-loss", it => it.downtime_s)), 1)
@@ -629,9 +639,9 @@ implementation constant while the model and the checkpointing protocol vary.
 
 Elnozahy, Johnson and Zwaenepoel @elnozahy1992 showed for message passing that incremental and
 copy-on-write checkpoints matter more than the cost of coordination, and our pause times agree.
-Costa et al. @costa1996 added logging to TreadMarks @amza1996 at almost no cost in time. Our logging
-can be more expensive for programs with short phases, because it tracks all written pages. Recent
-DSMs such as Argo @kaxiras2015 concentrate on the scalability of coherence.
+Costa et al. @costa1996 added logging to TreadMarks @amza1996 at almost no cost in time. Our log
+must note every written page in every phase, and our runs are too noisy to confirm their result.
+Recent DSMs such as Argo @kaxiras2015 concentrate on the scalability of coherence.
 
 Outside DSM, DMTCP @ansel2009 checkpoints unmodified distributed programs at user level, and SCR
 @moody2010 stores checkpoints on the compute nodes, as our distributed page servers do. CheCUDA
