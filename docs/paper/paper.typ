@@ -505,7 +505,11 @@ clearly, because DMTCP stops the program while it writes. The distributed progra
 #span(overheads(distributed, "plurix"), 2) times as long as with two native threads. By default,
 Plurix spaces checkpoints so that they cost 3~% of the run time. Programs with much memory can
 therefore finish before their first one, as #unprotected.len() of these #default-runs.len() runs
-did. A failure without our request would have restarted them.
+did, and XSBench takes its only one while it starts. A failure without our request would have lost
+nearly all of their work.
+#for it in select(default-runs, program: "XSBench") {
+  claim(it.checkpoints.map(it => it.at_s < 5) == (true,), "XSBench has one early checkpoint")
+}
 #claim(calc.max(..pauses("plurix")) < calc.min(..pauses("dmtcp")), "Plurix pauses less")
 #for it in unprotected {
   claim(requested(it.program, "plurix", "bytes") > 5e8, it.program + " has much memory")
