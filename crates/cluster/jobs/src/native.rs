@@ -77,6 +77,8 @@ pub struct NativeState {
     pub failed_execution: u64,
     /// The inode number of the job's directory when the user last resumed the job, or zero.
     pub directory_inode: u64,
+    /// The encoded rules for files that other processes change too, or null for the defaults.
+    pub file_policy: Ptr<[u8]>,
     /// The current path of the directory in which the job was started.
     directory: Ptr<[u8]>,
 }
@@ -365,6 +367,7 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64, workers: usize) -> R
     }
     (0..workers).try_for_each(|slot| Contact::remove(tx, number, slot))?;
     tx.free(state.directory)?;
+    tx.free(state.file_policy)?;
     tx.free(tx.root::<NativeState>(&state_root(number))?)?;
     tx.remove_root(&state_root(number))
 }

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use plurix::Station;
+use plurix::envelope::Format;
 use plurix_jobs::native::NativeState;
-use plurix_process::{Files, History, Root};
+use plurix_process::{Files, History, Policy, Root};
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_getfl};
@@ -22,6 +23,7 @@ const STORED_BYTES_MAX: u64 = 64 << 20;
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 /// Time after which a silent pipe is accepted in place of an input that was not a pipe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLICY: Format = Format::new("file policy", 1);
 const ENTRY_BYTES: usize = 1 << 20;
 /// The value of [`NativeState::is_input_piped`] for a pipe that the user has set up for the job.
 const IN_PIPELINE: u64 = 2;
@@ -377,16 +379,47 @@ pub fn adopt_directory(
     })?)
 }
 
+/// Sets how job `number` treats shared files from its next start on. Paths that it already shares
+/// remain shared, because their changes have no records.
+pub fn set_policy(
+    tx: &mut plurix::Transaction<'_>,
+    number: u64,
+    policy: &Policy,
+) -> plurix::Result<()> {
+    NativeState::update(tx, number, |tx, state| {
+        let mut policy = policy.clone();
+        policy.shared.extend(load_policy(tx, state)?.shared);
+        policy.shared.sort();
+        policy.shared.dedup();
+        let bytes = POLICY.encode(&policy).map_err(|it| tx.abort(it))?;
+        tx.free(state.file_policy)?;
+        state.file_policy = tx.alloc_slice_from(&bytes)?;
+        Ok(())
+    })
+}
+
+pub(crate) fn load_policy(
+    tx: &plurix::Transaction<'_>,
+    state: &NativeState,
+) -> plurix::Result<Policy> {
+    match state.file_policy.is_null() {
+        true => Ok(Policy::default()),
+        false => POLICY
+            .decode(tx.get(state.file_policy)?)
+            .map_err(|it| tx.abort(it)),
+    }
+}
+
 /// Deletes the backups of files that job `number` has deleted or overwritten. Call this for a job
 /// that will not be resumed. It does nothing for other kinds of job, or if this host lacks the
-/// job's directory. Returns a warning if conflict copies remain.
-pub fn clean_up(station: &mut Station, number: u64) -> Result<Option<String>, ClientError> {
+/// job's directory.
+pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
     if !station.transaction(|tx| NativeState::exists(tx, number))? {
-        return Ok(None);
+        return Ok(());
     }
     let directory = station.transaction(|tx| NativeState::get(tx, number)?.directory(tx))?;
     let Ok(root) = Root::open(&directory, [0; 2]) else {
-        return Ok(None);
+        return Ok(());
     };
     let state = station.transaction(|tx| NativeState::get(tx, number))?;
     let job = plurix_jobs::poll(station, number).map_err(crate::host_error)?;
@@ -395,9 +428,7 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<Option<String>, Cl
         let last = station.transaction(|tx| NativeState::get(tx, number)?.undo.last(tx, 0..end));
         last.map_err(|it| crate::host_error(it).into())
     };
-    // Only a run on one host spools its streams. Without `--dir`, it ends with that host.
-    let needs_sync = state.is_resumable != 0 || !state.output.is_spooling();
-    Ok(Files::clean_up(root, &mut previous, needs_sync).map_err(plurix_process::Error::from)?)
+    Ok(Files::clean_up(&root, &mut previous).map_err(plurix_process::Error::from)?)
 }
 
 pub(crate) fn history(job: &plurix_jobs::Job, state: &NativeState) -> History {

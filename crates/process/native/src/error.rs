@@ -70,7 +70,7 @@ pub(crate) fn exit_code(error: &Error, is_running: bool) -> i32 {
         Error::Gone => Namespaces::EXIT_KILLED,
         Error::NodeLost(_) => EXIT_RESTART,
         Error::Host { exit_code, .. } => *exit_code,
-        Error::System { .. } if is_running => EXIT_RETRY,
+        Error::System { .. } | Error::WritesLost(_) if is_running => EXIT_RETRY,
         // The job remains resumable, on another host or after the user has removed the cause.
         _ => EXIT_EXCLUDED,
     }

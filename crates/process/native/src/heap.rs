@@ -18,8 +18,6 @@ use crate::{WorkerError, host_error, lock};
 #[derive(Debug)]
 pub(crate) struct Heap {
     pub(crate) number: u64,
-    /// The generation of the heap. The session ends if it changes.
-    pub(crate) generation: u32,
     station: Mutex<Station>,
     /// The time after which the cluster declares a silent worker failed.
     pub(crate) failure_timeout: Duration,
@@ -31,7 +29,7 @@ impl Heap {
     pub(crate) fn new(station: Station, number: u64, failure_timeout: Duration) -> Self {
         Self {
             number,
-            generation: station.generation().0,
+
             station: Mutex::new(station),
             failure_timeout,
             lease_start: Mutex::new(Instant::now()),

@@ -35,9 +35,9 @@ mod watchdog;
 mod worker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};
-pub use client::{ClientError, Input, adopt_directory, clean_up};
+pub use client::{ClientError, Input, adopt_directory, clean_up, set_policy};
 pub use plurix_process::distributed::{Invalidation, RECORDING_VARIABLE, Record};
-pub use plurix_process::{CpuFeatures, probe_host, redirect_stop_signals};
+pub use plurix_process::{CpuFeatures, OnConflict, Policy, probe_host, redirect_stop_signals};
 pub use worker::run_worker;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

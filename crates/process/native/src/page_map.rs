@@ -343,7 +343,7 @@ impl PageSource for Source<'_> {
 
 /// The format of the page map and of the state, which includes the image and the inventory. Raise
 /// the version when any of their types changes.
-const FORMAT: Format = Format::new("process checkpoint", 13);
+const FORMAT: Format = Format::new("process checkpoint", 14);
 /// Precedes an encoded value: the size of its pages in bytes, in little-endian order.
 type Length = [u8; 8];
 

@@ -21,7 +21,7 @@ use plurix_jobs::native::{NativeState, Program};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
 use plurix_process::distributed::{Home, Link, preload_library};
 use plurix_process::{Error, Exit, Host, Namespaces, Process, Result};
-use plurix_undo::Host as _;
+
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::process::{Resource, Signal, getrlimit, setrlimit};
 use tracing::debug;
@@ -53,6 +53,8 @@ const EXITED: u64 = 256;
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) heap: Heap,
+    /// Whether the job outlasts a power failure.
+    is_resumable: bool,
     pub(crate) output: Mutex<Output>,
     pub(crate) input: Mutex<Option<Feeder>>,
     /// Number of modified pages that are in the caches of the stations, and not in the process.
@@ -211,6 +213,7 @@ fn run(
     let state = station.transaction(|tx| NativeState::get(tx, number));
     let state = state.map_err(host_error)?;
     if state.exit != 0 {
+        crate::clean_up(&mut station, number).map_err(host_error)?;
         return end_job(&mut station, number, state.exit);
     }
     let program = NativeState::program(&mut station, number).map_err(host_error)?;
@@ -263,10 +266,10 @@ fn run_program(
     on_started();
     startup.record_start()?;
     let restored = startup.latest.is_some().then(Instant::now);
-    let mut host = startup.spawn_threads(&main, loader)?;
+    let mut host = startup.spawn_threads(&main, Arc::clone(&process.files().recorder), loader)?;
     let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
     let suspicion = if !matches!(exit, Exit::Code(0) | Exit::Killed(_))
-        && (process.files().was_short_of_space() || fallback::is_disk_full(&shared.heap)?)
+        && (process.files().recorder.was_short_of_space() || fallback::is_disk_full(&shared.heap)?)
     {
         Some("while its disk was short of space")
     } else {
@@ -382,7 +385,7 @@ fn finish(
         Exit::Killed(_) => return Err(Error::Gone),
     };
     let shared = Arc::clone(&host.shared);
-    let mut unsynced = process.files().finish(host)?;
+    let mut unsynced = process.files().finish()?;
     let is_temporary = host.bundle.manifest.options.is_temporary;
     // A job that is recorded as finished does not run again after a power failure.
     if !is_temporary {
@@ -409,7 +412,10 @@ fn finish(
         Ok(())
     })?;
     // The backups are deleted next, so the program must not run again.
-    host.sync_log()?;
+    if !is_temporary {
+        shared.heap.sync()?;
+    }
+    process.files().clean_up_own();
     // The other threads stop at this lock, so that they do not mistake the end for a failure.
     let mut station = shared.heap.station();
     end_job(&mut station, shared.heap.number, exit)?;
@@ -429,7 +435,6 @@ fn describe_exit(exit: u64) -> (i32, Option<String>) {
 
 /// Ends the job of a program whose `exit` is recorded in the heap.
 fn end_job(station: &mut Station, number: u64, exit: u64) -> Result<()> {
-    crate::clean_up(station, number).map_err(host_error)?;
     let (exit_code, failure) = describe_exit(exit);
     let exit = JobExit {
         observer: station.incarnation(),

@@ -26,6 +26,9 @@ pub enum Error {
     /// A host that runs some of the program's threads has failed. The process must roll back.
     #[error("lost a station that runs threads of the program: {0}")]
     NodeLost(String),
+    /// Changes to files may not have reached the disk. The process must roll back.
+    #[error("{0}")]
+    WritesLost(String),
     /// A system call failed.
     #[error("cannot {action}: {source}")]
     System {
@@ -54,7 +57,7 @@ impl Error {
     pub fn is_fatal(&self) -> bool {
         matches!(
             self,
-            Self::Host { .. } | Self::NodeLost(_) | Self::Unhandled(_)
+            Self::Host { .. } | Self::NodeLost(_) | Self::WritesLost(_) | Self::Unhandled(_)
         )
     }
 }
@@ -70,6 +73,8 @@ impl From<plurix_undo::Error> for Error {
         match error {
             plurix_undo::Error::Incompatible(text) => Self::Incompatible(text),
             plurix_undo::Error::Busy => Self::Unsupported("is writing a file".to_owned()),
+            plurix_undo::Error::WritesLost(text) => Self::WritesLost(text),
+            plurix_undo::Error::Protected => Self::Incompatible(error.to_string()),
             plurix_undo::Error::Format(error) => error.into(),
             plurix_undo::Error::System { action, source } => Self::System { action, source },
             plurix_undo::Error::Host(error) => match error.downcast() {

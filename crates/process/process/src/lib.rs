@@ -43,7 +43,9 @@ pub use error::{Error, Result};
 pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};
 pub use memory::{Digests, Loader, PAGE_BYTES, PageIndex, PageSource, Snapshot, Tracker};
-pub use plurix_undo::{Diverged, Files, History, RangeSet, Replay, Root, Unsynced};
+pub use plurix_undo::{
+    Diverged, Files, History, OnConflict, Policy, RangeSet, Replay, Root, Unsynced,
+};
 pub use probe::{Probe, probe_host};
 pub use procfs::{path_of, processes};
 pub use sys::namespaces::{Namespaces, enter_namespaces};

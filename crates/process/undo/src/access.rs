@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-use crate::{FileId, procfs};
+use crate::procfs;
 
 /// A reference to the inode of a directory entry. Checks of its metadata remain valid if another
 /// process replaces the entry. Drop it before deleting the entry, which NFS would only rename.
@@ -28,10 +28,6 @@ impl Inode {
         };
         let metadata = handle.metadata()?;
         Ok(Some(Self { handle, metadata }))
-    }
-
-    pub(super) fn id(&self) -> FileId {
-        FileId::of(&self.metadata)
     }
 
     pub(super) fn open(&self, flags: OFlags) -> io::Result<File> {

@@ -15,6 +15,12 @@ pub enum Error {
     /// Another thread is writing the file. The operation has had no effect, and can be repeated.
     #[error("a thread of the program is writing a file")]
     Busy,
+    /// Changes to files or their records may not have reached the disk. The job must roll back.
+    #[error("{0}")]
+    WritesLost(String),
+    /// The program has tried to change one of the files that Plurix hides from it.
+    #[error("the file belongs to Plurix")]
+    Protected,
     /// A record or a marker has an unsupported format.
     #[error(transparent)]
     Format(#[from] plurix_wire::envelope::FormatError),

@@ -10,27 +10,29 @@ use libc::{S_IWGRP, S_IWOTH};
 
 use crate::error::{Error, Result};
 use crate::inventory::is_own;
-use crate::names::LINKS_MAX;
+
 use crate::{FileId, Files, Host};
 
+/// Maximum number of symbolic links that are followed.
+const LINKS_MAX: usize = 40;
 /// The ending of a target that distinguishes these links from those of the user.
 const SUFFIX: &str = "./.";
 
 impl Files {
     /// Returns whether some paths may no longer lead to the same files as at the checkpoint.
     pub fn checks_paths(&self) -> bool {
-        !self.former_paths.is_empty() || !self.lost.is_empty()
+        !self.former_paths.is_empty() || !self.recorder.state().lost.is_empty()
     }
 
     /// Prepares the program's use of `path`, which must not proceed after an error.
-    pub fn check_path(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
-        self.link_former_paths(host, path)?;
+    pub fn check_path(&self, path: &Path) -> Result<()> {
+        self.link_former_paths(path)?;
         lookups(path).try_for_each(|(entry, _)| self.check_staged(&entry))
     }
 
     /// Links the former paths through which `path` leads to the job's directory. Every use is
     /// checked, because another job may remove the link.
-    fn link_former_paths(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
+    fn link_former_paths(&self, path: &Path) -> Result<()> {
         let mut unchecked = Vec::from_iter(&self.former_paths);
         for spelling in lookups(path).map(|(entry, rest)| entry.join(rest)) {
             let is_used = |it: &mut &PathBuf| spelling.starts_with(it);
@@ -38,7 +40,7 @@ impl Files {
                 && let Some(root) = self.root.path()
                 && !(root.starts_with(old) && spelling.starts_with(&root))
             {
-                link(host, old, &root).map_err(|error| {
+                link(&*self.recorder.host, old, &root).map_err(|error| {
                     let old = old.display();
                     Error::Incompatible(format!(
                         "cannot link {old}, the job's old path, to the new one: {error}; the \
@@ -51,7 +53,7 @@ impl Files {
     }
 }
 
-fn link(host: &mut dyn Host, old: &Path, root: &Path) -> io::Result<()> {
+fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
     if let Some(parent) = old.parent().filter(|_| !old.exists()) {
         let existing = parent.ancestors().find(|it| it.exists());
         check_owners(existing.unwrap_or(parent), root)?;

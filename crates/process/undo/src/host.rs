@@ -1,56 +1,36 @@
 //! The storage of the undo log.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::Result;
 
-/// Stores the records of the undo log, and connects it to the job.
-pub trait Host {
-    /// Appends a record to the undo log, and returns its position. Positions increase. The record
-    /// must survive the failure of this process.
-    fn log(&mut self, record: &[u8]) -> Result<u64>;
+/// Stores the undo log, and connects it to the job. Several threads use it concurrently.
+pub trait Host: Send + Sync + std::fmt::Debug {
+    /// Appends an entry to the log, and returns the position of the next one. If `is_durable` is
+    /// set, waits until the whole log would survive a power failure of all hosts.
+    fn append(&self, entry: &[u8], is_durable: bool) -> Result<u64>;
 
-    /// Atomically replaces the last record, which is at the start of `positions`, with `records`,
-    /// which are within them. Later records follow `positions`.
-    fn replace_last(
-        &mut self,
-        positions: Range<u64>,
-        records: &BTreeMap<u64, Vec<u8>>,
-    ) -> Result<()>;
+    /// Returns the last entry of the log whose position is less than `end`, with that position.
+    fn entry_before(&self, end: u64) -> Result<Option<(u64, Vec<u8>)>>;
 
-    /// Waits until all changes to the undo log would survive a power failure of all hosts.
-    fn sync_log(&mut self) -> Result<()>;
+    /// Returns whether the job can be resumed after a power failure. Otherwise, local files are not
+    /// synced.
+    fn is_resumable(&self) -> bool;
 
-    /// Returns a number that changes whenever the log may have lost records that were not synced,
-    /// or `None` if the job would not be resumed after that.
-    fn log_generation(&self) -> Option<u32>;
-
-    /// Returns whether the job could continue after this host has failed.
-    fn survives_host_loss(&mut self) -> bool {
-        true
-    }
+    /// Called before changes to files. Fails if the program may be running elsewhere.
+    fn check_lease(&self) -> Result<()>;
 
     /// Reports time spent on saving bytes before a write. Each checkpoint can cause it again.
-    fn on_saved(&mut self, _time: std::time::Duration) {}
+    fn on_saved(&self, _time: Duration) {}
 
     /// Requests a checkpoint and the deletion of all older backups. Changes to files wait until
-    /// [`crate::Files::end_reclaim`] is called.
-    fn request_space(&mut self);
-
-    /// Returns the last record of the undo log whose position is in `range`.
-    fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>>;
-
-    /// Removes a record from the undo log.
-    fn remove_record(&mut self, position: u64) -> Result<()>;
-
-    /// Called before every change to a file. Fails if the program may be running elsewhere.
-    fn check_lease(&mut self) -> Result<()>;
+    /// [`crate::Recorder::end_reclaim`] is called.
+    fn request_space(&self);
 
     /// Records that the directory in which the job was started has moved to `path`.
-    fn set_directory(&mut self, path: &Path) -> Result<()>;
+    fn set_directory(&self, path: &Path) -> Result<()>;
 
     /// Shows a warning to the user.
-    fn warn(&mut self, text: String);
+    fn warn(&self, text: String);
 }

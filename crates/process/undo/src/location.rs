@@ -1,20 +1,20 @@
 //! Names and identities of files, in a form that is valid on other hosts and after the job's
 //! directory has been moved.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Error, Result};
-use crate::{History, access, procfs};
+use crate::{History, Stat, access, procfs};
 
 /// Prefix of the names of backups: deleted or overwritten files that a rollback may need.
 pub const BACKUP_PREFIX: &str = ".plurix-undo-";
@@ -24,6 +24,10 @@ pub const BACKUP_PREFIX: &str = ".plurix-undo-";
 pub struct Location(OsString);
 
 impl Location {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self(path.into())
+    }
+
     pub(super) fn path(&self) -> &Path {
         Path::new(&self.0)
     }
@@ -60,8 +64,11 @@ impl Location {
         self.0.is_empty()
     }
 
-    pub(super) fn is_backup(&self) -> bool {
-        has_name_prefix(self.path(), BACKUP_PREFIX)
+    /// Returns whether this is one of the files that Plurix hides from the job, or is inside one.
+    pub(super) fn is_hidden(&self) -> bool {
+        self.path()
+            .iter()
+            .any(|it| it.as_bytes().starts_with(BACKUP_PREFIX.as_bytes()))
     }
 
     /// Updates the location after `from` has been renamed to `to`.
@@ -86,7 +93,9 @@ pub fn is_unlinked(path: &Path) -> bool {
 }
 
 /// Identifies a file on this host. The time of creation distinguishes files that reuse an inode.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct FileId {
     pub(super) device: u64,
     pub(super) inode: u64,
@@ -113,9 +122,25 @@ impl FileId {
         self.matches(other.inode, other.created)
     }
 
-    /// Returns `false` if the file may be on a file server.
-    pub(super) fn is_on_block_device(self) -> bool {
-        rustix::fs::major(self.device) != 0
+    /// Returns the device, the inode number, and the time of creation in nanoseconds or all ones.
+    pub(super) fn to_words(self) -> [u64; 3] {
+        let birth = self
+            .created
+            .map(|it| it.duration_since(UNIX_EPOCH).unwrap_or_default());
+        [
+            self.device,
+            self.inode,
+            birth.map_or(u64::MAX, |it| it.as_nanos() as u64),
+        ]
+    }
+
+    pub(super) fn from_words([device, inode, birth]: [u64; 3]) -> Self {
+        let created = (birth != u64::MAX).then(|| UNIX_EPOCH + Duration::from_nanos(birth));
+        Self {
+            device,
+            inode,
+            created,
+        }
     }
 }
 
@@ -127,8 +152,6 @@ pub struct Root {
     directory: Arc<File>,
     pub(super) history: History,
     pub(super) graft: Option<Graft>,
-    /// Files that the user has replaced with copies, which have other inodes.
-    pub(super) copies: BTreeSet<Location>,
     /// Private copies of open files that this host lacks, or has in another version.
     pub(super) substitutes: BTreeMap<Location, Arc<File>>,
     /// Whether the files have the inode numbers that they had when the job started.
@@ -143,7 +166,7 @@ impl Root {
             directory: directory.into(),
             history: History::default(),
             graft: None,
-            copies: BTreeSet::new(),
+
             substitutes: BTreeMap::new(),
             has_original_inodes: true,
             is_unrelated: true,
@@ -207,12 +230,14 @@ impl Root {
         Location(relative.unwrap_or(path).into())
     }
 
-    /// Like [`locate`](Self::locate), for an entry that may be renamed. The root's own entry has an
-    /// absolute location, because it is not inside the root.
-    pub(super) fn locate_entry(&self, path: &Path) -> Location {
-        Some(self.locate(path))
-            .filter(|it| !it.is_root())
-            .unwrap_or_else(|| Location(path.into()))
+    /// Examines `location` without following a final symbolic link.
+    pub(super) fn stat(&self, location: &Location) -> std::io::Result<Option<Stat>> {
+        Stat::at(&self.directory, location.path())
+    }
+
+    /// Returns whether `location` is a name of `inode`.
+    pub(super) fn refers_to(&self, location: &Location, inode: u64) -> bool {
+        matches!(self.stat(location), Ok(Some(it)) if it.id.inode == inode)
     }
 
     /// Returns a path through which this process can access `location`.

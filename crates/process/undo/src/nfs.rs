@@ -5,6 +5,54 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, fstatfs, statfs, statx};
 
+use crate::{Location, Root};
+
+/// A class of file systems.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FileSystem {
+    Local,
+    /// NFS or SMB. See [`is_remote`].
+    Caching,
+    /// Any other file system that may have a server, with its own clock.
+    Other,
+    /// The kernel's control files, such as those in `/proc`. They have no state to restore.
+    Virtual,
+}
+
+impl FileSystem {
+    pub(crate) fn of(file: &File) -> Self {
+        const PIPES_SOCKETS_QUEUES: [i64; 3] = [0x5049_5045, 0x534f_434b, 0x1980_0202];
+        const CONTROL: [i64; 5] = [
+            libc::PROC_SUPER_MAGIC,
+            libc::SYSFS_MAGIC,
+            libc::CGROUP_SUPER_MAGIC,
+            libc::CGROUP2_SUPER_MAGIC,
+            libc::DEVPTS_SUPER_MAGIC,
+        ];
+        match fstatfs(file) {
+            Ok(it) if plurix_sys::is_local_file_system(&it) => Self::Local,
+            Ok(it) if CONTROL.contains(&it.f_type) || PIPES_SOCKETS_QUEUES.contains(&it.f_type) => {
+                Self::Virtual
+            }
+            _ if is_remote(file) => Self::Caching,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Returns whether the server of `path` may have mapped this process to another user.
+pub(super) fn is_squashed(path: &Path) -> bool {
+    rustix::process::geteuid().is_root() && !is_local(path)
+}
+
+/// Discards what this host has cached about `files` and their directories.
+pub(super) fn revalidate_all<'a>(root: &Root, files: impl Iterator<Item = &'a Location>) {
+    // A directory sorts before its entries.
+    for location in std::collections::BTreeSet::from_iter(files.flat_map(Location::ancestors)) {
+        revalidate(&root.resolve(&location));
+    }
+}
+
 /// Returns whether `file` is on NFS or SMB. Their clients refuse leases unless the server has
 /// delegated the file, and report a full disk only when they flush a write.
 pub(super) fn is_remote(file: &File) -> bool {

@@ -1,76 +1,158 @@
-//! The file operations that the log can undo.
+//! The file operations that can be undone, and the threads that request them.
 
+use std::ffi::OsString;
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use crate::{Host, Result, Write};
+use serde::{Deserialize, Serialize};
 
-/// A change to files that has not taken effect yet, and that may fail. Paths are absolute. Flags
-/// are those of the corresponding system call.
-pub enum Operation<'a> {
-    /// Writes to an open file.
-    Write(Write<'a>),
-    /// Opens a path with these flags, which may create or truncate a file.
-    Open(PathBuf, i32),
-    /// Sets the size of the file at a path.
-    Truncate(PathBuf, u64),
-    /// Sets the size of an open file.
+use crate::Result;
+
+/// A write is emulated in parts of this size.
+const PART_BYTES: u64 = 16 << 20;
+
+/// A change to files that has not taken effect yet, and that may fail. Its paths have been resolved
+/// as for the calling thread. Except for that of a write, a file may be an `O_PATH` descriptor.
+pub enum Operation {
+    /// Writes to a regular file.
+    Write(Write),
+    /// Sets the size of a file.
     Resize(File, u64),
-    /// Allocates or zeroes a range of an open file, with the flags of `fallocate`.
+    /// Allocates or zeroes a range of a file, with the flags of `fallocate(2)`.
     Allocate(File, Range<u64>, i32),
-    /// Creates a shared mapping.
-    Map {
-        /// The file to map.
-        file: File,
-        /// The size of the mapping in bytes.
-        length: u64,
-        /// Whether the mapping permits stores from the start.
-        is_writable: bool,
-    },
-    /// Changes the permissions of a file.
-    ChangeMode(PathBuf),
-    /// Sets the timestamps of a file.
-    SetTimes(PathBuf),
-    /// Creates an entry with a file type such as `S_IFDIR`.
-    Create(PathBuf, u32),
-    /// Makes the second path a hard link to the first.
-    Link(PathBuf, PathBuf),
+    /// Creates a shared mapping that permits stores.
+    Map(File),
+    /// Changes the mode, owner, times or extended attributes of a file.
+    SetAttributes(File),
+    /// Creates an object.
+    Create(Entry, Creation),
+    /// Makes a hard link to a file.
+    Link(File, Entry),
     /// Deletes an entry that is not a directory.
-    Unlink(PathBuf),
+    Unlink(Entry),
     /// Deletes an empty directory.
-    RemoveDirectory(PathBuf),
-    /// Renames the first path to the second, with the flags of `renameat2`.
-    Rename(PathBuf, PathBuf, u32),
+    RemoveDirectory(Entry),
+    /// Renames the first entry to the second, with the flags of `renameat2(2)`.
+    Rename(Entry, Entry, u32),
 }
 
-/// A thread's request to perform an [`Operation`].
-pub struct Request<'a> {
-    /// The id of the thread.
-    pub thread: i32,
-    /// Whether the program has no other threads and no child processes.
-    pub is_alone: bool,
-    /// The storage of the log.
-    pub host: &'a mut dyn Host,
-    /// Performs the operation, and returns its result or a negated error number. It is called at
-    /// most once.
-    pub execute: &'a mut dyn FnMut() -> Result<i64>,
-    /// The result of `execute`, once it has been called.
-    pub result: Option<i64>,
+/// A directory entry that may or may not exist.
+#[derive(Debug)]
+pub struct Entry {
+    /// A descriptor of the directory.
+    pub directory: File,
+    /// One component of a path, other than `.` and `..`.
+    pub name: OsString,
 }
 
-impl Request<'_> {
-    pub(crate) fn complete(&mut self) -> Result<i64> {
-        Ok(*self.result.insert((self.execute)()?))
+/// The call that creates an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Creation {
+    /// `open(2)` with these flags.
+    Open(i32),
+    /// `mkdir(2)`.
+    Directory,
+    /// Any other call. It fails if the name exists.
+    Other,
+}
+
+type ReadBytes = dyn Fn(u64, &mut [u8]) -> io::Result<()> + Send;
+
+/// A write whose bytes are fetched only if they are needed.
+pub struct Write {
+    /// Shares the offset and the status flags of the program's descriptor.
+    pub file: File,
+    /// Number of bytes.
+    pub length: u64,
+    /// Fills a buffer with the bytes from the given index on.
+    pub read: Box<ReadBytes>,
+    /// The explicit file offset, if there is one.
+    pub offset: Option<u64>,
+    /// The flags of `pwritev2(2)`.
+    pub flags: i32,
+    /// The program's `RLIMIT_FSIZE`, in bytes.
+    pub size_limit: u64,
+    /// Set if the bytes come from another descriptor, so that only the call itself can write them.
+    pub is_transfer: bool,
+}
+
+impl Write {
+    /// Passes the bytes to `write`, which returns how many it has accepted or the error for the
+    /// program. Returns the result of the system call.
+    pub fn emulate(
+        &self,
+        mut write: impl FnMut(&[u8]) -> Result<io::Result<usize>>,
+    ) -> Result<i64> {
+        let mut done = 0;
+        while done < self.length {
+            let mut part = vec![0; PART_BYTES.min(self.length - done) as usize];
+            let read = (self.read)(done, &mut part);
+            match read.map_or_else(|error| Ok(Err(error)), |()| write(&part))? {
+                Ok(count) if count == part.len() => done += count as u64,
+                Ok(count) => return Ok(done as i64 + count as i64),
+                Err(_) if done > 0 => break,
+                Err(error) => return Ok(error_result(&error)),
+            }
+        }
+        Ok(done as i64)
     }
 }
 
-/// What happens to an operation that has been logged.
-#[derive(Debug, Clone, Copy)]
+/// Returns the result with which a system call reports `error`.
+pub(crate) fn error_result(error: &io::Error) -> i64 {
+    -i64::from(error.raw_os_error().unwrap_or(libc::EIO))
+}
+
+/// A kind of file lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lock {
+    /// A lock of `flock(2)`.
+    Whole,
+    /// A lock of `fcntl(2)`, as databases take for a transaction.
+    Range,
+}
+
+impl Lock {
+    /// Returns the lock that the text of a file in `/proc/PID/fdinfo` shows.
+    #[must_use]
+    pub fn parse(info: &str) -> Option<Self> {
+        let mut locks = info.lines().filter_map(|it| it.strip_prefix("lock:"));
+        locks.find_map(|it| match it.split_whitespace().nth(1)? {
+            "FLOCK" => Some(Self::Whole),
+            "POSIX" | "OFDLCK" => Some(Self::Range),
+            _ => None,
+        })
+    }
+}
+
+/// The thread that waits to perform an [`Operation`].
+pub trait Caller {
+    /// Lets the thread make its call, at most once. Returns the result or a negated error number,
+    /// or `None` if the thread has died, in which case the call may have taken effect.
+    fn execute(&mut self) -> Option<i64>;
+
+    /// Returns the paths under which this process sees a `file` of the thread. There is none if the
+    /// file is on a file system that only the thread's container has.
+    fn locate(&mut self, file: &File) -> Vec<PathBuf>;
+
+    /// Returns whether the kernel would permit the thread everything that it permits this process.
+    fn has_same_rights(&mut self) -> bool;
+
+    /// Returns the lock that the thread holds through the descriptor of its call.
+    fn lock(&mut self) -> Option<Lock>;
+
+    /// Returns whether the job has no other thread.
+    fn is_alone(&self) -> bool;
+}
+
+/// How a thread continues after its operation has been recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The kernel executes the call, unless it already has.
     Proceed,
-    /// The call is skipped, and has this result.
+    /// The call has this result, and is skipped if it has not been executed.
     Return(i64),
     /// The thread makes the call again after a short pause.
     Retry,

@@ -1,4 +1,4 @@
-//! Finds the modified pages of large [mapped](crate::mapped) files outside a checkpoint's pause.
+//! Finds the modified pages of large mapped files outside a checkpoint's pause.
 //!
 //! A survey knows bytes that equal their backup, and its caller removes the pages to which the
 //! program stores meanwhile. One that begins with the epoch *tracks* its files: all bytes are equal
@@ -20,8 +20,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::fs::{OFlags, fstatfs};
 
 use crate::access::open_as_owner;
-use crate::backups::Extract;
-use crate::mapped::PART_BYTES;
+use crate::backup::BeforeImage;
 use crate::{FileId, Files, Location, RangeSet, Root, nfs, procfs, sys};
 
 /// The bytes of large mapped files that equal their backups. The caller must
@@ -31,34 +30,37 @@ pub struct Survey {
     root: Root,
     /// A file can be mapped under several names.
     names: BTreeMap<Location, FileId>,
-    /// Each file has an `O_PATH` descriptor, which does not count as open for a lease.
-    files: BTreeMap<FileId, (File, Vec<Part>)>,
+    files: BTreeMap<FileId, Surveyed>,
     /// The files that need no comparison if they are exclusive.
     tracked: BTreeSet<FileId>,
 }
 
 #[derive(Debug)]
-struct Part {
-    extract: Extract,
+struct Surveyed {
+    /// An `O_PATH` descriptor, which does not count as open for a lease.
+    handle: File,
+    image: BeforeImage,
     unchanged: RangeSet,
+}
+
+impl Surveyed {
+    fn saved(&self) -> RangeSet {
+        self.image.within(0..u64::MAX).map(|it| it.range).collect()
+    }
 }
 
 /// The undo log's side of the current [`Survey`].
 #[derive(Debug, Default)]
 pub(crate) struct Surveys {
-    /// The files that no system call has changed.
-    pub(crate) valid: BTreeSet<FileId>,
     /// The files whose modified pages the inventory learns only when the survey ends.
     pub(crate) tracked: BTreeSet<FileId>,
     inotify: Option<OwnedFd>,
     watches: BTreeMap<i32, FileId>,
-    /// During a checkpoint, the bytes of each backup that are known to equal those of its file.
-    pub(crate) unchanged: BTreeMap<Location, RangeSet>,
 }
 
 impl Survey {
     /// Only a file with more bytes than this is surveyed.
-    pub const FILE_BYTES_MIN: u64 = PART_BYTES;
+    pub const FILE_BYTES_MIN: u64 = 32 << 20;
 
     /// Returns whether the survey includes `file`.
     #[must_use]
@@ -69,27 +71,18 @@ impl Survey {
     /// Makes the comparisons while the program runs. The checkpoint repeats one that fails.
     pub fn run(&mut self) {
         let untracked = (self.files.iter_mut()).filter(|it| !self.tracked.contains(it.0));
-        for (_, (handle, parts)) in untracked {
-            let Ok(file) = File::open(procfs::path_of(handle)) else {
-                continue;
-            };
-            for Part { extract, unchanged } in parts {
-                if let Ok(backup) = extract.open(&self.root)
-                    && let Some(changed) = extract.changed_pages(&backup, &file, None, u64::MAX)
-                {
-                    *unchanged = RangeSet::from(extract.range.clone()).difference(&changed);
-                }
+        for (_, it) in untracked {
+            let compare = |file| it.image.differences(&self.root, &file, &it.saved());
+            if let Ok(changed) = File::open(procfs::path_of(&it.handle)).and_then(compare) {
+                it.unchanged = it.saved().difference(&changed);
             }
         }
     }
 
     /// Notes that the program may have modified `bytes` of `file` since the survey began.
     pub fn exclude(&mut self, file: &Location, bytes: &RangeSet) {
-        let found = self.names.get(file).and_then(|it| self.files.get_mut(it));
-        for part in found.into_iter().flat_map(|it| &mut it.1) {
-            for range in bytes.within(part.extract.range.clone()) {
-                part.unchanged.remove(range);
-            }
+        if let Some(it) = self.names.get(file).and_then(|it| self.files.get_mut(it)) {
+            it.unchanged = it.unchanged.difference(bytes);
         }
     }
 }
@@ -108,15 +101,16 @@ impl Surveys {
         Some(())
     }
 
-    fn read_events(&mut self) {
+    /// Removes the files that other processes have changed from `valid`.
+    fn read_events(&self, valid: &mut BTreeSet<FileId>) {
         let Some(inotify) = &self.inotify else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
         let mut events = inotify::Reader::new(inotify, &mut buffer);
         while let Ok(event) = events.next() {
             match self.watches.get(&event.wd()) {
-                Some(id) => _ = self.valid.remove(id),
+                Some(id) => _ = valid.remove(id),
                 // The queue has overflowed.
-                None => self.valid.clear(),
+                None => valid.clear(),
             }
         }
     }
@@ -142,36 +136,30 @@ impl Files {
             {
                 let id = FileId::of(&metadata);
                 let is_tracked = self.surveys.watch(id, &file).is_some() && is_new_epoch;
+                let mut state = self.recorder.state();
+                let claim = state.changes.get(id).and_then(|it| it.claim.as_ref());
+                let image = claim.map_or_else(|| BeforeImage::new(0), |it| it.contents.clone());
+                let mut surveyed = Surveyed {
+                    handle: file,
+                    image,
+                    unchanged: RangeSet::default(),
+                };
                 if is_tracked {
+                    surveyed.unchanged = surveyed.saved();
                     self.surveys.tracked.insert(id);
-                    self.changes.on_tracked(id);
+                    state.news.on_tracked(id);
                 }
                 names.insert(location.clone(), id);
-                files.insert(id, (file, self.parts_of(id, is_tracked)));
+                files.insert(id, surveyed);
             }
         }
-        self.surveys.valid = files.keys().copied().collect();
+        self.recorder.state().surveyed = files.keys().copied().collect();
         Survey {
             root: self.root.clone(),
             names,
             files,
             tracked: self.surveys.tracked.clone(),
         }
-    }
-
-    /// Returns the latest backup of each part of the mapped file `id`.
-    fn parts_of(&self, id: FileId, is_tracked: bool) -> Vec<Part> {
-        let backups = self.backups.iter();
-        let backups = backups.filter_map(|it| Some((it.position, it.mapped.as_ref()?)));
-        // If the disk was full, a part has only an outdated backup.
-        let current =
-            backups.filter(|(position, it)| it.0 == id && *position >= self.epoch_position);
-        let latest = BTreeMap::from_iter(current.map(|(_, it)| (it.1.range.start, &it.1)));
-        let part = |extract: &Extract| Part {
-            extract: extract.clone(),
-            unchanged: RangeSet::from_iter(is_tracked.then(|| extract.range.clone())),
-        };
-        latest.into_values().map(part).collect()
     }
 
     /// Returns whether the result of `survey` can be used for all its files. Call this while the
@@ -189,26 +177,28 @@ impl Files {
             id.filter(|_| is_exclusive(file))
                 .map(|it| unproven.remove(&it));
         }
-        self.surveys.valid.retain(|it| !unproven.contains(it));
+        let valid = &mut self.recorder.state().surveyed;
+        valid.retain(|it| !unproven.contains(it));
         // A process that has closed the file before the lease has left an event.
-        self.surveys.read_events();
-        survey.files.keys().eq(&self.surveys.valid)
+        self.surveys.read_events(valid);
+        survey.files.keys().eq(&*valid)
     }
 
-    /// Ends the current survey while the program is paused. Returns [`Surveys::unchanged`].
-    pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<Location, RangeSet> {
-        let surveys = &mut self.surveys;
-        let mut files = survey.map(|it| it.files).unwrap_or_default();
-        surveys.read_events();
-        files.retain(|id, _| surveys.valid.contains(id));
-        for id in std::mem::take(&mut surveys.tracked) {
-            let parts = files.get(&id).into_iter().flat_map(|it| &it.1);
-            let unchanged = parts.flat_map(|it| it.unchanged.iter()).collect();
-            let changed = RangeSet::from(0..u64::MAX).difference(&unchanged);
+    /// Ends the current survey while the program is paused. Returns the bytes of each file that are
+    /// known to equal their backup.
+    pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<FileId, RangeSet> {
+        let mut valid = std::mem::take(&mut self.recorder.state().surveyed);
+        self.surveys.read_events(&mut valid);
+        let files = survey
+            .into_iter()
+            .flat_map(|it| it.files)
+            .filter(|it| valid.contains(&it.0));
+        let mut unchanged = BTreeMap::from_iter(files.map(|(id, it)| (id, it.unchanged)));
+        for id in std::mem::take(&mut self.surveys.tracked) {
+            let changed = RangeSet::from(0..u64::MAX).difference(unchanged.entry(id).or_default());
             self.inventory.lock().invalidate(id, &changed);
         }
-        let parts = files.into_values().flat_map(|it| it.1);
-        parts.map(|it| (it.extract.backup, it.unchanged)).collect()
+        unchanged
     }
 }
 

@@ -1,19 +1,19 @@
 //! Writes the program's files to disk before a checkpoint that depends on them commits.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
 
 use rustix::fs::OFlags;
 
-use super::access::open_as_owner;
-use crate::error::{Context as _, Result};
-use crate::{procfs, sys};
+use crate::access::{open, open_as_owner};
+use crate::{Error, Recorder, Result, Stat, procfs, sys};
 
 /// Maximum number of files that are synced one by one. For more, whole file systems are synced,
 /// which also waits for the data of other processes.
-const HANDLES_MAX: usize = 2048;
+const HANDLES_MAX: usize = 512;
 
 /// Files and directories whose changes may not be on disk yet.
 #[derive(Debug, Default)]
@@ -21,66 +21,132 @@ const HANDLES_MAX: usize = 2048;
 pub struct Unsynced {
     /// Handles remain valid if the program renames the files meanwhile.
     handles: Vec<File>,
-    others: BTreeSet<PathBuf>,
-}
-
-/// Returns [`HANDLES_MAX`], or less if this process may open only few files.
-fn handles_max() -> usize {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    limit.map_or(HANDLES_MAX, |it| HANDLES_MAX.min(it as usize / 8))
-}
-
-fn open(path: &Path, flags: i32) -> Option<File> {
-    let mut options = File::options();
-    options.read(true).custom_flags(flags).open(path).ok()
+    /// A directory on each device that is synced as a whole.
+    file_systems: BTreeMap<u64, File>,
+    /// The recorder of the changes.
+    recorder: Option<Arc<Recorder>>,
 }
 
 impl Unsynced {
-    pub(super) fn new(mut paths: impl Iterator<Item = PathBuf>) -> Self {
-        let first = paths.by_ref().take(handles_max());
-        let handles = first.filter_map(|it| open(&it, libc::O_PATH | libc::O_NOFOLLOW));
+    pub(crate) fn of(recorder: Arc<Recorder>) -> Self {
         Self {
-            handles: handles.collect(),
-            others: paths.collect(),
+            recorder: Some(recorder),
+            ..Self::default()
         }
     }
 
-    /// Adds the files of another checkpoint.
+    /// Returns [`HANDLES_MAX`], or less if this process may open only few files.
+    pub(crate) fn capacity() -> usize {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        limit.map_or(HANDLES_MAX, |it| HANDLES_MAX.min(it as usize / 8))
+    }
+
+    /// Adds the object at `path`. Returns `false` if there is none.
+    pub(crate) fn add(&mut self, path: &Path) -> bool {
+        let Ok(handle) = open(path, OFlags::PATH | OFlags::NOFOLLOW) else {
+            return false;
+        };
+        match Stat::identify(&handle) {
+            Ok(stat) if self.is_full() => self.add_file_system(stat.id.device, path),
+            Ok(stat) if !stat.is_file() && !stat.is_directory() => {}
+            _ => self.handles.push(handle),
+        }
+        true
+    }
+
+    pub(crate) fn has_file_system(&self, device: u64) -> bool {
+        self.file_systems.contains_key(&device)
+    }
+
+    /// Adds everything on `device`, to which `path` belongs.
+    pub(crate) fn add_file_system(&mut self, device: u64, path: &Path) {
+        if !self.has_file_system(device) {
+            let directory = path
+                .ancestors()
+                .find_map(|it| open(it, OFlags::DIRECTORY).ok());
+            self.file_systems.extend(directory.map(|it| (device, it)));
+        }
+    }
+
+    /// Adds the files of a later checkpoint.
     pub fn append(&mut self, mut other: Self) {
         self.handles.append(&mut other.handles);
-        self.others.append(&mut other.others);
+        for (device, directory) in other.file_systems {
+            self.file_systems.entry(device).or_insert(directory);
+        }
+        self.recorder = other.recorder.or(self.recorder.take());
     }
 
     /// Returns whether the limit on open handles is reached, and the files should be synced.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.handles.len() >= handles_max()
+        self.handles.len() >= Self::capacity()
     }
 
-    /// Writes the files to their disks or file servers, and forgets them.
+    /// Writes the files and their records to their disks or file servers, and forgets them.
+    ///
+    /// # Errors
+    /// [`Error::WritesLost`] if this or an earlier sync has failed (invariant 7).
     pub fn sync(&mut self) -> Result<()> {
-        const ACTION: &str = "write the program's files to disk";
-        let is_stored = |it: &&File| it.metadata().is_ok_and(|it| it.is_file() || it.is_dir());
-        let reopen = |it| open_as_owner(&procfs::path_of(it), OFlags::RDONLY).ok();
-        let files = || self.handles.iter().filter(is_stored).filter_map(reopen);
-        // Start all writes before waiting for the first.
-        files().for_each(|it| sys::start_writeback(&it));
-        for file in files() {
-            match rustix::fs::fsync(file) {
-                // Some file systems cannot sync a directory.
-                Err(rustix::io::Errno::INVAL) => {}
-                synced => synced.context(ACTION)?,
-            }
+        let synced = self.sync_files().map_err(|error| {
+            Error::WritesLost(format!("cannot write the program's files to disk: {error}"))
+        });
+        let Some(recorder) = &self.recorder else {
+            return synced.map(|()| *self = Self::default());
+        };
+        if let Err(error) = synced {
+            recorder.journal.fail(&error);
+            recorder
+                .host
+                .warn(format!("{error}; rolling back to the last checkpoint"));
+            return Err(error);
         }
-        let mut devices = BTreeSet::new();
-        for path in &self.others {
-            if let Some(file) = path.ancestors().find_map(|it| open(it, libc::O_DIRECTORY))
-                && devices.insert(file.metadata().context(ACTION)?.dev())
-            {
-                rustix::fs::syncfs(file).context(ACTION)?;
-            }
-        }
+        recorder
+            .marker
+            .complete(&recorder.root, &recorder.journal)?;
         *self = Self::default();
         Ok(())
+    }
+
+    fn sync_files(&self) -> io::Result<()> {
+        let reopen = |handle| {
+            let path = procfs::path_of(handle);
+            match open_as_owner(&path, OFlags::RDONLY)
+                .or_else(|error| open(&path, OFlags::WRONLY).map_err(|_| error))
+            {
+                // The file has been deleted on its server, or is inaccessible to its writer too.
+                Err(error)
+                    if matches!(
+                        error.raw_os_error(),
+                        Some(libc::ESTALE | libc::ENOENT | libc::EACCES)
+                    ) =>
+                {
+                    None
+                }
+                file => Some(file),
+            }
+        };
+        // Start all writes before waiting for the first.
+        let files = self
+            .handles
+            .iter()
+            .filter_map(reopen)
+            .collect::<io::Result<Vec<_>>>()?;
+        files.iter().for_each(sys::start_writeback);
+        files.iter().try_for_each(sync_file)?;
+        Ok(self
+            .file_systems
+            .values()
+            .try_for_each(rustix::fs::syncfs)?)
+    }
+}
+
+pub(crate) fn sync_file(file: &File) -> io::Result<()> {
+    #[cfg(test)]
+    crate::tests::disk::on_sync(file)?;
+    match rustix::fs::fsync(file) {
+        // Some file systems cannot sync a directory, and a stale file has been deleted.
+        Err(rustix::io::Errno::INVAL | rustix::io::Errno::STALE) => Ok(()),
+        result => Ok(result?),
     }
 }

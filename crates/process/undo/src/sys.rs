@@ -5,7 +5,6 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::AtomicU64;
-use std::time::{Duration, Instant};
 
 use libc::c_int;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
@@ -39,6 +38,12 @@ impl SharedWords {
         Ok(Self(start.cast(), count))
     }
 
+    /// Wakes a thread that waits on the futex in the lower half of word `index`.
+    pub fn wake(&self, index: usize) {
+        // SAFETY: the address is mapped, and the kernel uses it only as a key.
+        unsafe { libc::syscall(libc::SYS_futex, self[index].as_ptr(), libc::FUTEX_WAKE, 1) };
+    }
+
     /// Fills `buffer` with the bytes at `offset`. They are unspecified if another process is
     /// writing them.
     ///
@@ -70,24 +75,23 @@ impl Drop for SharedWords {
 
 /// Writes the page-aligned `range` of `source` to `offset` in `target`, from a mapping. With
 /// `O_DIRECT`, the disk then reads the cached pages of `source`, and the CPU copies nothing.
-/// Returns the time for mapping those pages, which includes reading any that are not cached.
 pub(crate) fn write_from_mapping(
     source: &File,
     range: Range<u64>,
     target: &File,
     offset: u64,
-) -> io::Result<Duration> {
+) -> io::Result<()> {
     let (any, length) = (std::ptr::null_mut(), (range.end - range.start) as usize);
-    let (flags, began) = (MapFlags::SHARED | MapFlags::POPULATE, Instant::now());
+    let flags = MapFlags::SHARED | MapFlags::POPULATE;
     // SAFETY: the kernel chooses an unused address.
     let start = unsafe { mmap(any, length, ProtFlags::READ, flags, source, range.start) }?;
-    let reading = began.elapsed();
+
     // SAFETY: the buffer is the mapping. The kernel reports a failed access as an error.
     let written = unsafe { libc::pwrite(target.as_raw_fd(), start, length, offset as i64) };
     // SAFETY: there is no reference to the mapping.
     unsafe { munmap(start, length) }?;
     (written == length as isize)
-        .then_some(reading)
+        .then_some(())
         .ok_or(io::ErrorKind::WriteZero.into())
 }
 
@@ -124,15 +128,21 @@ fn fcntl(file: &File, command: c_int, argument: c_int) -> io::Result<c_int> {
     }
 }
 
-/// Returns a checksum of the file handle of `file`, which includes its inode's generation.
-pub(crate) fn handle_checksum(file: &File) -> Option<u32> {
-    // `struct file_handle`: the capacity in bytes, the type, and the handle.
-    let (mut handle, mut mount) = ([128_u32; 34], 0_i32);
-    let (call, flags) = (libc::SYS_name_to_handle_at, libc::AT_EMPTY_PATH);
-    let (file, path) = (file.as_raw_fd(), c"".as_ptr());
-    // SAFETY: `path` is NUL-terminated, and `handle` has the capacity that it states.
-    let result = unsafe { libc::syscall(call, file, path, &raw mut handle, &raw mut mount, flags) };
-    (result == 0).then(|| crc32fast::hash(zerocopy::IntoBytes::as_bytes(&handle)))
+/// Takes a write lock on all of `file`, which lasts until it is closed. Fails with `WouldBlock` if
+/// another process holds a lock of `fcntl(2)`.
+pub(crate) fn lock_whole(file: &File) -> io::Result<()> {
+    let lock = libc::flock {
+        l_type: libc::F_WRLCK as i16,
+        l_whence: 0,
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+    };
+    // SAFETY: the command reads a `struct flock`.
+    match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) } {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
 }
 
 /// Starts to write the modified pages of `file` to disk, without waiting.

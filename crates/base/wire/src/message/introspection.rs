@@ -67,6 +67,8 @@ pub struct TeamHealth {
 pub struct ProgramStats {
     /// Why no checkpoint is possible.
     pub obstacle: Option<String>,
+    /// The files that prevent a rollback, because another process has changed them.
+    pub conflicts: Option<String>,
     /// The checkpoint that is being stored or loaded.
     pub transfer: Option<Transfer>,
     /// The largest of the program's processes.

@@ -16,7 +16,7 @@ use crate::server_settings::ServerSettings;
 use crate::{executable, run};
 
 /// The options of `plurix run` by heading. `-h` shows only the first group.
-const OPTIONS: [(&str, &str); 5] = [
+const OPTIONS: [(&str, &str); 6] = [
     (
         "Common options",
         "dir requeue hosts stations checkpoint-interval",
@@ -27,6 +27,7 @@ const OPTIONS: [(&str, &str); 5] = [
         "checkpoint-overhead backup-to require-checkpoints",
     ),
     ("Job", "workers always-distribute timeout kill"),
+    ("Files", "shared on-conflict"),
     ("Output", "hold-output profile json quiet verbose"),
 ];
 const SERVER_OPTION: &str = "server-option";

@@ -130,7 +130,14 @@ impl Publisher {
         let shared = &mut *lock(&self.shared);
         let old = std::mem::replace(&mut shared.record, record.clone());
         shared.events.append(events);
-        let outline = |it: &Record| (it.state, it.checkpoints, it.obstacle.is_some());
+        let outline = |it: &Record| {
+            (
+                it.state,
+                it.checkpoints,
+                it.obstacle.is_some(),
+                it.conflicts.is_some(),
+            )
+        };
         if outline(&old) != outline(record) || old.answers != record.answers {
             shared.is_urgent = true;
             self.thread.thread().unpark();

@@ -110,6 +110,8 @@ pub(crate) struct Record {
     pub(crate) survives: Vec<String>,
     /// Why no checkpoint is possible.
     pub(crate) obstacle: Option<String>,
+    /// The files that prevent a rollback, because another process has changed them.
+    pub(crate) conflicts: Option<String>,
     pub(crate) checkpoints: u64,
     pub(crate) next_checkpoint_ms: Option<u64>,
     /// The expected duration of the next checkpoint, and the total duration of all so far.

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
@@ -14,7 +14,7 @@ use super::quote;
 use super::record::State;
 use super::status::describe_state;
 use crate::arguments::job::Job;
-use crate::executable::Intent;
+use crate::executable::{ConflictAction, Intent};
 use crate::{Exit, output, run};
 
 #[derive(Debug, Args)]
@@ -24,6 +24,13 @@ pub(crate) struct ResumeOptions {
     /// In a Slurm batch job, stop before the time limit and requeue the job until it is done.
     #[arg(long)]
     requeue: bool,
+    /// From now on, never roll back this file or directory. May be repeated.
+    #[arg(long, value_name = "PATH")]
+    shared: Vec<PathBuf>,
+    /// What a rollback in this run does with a file that another process has changed, or has open
+    /// [default: as the job was started]
+    #[arg(long, value_name = "ACTION")]
+    on_conflict: Option<ConflictAction>,
 }
 
 #[derive(Debug, Args)]
@@ -54,11 +61,19 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
         dir.display(),
         record.command
     );
+    let shared = options
+        .shared
+        .iter()
+        .map(std::path::absolute)
+        .collect::<Result<Vec<_>, _>>()?;
     let working = invocation.working_directory.display();
     std::env::set_current_dir(&invocation.working_directory)
         .with_context(|| format!("cannot enter the job's working directory {working}"))?;
     let mut job = prepare(invocation, &dir, options.requeue.then_some("--requeue"))?;
     job.program.intent = Intent::Resume;
+    let start = &mut job.program.start;
+    start.shared.extend(shared);
+    start.on_conflict = options.on_conflict.or(start.on_conflict);
     run::run(job.program, job.cluster, &job.matches)
 }
 

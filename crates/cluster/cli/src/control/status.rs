@@ -131,12 +131,20 @@ impl Summary {
 
 /// Returns why a job is not protected, and what the user can do.
 fn find_problem(record: &Record, dir: &str) -> Option<(String, String)> {
+    let files = record.conflicts.as_deref().unwrap_or_default();
     let (cause, remedy) = match (record.method, &record.obstacle) {
         _ if record.state == State::Finished => return None,
         (Method::Transactions, _) => return None,
         (Method::None, _) => (
             "it takes no checkpoints".to_owned(),
             "start it without --checkpoint none".to_owned(),
+        ),
+        _ if !files.is_empty() && record.state.is_active() => (
+            format!("a rollback would conflict with another process's changes to {files}"),
+            format!(
+                "the next checkpoint ends the conflict, so take it with 'plurix checkpoint {dir}'; \
+                 start jobs that share files with --shared PATH"
+            ),
         ),
         (_, Some(cause)) if record.state.is_active() => (
             format!("checkpoints are paused: {cause}"),

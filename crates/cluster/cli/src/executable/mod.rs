@@ -28,7 +28,7 @@ use crate::output::eprint_line;
 use delivery::Delivery;
 use inputs::Inputs;
 use native::Native;
-pub(crate) use options::{Intent, Options, StartOptions, find_program};
+pub(crate) use options::{ConflictAction, Intent, Options, StartOptions, find_program};
 
 /// The heap root of the [`JobRecord`].
 const NAME: &str = "program";

@@ -11,10 +11,10 @@ use plurix_jobs::Submission;
 use plurix_jobs::app::AppError;
 use plurix_jobs::native::NativeState;
 pub(crate) use plurix_native::run_worker;
-use plurix_native::{BundleOptions, ClientError, Input, Invalidation};
+use plurix_native::{BundleOptions, ClientError, Input, Invalidation, OnConflict, Policy};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
-use super::options::{InvalidationPolicy, StartOptions};
+use super::options::{ConflictAction, InvalidationPolicy, StartOptions};
 use crate::output;
 use crate::signals::IS_STOPPING;
 
@@ -28,6 +28,7 @@ const END_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Native {
     input: Input,
+    policy: Policy,
     end_delay: Duration,
     /// Set when this process has received SIGUSR1 and SIGUSR2.
     signals: [Arc<AtomicBool>; 2],
@@ -83,6 +84,7 @@ impl Native {
         });
         Ok(Self {
             input,
+            policy: file_policy(start, &submission.directory),
             end_delay: END_DELAY * u32::from(!start.is_temporary),
             signals,
         })
@@ -95,6 +97,7 @@ impl Native {
 
     /// Call this in the transaction that creates job `number`.
     pub(crate) fn on_create(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
+        plurix_native::set_policy(tx, number, &self.policy)?;
         self.input.on_create(tx, number)
     }
 
@@ -106,6 +109,7 @@ impl Native {
         directory: &Path,
     ) -> Result<(), AppError> {
         plurix_native::adopt_directory(station, number, directory).map_err(to_app_error)?;
+        station.transaction(|tx| plurix_native::set_policy(tx, number, &self.policy))?;
         let resumed = self.input.resume(station, number);
         if matches!(resumed, Err(ClientError::Mismatch(_))) && self.input.ended_at().is_some() {
             // An input that a stop signal has cut short is verified by the next run.
@@ -176,6 +180,42 @@ impl Native {
     }
 }
 
+/// Returns the rules for the files of a job whose working directory is `directory`.
+fn file_policy(start: &StartOptions, directory: &Path) -> Policy {
+    let shared = start.shared.iter().map(|it| {
+        let path = canonicalize_existing(&directory.join(it));
+        path.strip_prefix(directory).unwrap_or(&path).into()
+    });
+    Policy {
+        shared: shared.collect(),
+        on_conflict: match start.on_conflict {
+            None | Some(ConflictAction::Stop) => OnConflict::Stop,
+            Some(ConflictAction::Keep) => OnConflict::Keep,
+            Some(ConflictAction::RollBack) => OnConflict::RollBack,
+        },
+        job_directory: start
+            .job_directory
+            .as_ref()
+            .map(|it| canonicalize_existing(&directory.join(it)).into()),
+    }
+}
+
+/// Resolves the symbolic links in the part of an absolute `path` that exists.
+fn canonicalize_existing(path: &Path) -> PathBuf {
+    let resolve = |it: &Path| {
+        Some(
+            it.canonicalize()
+                .ok()?
+                .iter()
+                .chain(path.strip_prefix(it).ok()?)
+                .collect(),
+        )
+    };
+    path.ancestors()
+        .find_map(resolve)
+        .unwrap_or_else(|| path.to_owned())
+}
+
 /// Warns or fails if an MPI launcher has started this process as one of several ranks.
 fn check_mpi_rank(is_fatal: bool) -> Result<(), AppError> {
     let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
@@ -196,10 +236,7 @@ fn check_mpi_rank(is_fatal: bool) -> Result<(), AppError> {
 
 /// Deletes the hidden backups of the files of a job that will not be resumed.
 pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppError> {
-    if let Some(text) = plurix_native::clean_up(station, number).map_err(to_app_error)? {
-        output::eprint_line(format_args!("warning: {text}"));
-    }
-    Ok(())
+    plurix_native::clean_up(station, number).map_err(to_app_error)
 }
 
 fn to_app_error(error: ClientError) -> AppError {

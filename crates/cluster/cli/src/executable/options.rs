@@ -79,6 +79,17 @@ pub(crate) struct StartOptions {
     /// so much that one station would be faster. Implied by --profile
     #[arg(long)]
     pub(crate) always_distribute: bool,
+    /// Unmodified executables only: never roll back this file or directory, because other jobs
+    /// change it too. After a failure, the program may repeat its changes there. May be repeated
+    #[arg(long, value_name = "PATH")]
+    pub(crate) shared: Vec<PathBuf>,
+    /// Unmodified executables only: what a rollback does with a file that another process has
+    /// changed, or has open [default: stop]
+    #[arg(long, value_name = "ACTION")]
+    pub(crate) on_conflict: Option<ConflictAction>,
+    /// The value of `--dir`.
+    #[arg(skip)]
+    pub(crate) job_directory: Option<PathBuf>,
     /// The value of `--stations`, if it was given.
     #[arg(skip)]
     pub(crate) stations: Option<u16>,
@@ -97,6 +108,16 @@ pub(crate) struct StartOptions {
 pub(crate) enum InvalidationPolicy {
     Delayed,
     Immediate,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum ConflictAction {
+    /// Change nothing, and leave the job resumable
+    Stop,
+    /// Leave the file as it is, and let the program repeat its changes
+    Keep,
+    /// Preserve the file as NAME.conflict-ID, and roll it back
+    RollBack,
 }
 
 impl StartOptions {
@@ -122,6 +143,9 @@ impl StartOptions {
             }
             Language::Rust if self.require_checkpoints => {
                 "--require-checkpoints applies only to executables that are not linked with Plurix"
+            }
+            Language::Rust if !self.shared.is_empty() || self.on_conflict.is_some() => {
+                "--shared and --on-conflict apply only to executables that are not linked with Plurix"
             }
             _ => return Ok(()),
         };

@@ -79,6 +79,7 @@ pub(super) fn resolve(
         program.start.stations = options.forwarded.has_stations.then_some(team_size);
         let dir = options.dir.as_deref();
         program.start.is_temporary = dir.is_none();
+        program.start.job_directory = dir.map(Into::into);
         program.start.is_local = hosts.is_none();
         program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
         // Validate the job's own size rather than the default station count. That default is one

@@ -176,6 +176,7 @@ impl JobMonitor {
         };
         let program = health.program.clone().unwrap_or_default();
         let warning = (health.warning.clone()).filter(|_| health.checkpoint_overdue_ms > 0);
+        self.record.conflicts = program.conflicts;
         self.record.obstacle = program.obstacle.or(warning);
         let bytes = program.transfer.map_or(0, |it| it.bytes);
         if self.record.transfer.is_none_or(|old| old.bytes > bytes) {

@@ -15,8 +15,10 @@ fn all_changes_since_the_checkpoint_are_undone() {
     run.advance();
     // An idle writer prevents the removal of appended bytes.
     let job = sandbox.0.join("job");
-    let open = |name| fs::File::options().append(true).open(job.join(name));
-    let _writers = ["log", "recent"].map(|it| open(it).unwrap());
+    let _writer = fs::File::options()
+        .append(true)
+        .open(job.join("log"))
+        .unwrap();
     run.kill_and_finish()
         .assert_equals(&sandbox.native("../files"));
 }
@@ -48,7 +50,9 @@ fn slow_files_survive_kills_at_arbitrary_moments() {
 #[test]
 fn data_of_other_processes_survives_a_rollback() {
     let sandbox = Sandbox::with_program("files.c", "");
-    let mut run = sandbox.start(&format!("{RUN} ../files append rotate rewrite"));
+    let mut run = sandbox.start(&format!(
+        "{RUN} --on-conflict roll-back ../files append rotate rewrite"
+    ));
     run.advance();
     let job = sandbox.0.join("job");
     for name in ["log", "total", "out.txt"] {
@@ -72,14 +76,12 @@ fn data_of_other_processes_survives_a_rollback() {
 
 #[test]
 fn two_jobs_append_to_one_file_while_one_is_killed() {
-    // If the killed job has created the log, a rollback deletes it. A second rollback may then find
-    // the other job's new file in its place, and turn that into a conflict copy.
-    for (prepare, files) in [(": >log", "log"), (":", "log*")] {
+    for prepare in [": >log", ":"] {
         let sandbox = Sandbox::with_program("streams.c", "");
         let script = format!(
             "{prepare}; export STEPS_DELAY=4000; $PLURIX run ../streams log log a & {RUN} --kill \
-             1@300ms --kill 1@600ms ../streams log log b; wait; sort {files} | uniq -u | wc -l; \
-             cat {files} | wc -l"
+             1@300ms --kill 1@600ms ../streams log log b; wait; sort log | uniq -u | wc -l; \
+             cat log | wc -l"
         );
         let outcome = sandbox.run_freely(&script);
         let text = outcome.text();

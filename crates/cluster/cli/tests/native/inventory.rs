@@ -195,7 +195,7 @@ fn lost_staged_files_stop_a_program_that_uses_them() {
         job.change(&format!("echo \"{script}\" >next"));
         job.assert_refuses(text);
     }
-    job.change("touch plurix-accept-changes");
+    job.script = job.script.replace(" -- ", " --on-conflict keep -- ");
     job.finish();
 }
 
@@ -273,24 +273,23 @@ fn slow_changed_files_are_refused_until_they_are_put_back() {
         ("counter", &format!("{overwrite} seek=100")[..]),
         ("input", &same_time),
         ("counter", &format!("{overwrite} seek=50")),
-        ("out.25", overwrite),
         ("published", overwrite),
-        ("out.50", "rm $f"),
+        ("out.75", overwrite),
         ("log", ": >$f"),
     ] {
         job.change(&format!("f={name}; cp -p $f ../saved; {change}"));
         job.assert_refuses(&format!("job/{name}:"));
         job.change(&format!("mv ../saved {name}"));
     }
-    job.change("touch *");
+    job.change("touch input out.25");
     job.assert_finishes_like(&format!("seq 300000 >input; ../files {cases}"));
 }
 
 #[test]
-fn small_open_files_are_recreated_and_other_losses_can_be_accepted() {
+fn small_open_files_are_recreated_and_finished_ones_may_be_deleted() {
     let job = Job::new("files.c", "job", "files counter mapped rotate");
     job.start_and_kill();
-    job.change("rm counter mapped out.25; touch plurix-accept-changes");
+    job.change("rm counter mapped out.25");
     let log = job.assert_finishes_like("../files counter mapped rotate; rm out.25");
     assert_contains(&log, "counter is missing");
     assert_contains(&log, "out.25");

@@ -2,6 +2,7 @@
 //!
 //! All programs run as an unprivileged user, unless they need several hosts.
 
+mod containers;
 mod control;
 mod distributed;
 mod files;
@@ -12,6 +13,7 @@ mod platform;
 mod process;
 mod profile;
 mod scripts;
+mod sharing;
 mod stops;
 mod streams;
 mod suspension;

@@ -83,7 +83,7 @@ fn power_failure_before_the_files_were_written_back() {
 #[test]
 fn entries_of_other_processes_are_not_deleted() {
     let sandbox = Sandbox::with_program("undo.c", "");
-    let mut run = sandbox.start(&format!("{RUN} ../undo names"));
+    let mut run = sandbox.start(&format!("{RUN} --on-conflict roll-back ../undo names"));
     run.advance();
     for name in ["link", "fifo", "output0", "temporary"] {
         let path = sandbox.0.join("job").join(name);
@@ -107,19 +107,27 @@ fn replaced_backups_are_refused() {
     let mut backups = files_in(&sandbox.0.join("job"));
     backups.retain(|it| it.to_str().unwrap().contains(".plurix-"));
     backups.retain(|it| !it.to_str().unwrap().contains("position"));
+    let directory = crate::common::TestPath(backups.pop().unwrap());
+    let mut backups = files_in(&directory);
     assert_eq!(backups.len(), 2);
+    let aside = |it: &PathBuf| sandbox.0.join(it.file_name().unwrap()).0;
     for backup in &backups {
-        fs::rename(backup, backup.with_extension("old")).unwrap();
-        symlink(backup.with_extension("old"), backup).unwrap();
+        fs::rename(backup, aside(backup)).unwrap();
+        symlink(aside(backup), backup).unwrap();
     }
     assert!(run.kill_program());
     sandbox.release(2);
     while !backups.is_empty() {
         let outcome = run.finish();
         outcome.assert_fails(1, "was deleted or replaced");
-        let is_named = |it: &PathBuf| outcome.log.contains(it.to_str().unwrap());
+        // A deleted file is reported under its own name.
+        let is_named = |it: &PathBuf| {
+            outcome
+                .log
+                .contains(it.to_str().unwrap().rsplit('-').next().unwrap())
+        };
         let backup = backups.remove(backups.iter().position(is_named).unwrap());
-        fs::rename(backup.with_extension("old"), backup).unwrap();
+        fs::rename(aside(&backup), backup).unwrap();
         run = sandbox.start(&script);
     }
     run.finish()
@@ -155,7 +163,8 @@ fn a_checkpoint_has_the_earlier_stores_of_another_process() {
         let receiver = (role == "receive").then(start);
         let is_ready = || receiver.is_none() || sandbox.0.join("socket").exists();
         wait_until("the socket", is_ready);
-        let mut run = sandbox.start(&format!("{RUN} ../neighbor"));
+        // The other process keeps the file mapped.
+        let mut run = sandbox.start(&format!("{RUN} --on-conflict roll-back ../neighbor"));
         run.wait_for_log("point 1");
         run.wait_for_checkpoint();
         let _neighbor = receiver.unwrap_or_else(start);
@@ -168,17 +177,22 @@ fn a_checkpoint_has_the_earlier_stores_of_another_process() {
 }
 
 #[test]
-fn torn_append_is_removed() {
+fn log_that_another_process_has_truncated_is_preserved() {
     let sandbox = Sandbox::with_program("undo.c", "");
-    let mut run = sandbox.start(&format!("{RUN} ../undo settled"));
+    let mut run = sandbox.start(&format!("{RUN} --on-conflict roll-back ../undo writes"));
     run.advance();
-    // An NFS client that fails may have written back any subset of its pages.
-    modify_file(&sandbox.0.join("job/log0"), |it| {
+    // A change during the job's lease on the file would count as one of its own torn writes.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    let log = sandbox.0.join("job/log0");
+    modify_file(&log, |it| {
         it.truncate(602);
         it[403..452].fill(0);
     });
-    run.kill_and_finish()
-        .assert_equals(&sandbox.native("../undo settled"));
+    let modified = fs::read(log).unwrap();
+    let mut outcome = run.kill_and_finish();
+    let copies = conflict_copies(&mut outcome);
+    assert!(copies.iter().map(|it| &it.1).eq([&modified]));
+    outcome.assert_equals(&sandbox.native("../undo writes"));
 }
 
 #[test]

@@ -18,6 +18,7 @@ use plurix_process::{
     Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, PageIndex, RangeSet, Result, Tracker,
     Unsynced,
 };
+use plurix_undo::Recorder;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
@@ -38,6 +39,10 @@ const BUSY_JOURNAL_BYTES: u64 = 1 << 20;
 const WARN_AFTER: Duration = Duration::from_secs(1);
 /// Minimum interval between two reports of the program's processes.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
+/// Checkpoints that follow transactions on databases take at most one part in this many of the
+/// time, averaged over the second value.
+const OUTPUT_COMMIT_SHARE: u32 = 30;
+const OUTPUT_COMMIT_WINDOW: Duration = Duration::from_secs(30);
 /// Number of bytes that are read and sent together.
 const BATCH_BYTES: u64 = 256 << 10;
 /// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
@@ -84,6 +89,9 @@ impl Positions {
 pub(crate) struct Checkpointer {
     shared: Arc<Shared>,
     main: MainThread,
+    recorder: Arc<Recorder>,
+    /// The time by which the checkpoints that have followed transactions are paid for.
+    output_commit_at: Instant,
     store: CheckpointStore,
     policy: CheckpointPolicy,
     /// The job's counter of checkpoints.
@@ -115,6 +123,7 @@ impl Checkpointer {
     pub(crate) fn new(
         shared: Arc<Shared>,
         main: MainThread,
+        recorder: Arc<Recorder>,
         store: CheckpointStore,
         job: &plurix_jobs::Job,
         latest: Option<(PageMap, State)>,
@@ -128,6 +137,8 @@ impl Checkpointer {
         Self {
             shared,
             main,
+            recorder,
+            output_commit_at: Instant::now(),
             store,
             policy: job.checkpoint_policy.unwrap_or_default(),
             progress: job.progress,
@@ -222,7 +233,10 @@ impl Checkpointer {
                 + lock(&self.shared.output).queued();
             let base = JOURNAL_BYTES_BASE[usize::from(state.output.is_spooling())];
             let is_full = journal_bytes > self.journal_bytes + base + resident * PAGE_BYTES / 10;
-            let is_urgent = is_enabled && (is_full || self.shared.has_much_held_output());
+            let commits_output = self.output_commit_at < now + OUTPUT_COMMIT_WINDOW
+                && self.recorder.has_published_changes();
+            let is_urgent =
+                is_enabled && (is_full || commits_output || self.shared.has_much_held_output());
             let is_retry = obstacle.as_ref().is_some_and(|it| it.is_retried);
             let growth =
                 journal_bytes.abs_diff(std::mem::replace(&mut polled_bytes, journal_bytes));
@@ -240,6 +254,10 @@ impl Checkpointer {
                 self.drop_fallback();
             }
             let result = self.checkpoint(resident);
+            if commits_output {
+                self.output_commit_at =
+                    self.output_commit_at.max(now) + now.elapsed() * OUTPUT_COMMIT_SHARE;
+            }
             if !matches!(&result, Err(Process(error)) if error.is_fatal()) {
                 self.main.call(|process, _| process.resume())?;
             }
@@ -268,7 +286,10 @@ impl Checkpointer {
                     .max(500 * start.elapsed())
                     .min(10 * REPORT_PERIOD);
             let obstacle = self.obstacles.reported.clone();
-            (self.store).report(|it| (it.obstacle, it.processes) = (obstacle, processes));
+            let conflicts = self.recorder.find_conflicts();
+            self.store.report(|it| {
+                (it.obstacle, it.conflicts, it.processes) = (obstacle, conflicts, processes)
+            });
         }
         Ok(())
     }
@@ -290,8 +311,7 @@ impl Checkpointer {
             }
         }
         self.retire(self.positions)?;
-        self.main
-            .call(move |process, host| Ok(process.files().end_reclaim(host, has_checkpoint)?))?;
+        self.recorder.end_reclaim(has_checkpoint)?;
         Ok(failure.filter(|_| !has_checkpoint))
     }
 
@@ -375,7 +395,7 @@ impl Checkpointer {
             }
             let captured = process
                 .pause(host)
-                .and_then(|()| Image::capture(process, host, &mut tracker));
+                .and_then(|()| Image::capture(process, &mut tracker));
             Ok((tracker, captured))
         })?;
         self.tracker = tracker;
@@ -461,10 +481,10 @@ impl Checkpointer {
 
     /// Publishes the progress, and frees the journal entries and backups before `positions`.
     fn retire(&mut self, positions: Positions) -> Result<()> {
-        let backups = self
-            .main
-            .call(move |process, _| Ok(process.files().take_backups(positions.undo)));
-        let (backups, heap) = (backups?, &self.shared.heap);
+        let (backups, heap) = (
+            self.recorder.take_backups(positions.undo),
+            &self.shared.heap,
+        );
         if !backups.is_empty() {
             // A power failure must not return the job to a checkpoint that needs the backups.
             heap.sync()?;

@@ -1,7 +1,5 @@
 //! Stores the program's undo log and output in the heap.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,85 +17,63 @@ use crate::output::ENTRY_BYTES;
 pub(super) struct JobHost {
     pub(super) shared: Arc<Shared>,
     pub(super) bundle: Bundle,
-    /// Set once the job is known to end with its host.
-    pub(super) ends_with_host: bool,
 }
 
-impl undo::Host for JobHost {
-    fn log(&mut self, record: &[u8]) -> undo::Result<u64> {
-        let heap = &self.shared.heap;
-        Ok(heap.update(|tx, state| state.undo.push(tx, record))?)
-    }
-
-    fn replace_last(
-        &mut self,
-        positions: Range<u64>,
-        records: &BTreeMap<u64, Vec<u8>>,
-    ) -> undo::Result<()> {
-        Ok(self.shared.heap.update(|tx, state| {
-            for (position, record) in records {
-                state.undo.end = *position;
-                state.undo.push(tx, record)?;
+impl undo::Host for Shared {
+    fn append(&self, entry: &[u8], is_durable: bool) -> undo::Result<u64> {
+        Ok(self.heap.update(|tx, state| {
+            if is_durable && self.is_resumable {
+                tx.durable();
             }
-            state.undo.end = positions.end;
-            state.undo.remove(tx, positions.start)
+            state.undo.push(tx, entry)?;
+            Ok(state.undo.end)
         })?)
     }
 
-    fn sync_log(&mut self) -> undo::Result<()> {
-        let heap = &self.shared.heap;
-        Ok(self.log_generation().map_or(Ok(()), |_| heap.sync())?)
+    fn entry_before(&self, end: u64) -> undo::Result<Option<(u64, Vec<u8>)>> {
+        Ok(self
+            .heap
+            .transaction(|tx, state| state.undo.last(tx, 0..end))?)
     }
 
-    fn log_generation(&self) -> Option<u32> {
-        (!self.bundle.manifest.options.is_temporary).then_some(self.shared.heap.generation)
+    fn is_resumable(&self) -> bool {
+        self.is_resumable
     }
 
-    fn survives_host_loss(&mut self) -> bool {
-        // Only a run on one host spools its streams.
-        let heap = &self.shared.heap;
-        let is_local = || heap.state().is_ok_and(|it| it.output.is_spooling());
-        self.ends_with_host =
-            self.ends_with_host || (self.bundle.manifest.options.is_temporary && is_local());
-        !self.ends_with_host
+    fn check_lease(&self) -> undo::Result<()> {
+        Ok(self.heap.check_lease()?)
     }
 
-    fn on_saved(&mut self, time: std::time::Duration) {
-        *lock(&self.shared.saving_time) += time;
+    fn on_saved(&self, time: std::time::Duration) {
+        *lock(&self.saving_time) += time;
     }
 
-    fn request_space(&mut self) {
-        self.shared.needs_space.store(true, Ordering::Relaxed);
+    fn request_space(&self) {
+        self.needs_space.store(true, Ordering::Relaxed);
     }
 
-    fn last_record(&mut self, range: Range<u64>) -> undo::Result<Option<(u64, Vec<u8>)>> {
-        let heap = &self.shared.heap;
-        Ok(heap.transaction(|tx, state| state.undo.last(tx, range.clone()))?)
+    fn set_directory(&self, path: &Path) -> undo::Result<()> {
+        Ok(self.heap.update(|tx, state| {
+            if state.directory(tx)? == path {
+                return Ok(());
+            }
+            tx.durable();
+            state.set_directory(tx, path)
+        })?)
     }
 
-    fn remove_record(&mut self, position: u64) -> undo::Result<()> {
-        let heap = &self.shared.heap;
-        Ok(heap.transaction(|tx, state| state.undo.remove(tx, position))?)
-    }
-
-    fn check_lease(&mut self) -> undo::Result<()> {
-        Ok(self.shared.heap.check_lease()?)
-    }
-
-    fn set_directory(&mut self, path: &Path) -> undo::Result<()> {
-        let heap = &self.shared.heap;
-        heap.update(|tx, state| state.set_directory(tx, path))?;
-        self.sync_log()
-    }
-
-    fn warn(&mut self, text: String) {
+    fn warn(&self, text: String) {
         let text = format!("warning: {text}");
         // If the session has failed, the next operation ends the worker.
-        let _ = self.shared.heap.notify(tag::WARNING, &text);
+        let _ = self.heap.notify(tag::WARNING, &text);
     }
 }
 
 impl Host for JobHost {
+    fn warn(&mut self, text: String) {
+        undo::Host::warn(&*self.shared, text);
+    }
+
     fn set_waiting(&mut self, is_waiting: bool) {
         self.shared.watchdog.set_waiting(is_waiting);
     }

@@ -11,7 +11,6 @@ use plurix_process::distributed::{Home, HomeOptions};
 use plurix_process::{
     Error, Host as _, Launch, Loader, Namespaces, Process, Result, Root, roll_back_files,
 };
-use plurix_undo::Host as _;
 
 use super::{JobHost, MainThread, Shared, Waker, fail, run_streams, spawn};
 use crate::bundle::Bundle;
@@ -59,6 +58,7 @@ impl Startup {
         let shared = Arc::new(Shared {
             output: Mutex::new(output.resume(&heap, holds_output)?),
             heap,
+            is_resumable: !bundle.manifest.options.is_temporary,
             input: Mutex::default(),
             modified_pages: Arc::default(),
             needs_space: AtomicBool::new(false),
@@ -72,11 +72,7 @@ impl Startup {
         Ok(Self {
             job,
             state,
-            host: JobHost {
-                ends_with_host: false,
-                shared,
-                bundle,
-            },
+            host: JobHost { shared, bundle },
             store,
             latest,
         })
@@ -104,7 +100,11 @@ impl Startup {
         let store = &mut self.store;
         let source = &mut Source { store, map };
         let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
-        let files = roll_back_files(root, &mut self.host, checkpoint, &launch.environment)?;
+        let shared = Arc::clone(&self.host.shared);
+        let policy = shared
+            .heap
+            .transaction(|tx, state| crate::client::load_policy(tx, state))?;
+        let files = roll_back_files(root, shared, &policy, checkpoint, &launch.environment)?;
         let started = match saved {
             None => {
                 let (input, is_restart) = (&self.host.bundle.manifest.input, self.state.starts > 0);
@@ -150,6 +150,7 @@ impl Startup {
     pub(super) fn spawn_threads(
         self,
         main: &MainThread,
+        recorder: Arc<plurix_undo::Recorder>,
         loader: Option<Loader>,
     ) -> Result<JobHost> {
         let shared = Arc::clone(&self.host.shared);
@@ -157,6 +158,7 @@ impl Startup {
         let mut checkpointer = Checkpointer::new(
             shared,
             main.clone(),
+            recorder,
             self.store,
             &self.job,
             self.latest,

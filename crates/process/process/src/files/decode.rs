@@ -2,14 +2,16 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use libc::*;
-use plurix_undo::{Operation, Write};
-use rustix::fs::{OFlags, ResolveFlags, StatFs, fstatfs, openat2};
+use plurix_undo::{Creation, Entry, Operation, Stat, Write};
+use rustix::fs::{Access, OFlags};
 use zerocopy::IntoBytes as _;
 
+use super::resolve::{Resolved, Resolver};
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::{self, ptrace::Syscall};
@@ -18,106 +20,228 @@ use crate::tracer::Tracee;
 /// The kernel writes at most this much in one call.
 pub(super) const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 
-/// Returns `None` for a call that changes no file, or that fails because of its arguments.
-pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Result<Option<Operation<'static>>> {
-    let [a, b, c, d, e, _] = call.arguments;
-    let action = "access a file descriptor of the program";
-    let file = |number| match tracee.inspect(number as c_int) {
-        Err(error) if error.raw_os_error() == Some(EBADF) => Ok(None),
-        file => file.map(Some).context(action),
-    };
-    Ok(match call.number {
-        SYS_write | SYS_pwrite64 | SYS_writev | SYS_pwritev | SYS_pwritev2 => {
-            let write = file(a)?.map_or(Ok(None), |it| decode_write(tracee, call, it));
-            let write = write.context("inspect a file of the program")?;
-            write.map(Operation::Write)
-        }
-        SYS_ftruncate if b as i64 >= 0 => file(a)?.map(|it| Operation::Resize(it, b)),
-        SYS_fallocate => {
-            file(a)?.map(|it| Operation::Allocate(it, c..c.saturating_add(d), b as c_int))
-        }
-        SYS_mmap if d as c_int & MAP_ANONYMOUS == 0 => file(e)?.map(|file| Operation::Map {
-            file,
-            length: b,
-            is_writable: c as c_int & PROT_WRITE != 0,
-        }),
-        _ => decode_path_call(tracee, call),
-    })
+/// The arguments of a system call that name a file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PathArgument {
+    pub(crate) directory: c_int,
+    /// The address of the path, or zero if the call applies to `directory` itself.
+    pub(crate) address: u64,
+    follows: bool,
+    /// Set for `RESOLVE_IN_ROOT`.
+    is_confined: bool,
 }
 
-fn decode_path_call(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>> {
-    let [a, b, c, d, e, _] = call.arguments;
-    let at = |directory, address| translate(tracee, directory, address);
-    let path = |address| at(AT_FDCWD as u64, address);
-    let descriptor = || format!("/proc/{}/fd/{}", tracee.tid, a as c_int).into();
-    Some(match call.number {
-        SYS_creat => Operation::Open(path(a)?, O_CREAT | O_TRUNC),
-        SYS_open if b as c_int & (O_CREAT | O_TRUNC) != 0 => Operation::Open(path(a)?, b as c_int),
-        SYS_openat if c as c_int & (O_CREAT | O_TRUNC) != 0 => {
-            Operation::Open(at(a, b)?, c as c_int)
-        }
-        SYS_openat2 => decode_openat2(tracee, call)?,
-        SYS_truncate => Operation::Truncate(path(a)?, b),
-        SYS_chmod => Operation::ChangeMode(path(a)?),
-        SYS_fchmodat => Operation::ChangeMode(at(a, b)?),
-        SYS_fchmod => Operation::ChangeMode(descriptor()),
-        SYS_utime | SYS_utimes => Operation::SetTimes(path(a)?),
-        SYS_utimensat if d as c_int & AT_SYMLINK_NOFOLLOW != 0 && at(a, b)?.is_symlink() => {
-            return None;
-        }
-        SYS_utimensat | SYS_futimesat => Operation::SetTimes(at(a, b).unwrap_or_else(descriptor)),
-        SYS_mkdir => Operation::Create(path(a)?, S_IFDIR),
-        SYS_mkdirat => Operation::Create(at(a, b)?, S_IFDIR),
-        SYS_mknod => Operation::Create(path(a)?, b as u32 & S_IFMT),
-        SYS_mknodat => Operation::Create(at(a, b)?, c as u32 & S_IFMT),
-        SYS_symlink => Operation::Create(path(b)?, S_IFLNK),
-        SYS_symlinkat => Operation::Create(at(b, c)?, S_IFLNK),
-        SYS_link => Operation::Link(path(a)?, path(b)?),
-        SYS_linkat => Operation::Link(at(a, b)?, at(c, d)?),
-        // A Unix socket's address is its family, followed by a path unless it is abstract.
-        SYS_bind if matches!(tracee.read::<[u8; 3]>(b), Ok([1, 0, 1..=255])) => {
-            Operation::Create(path(b + 2)?, S_IFSOCK)
-        }
-        SYS_unlink => Operation::Unlink(path(a)?),
-        SYS_rmdir => Operation::RemoveDirectory(path(a)?),
-        SYS_unlinkat if c as c_int & AT_REMOVEDIR != 0 => Operation::RemoveDirectory(at(a, b)?),
-        SYS_unlinkat => Operation::Unlink(at(a, b)?),
-        SYS_rename => Operation::Rename(path(a)?, path(b)?, 0),
-        SYS_renameat => Operation::Rename(at(a, b)?, at(c, d)?, 0),
-        SYS_renameat2 => Operation::Rename(at(a, b)?, at(c, d)?, e as c_uint),
-        _ => return None,
-    })
-}
-
-fn decode_openat2(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>> {
-    const LINKS_MAX: usize = 40;
-    let [directory, address, how, ..] = call.arguments;
-    let [flags, _, rules] = tracee.read::<[u64; 3]>(how).ok()?;
-    let flags = Some(flags as c_int).filter(|it| it & (O_CREAT | O_TRUNC) != 0)?;
-    if rules & RESOLVE_IN_ROOT == 0 {
-        let path = translate(tracee, directory, address)?;
-        return Some(Operation::Open(path, flags));
-    }
-    // Absolute paths and links start at `directory`, so the kernel must resolve them.
-    let root = match directory as c_int {
-        AT_FDCWD => File::open(format!("/proc/{}/cwd", tracee.tid)).ok()?,
-        number => tracee.descriptor(number).ok()?,
-    };
-    let mut path = Path::new("/").join(tracee.read_path(address).ok()?);
-    for _ in 0..=LINKS_MAX {
-        let mode = OFlags::PATH | OFlags::CLOEXEC;
-        let parent = openat2(&root, path.parent()?, mode, 0.into(), ResolveFlags::IN_ROOT).ok()?;
-        let parent = procfs::path_of(&parent).read_link().ok()?;
-        let entry = parent.join(path.file_name()?);
-        match entry.read_link() {
-            Ok(target) => path.set_file_name(target),
-            Err(_) => return Some(Operation::Open(entry, flags)),
+impl PathArgument {
+    fn at(directory: u64, address: u64) -> Self {
+        Self {
+            directory: directory as c_int,
+            address,
+            follows: true,
+            is_confined: false,
         }
     }
-    None
+
+    fn following(self, follows: bool) -> Self {
+        Self { follows, ..self }
+    }
+
+    fn resolver(self, tracee: Tracee) -> Resolver {
+        let mut resolver = Resolver::new(tracee.tid, self.directory);
+        resolver.is_confined = self.is_confined;
+        resolver
+    }
+
+    fn entry(self, tracee: Tracee) -> io::Result<Entry> {
+        self.resolver(tracee)
+            .entry(&tracee.read_path(self.address)?)
+    }
+
+    fn resolve(self, tracee: Tracee) -> io::Result<Resolved> {
+        match self.address {
+            0 => self.resolver(tracee).start().map(Resolved::Existing),
+            address => self
+                .resolver(tracee)
+                .resolve(&tracee.read_path(address)?, self.follows),
+        }
+    }
+
+    fn file(self, tracee: Tracee) -> io::Result<File> {
+        match self.resolve(tracee)? {
+            Resolved::Existing(file) => Ok(file),
+            Resolved::Absent(_) => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
 }
 
-fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option<Write<'static>>> {
+/// An [`Operation`] other than a write or a mapping, before its paths are resolved.
+#[derive(Debug)]
+pub(crate) enum Request {
+    Open(PathArgument, c_int),
+    Truncate(PathArgument, u64),
+    Resize(c_int, u64),
+    Allocate(c_int, Range<u64>, c_int),
+    SetAttributes(PathArgument),
+    Create(PathArgument, Creation),
+    Link(PathArgument, PathArgument),
+    Unlink(PathArgument),
+    RemoveDirectory(PathArgument),
+    Rename(PathArgument, PathArgument, c_uint),
+}
+
+impl Request {
+    /// Returns `None` for a call that changes no file. This needs no file I/O.
+    pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Option<Self> {
+        let [a, b, c, d, e, _] = call.arguments;
+        let (at, path) = (PathArgument::at, |address| {
+            PathArgument::at(AT_FDCWD as u64, address)
+        });
+        let follows = |flags: u64| flags as c_int & AT_SYMLINK_NOFOLLOW == 0;
+        Some(match call.number {
+            SYS_creat => Self::open(path(a), O_CREAT | O_TRUNC)?,
+            SYS_open => Self::open(path(a), b as c_int)?,
+            SYS_openat => Self::open(at(a, b), c as c_int)?,
+            SYS_openat2 => {
+                let [flags, _, rules] = tracee.read::<[u64; 3]>(c).ok()?;
+                Self::open(
+                    PathArgument {
+                        is_confined: rules & RESOLVE_IN_ROOT != 0,
+                        ..at(a, b)
+                    },
+                    flags as c_int,
+                )?
+            }
+            SYS_truncate if b as i64 >= 0 => Self::Truncate(path(a), b),
+            SYS_ftruncate if b as i64 >= 0 => Self::Resize(a as c_int, b),
+            SYS_fallocate if (c | d) as i64 >= 0 => {
+                Self::Allocate(a as c_int, c..c + d, b as c_int)
+            }
+            SYS_chmod | SYS_chown | SYS_utime | SYS_utimes | SYS_setxattr | SYS_removexattr => {
+                Self::SetAttributes(path(a))
+            }
+            SYS_lchown | SYS_lsetxattr | SYS_lremovexattr => {
+                Self::SetAttributes(path(a).following(false))
+            }
+            SYS_fchmod | SYS_fchown | SYS_fsetxattr | SYS_fremovexattr => {
+                Self::SetAttributes(at(a, 0))
+            }
+            SYS_fchmodat | SYS_futimesat => Self::SetAttributes(at(a, b)),
+            SYS_utimensat => Self::SetAttributes(at(a, b).following(follows(d))),
+            SYS_fchownat => Self::SetAttributes(at(a, b).following(follows(e))),
+            SYS_mkdir => Self::Create(path(a), Creation::Directory),
+            SYS_mkdirat => Self::Create(at(a, b), Creation::Directory),
+            SYS_mknod => Self::Create(path(a), Creation::Other),
+            SYS_mknodat => Self::Create(at(a, b), Creation::Other),
+            SYS_symlink => Self::Create(path(b), Creation::Other),
+            SYS_symlinkat => Self::Create(at(b, c), Creation::Other),
+            // A Unix socket's address is its family, followed by a path unless it is abstract.
+            SYS_bind if matches!(tracee.read::<[u8; 3]>(b), Ok([1, 0, 1..=255])) => {
+                Self::Create(path(b + 2), Creation::Other)
+            }
+            SYS_link => Self::Link(path(a).following(false), path(b)),
+            SYS_linkat => Self::Link(
+                at(a, b).following(e as c_int & AT_SYMLINK_FOLLOW != 0),
+                at(c, d),
+            ),
+            SYS_unlink => Self::Unlink(path(a)),
+            SYS_rmdir => Self::RemoveDirectory(path(a)),
+            SYS_unlinkat if c as c_int == AT_REMOVEDIR => Self::RemoveDirectory(at(a, b)),
+            SYS_unlinkat if c as c_int == 0 => Self::Unlink(at(a, b)),
+            SYS_rename => Self::Rename(path(a), path(b), 0),
+            SYS_renameat => Self::Rename(at(a, b), at(c, d), 0),
+            SYS_renameat2 => Self::Rename(at(a, b), at(c, d), e as c_uint),
+            _ => return None,
+        })
+    }
+
+    fn open(path: PathArgument, flags: c_int) -> Option<Self> {
+        if flags & (O_CREAT | O_TRUNC) == 0 || flags & O_PATH != 0 {
+            None
+        } else if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL {
+            Some(Self::Create(path, Creation::Open(flags)))
+        } else {
+            Some(Self::Open(path.following(flags & O_NOFOLLOW == 0), flags))
+        }
+    }
+
+    /// Returns the path that the call creates, truncates or deletes.
+    pub(crate) fn destination(&self) -> Option<PathArgument> {
+        match self {
+            Self::Open(path, _)
+            | Self::Truncate(path, _)
+            | Self::Create(path, _)
+            | Self::Unlink(path) => Some(*path),
+            _ => None,
+        }
+    }
+
+    /// Looks up the files. Returns `None` if the call changes none, or is bound to fail.
+    pub(crate) fn resolve(&self, tracee: Tracee) -> Result<Option<Operation>> {
+        match self.look_up(tracee) {
+            // The program's own lookup may succeed.
+            Err(error) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE | ENOMEM)) => {
+                Err(error).context("look up a file of the program")
+            }
+            result => Ok(result.ok().flatten()),
+        }
+    }
+
+    fn look_up(&self, tracee: Tracee) -> io::Result<Option<Operation>> {
+        let open = |number| {
+            open_if_writable(tracee, number)
+                .filter(|it| it.1.is_file())
+                .map(|it| it.0)
+        };
+        Ok(Some(match *self {
+            Self::Open(path, flags) => match path.resolve(tracee)? {
+                Resolved::Absent(entry) if flags & O_CREAT != 0 => {
+                    Operation::Create(entry, Creation::Open(flags))
+                }
+                Resolved::Existing(file) if flags & O_TRUNC != 0 => return truncation(file, 0),
+                _ => return Ok(None),
+            },
+            Self::Truncate(path, size) => return truncation(path.file(tracee)?, size),
+            Self::Resize(number, size) => {
+                return Ok(open(number).map(|it| Operation::Resize(it, size)));
+            }
+            Self::Allocate(number, ref range, mode) => {
+                return Ok(open(number).map(|it| Operation::Allocate(it, range.clone(), mode)));
+            }
+            Self::SetAttributes(path) => Operation::SetAttributes(path.file(tracee)?),
+            Self::Create(path, creation) => Operation::Create(path.entry(tracee)?, creation),
+            Self::Link(from, to) => Operation::Link(from.file(tracee)?, to.entry(tracee)?),
+            Self::Unlink(path) => Operation::Unlink(path.entry(tracee)?),
+            Self::RemoveDirectory(path) => Operation::RemoveDirectory(path.entry(tracee)?),
+            Self::Rename(from, to, flags) => {
+                Operation::Rename(from.entry(tracee)?, to.entry(tracee)?, flags)
+            }
+        }))
+    }
+}
+
+fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
+    // The root of a container may write the user's read-only files.
+    let is_permitted = match rustix::fs::access(procfs::path_of(&file), Access::WRITE_OK) {
+        Err(rustix::io::Errno::ACCESS) => {
+            file.metadata()?.uid() == rustix::process::geteuid().as_raw()
+        }
+        result => result.is_ok(),
+    };
+    Ok((is_permitted && Stat::identify(&file)?.is_file()).then_some(Operation::Resize(file, size)))
+}
+
+/// Returns an `O_PATH` descriptor of a file that the thread has open for writing as `number`.
+pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, Stat)> {
+    let link = format!("/proc/{}/fd/{number}", tracee.tid);
+    std::fs::symlink_metadata(&link)
+        .ok()
+        .filter(|it| it.mode() & S_IWUSR != 0)?;
+    let file = sys::open(link, OFlags::PATH).ok()?;
+    let stat = Stat::identify(&file).ok()?;
+    Some((file, stat))
+}
+
+/// Returns `None` for a write that fails because of its arguments.
+pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Write>> {
     let [_, address, count, offset, _, flags] = call.arguments;
     let mut buffers = vec![[address, count]];
     if !matches!(call.number, SYS_write | SYS_pwrite64) {
@@ -135,28 +259,18 @@ fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option
     if has_offset && (offset as i64) < 0 {
         return Ok(None);
     }
-    let metadata = file.metadata()?;
-    // What a write to a control file does may depend on the caller, so the companion must not make
-    // it for the program. There is nothing to undo either.
-    let control_systems = [
-        PROC_SUPER_MAGIC,
-        SYSFS_MAGIC,
-        CGROUP_SUPER_MAGIC,
-        CGROUP2_SUPER_MAGIC,
-    ];
-    let is_control = |it: StatFs| control_systems.contains(&it.f_type);
-    if metadata.is_file() && metadata.blocks() == 0 && fstatfs(&file).is_ok_and(is_control) {
-        return Ok(None);
-    }
+    let file = match tracee.inspect(call.arguments[0] as c_int) {
+        Err(error) if error.raw_os_error() == Some(EBADF) => return Ok(None),
+        file => file.context("access a file descriptor of the program")?,
+    };
     let has_flags = call.number == SYS_pwritev2;
     Ok(Some(Write {
-        metadata,
         file,
         length: length.min(WRITE_BYTES_MAX),
         read: Box::new(move |start, bytes| gather(tracee, &buffers, start, bytes)),
         offset: has_offset.then_some(offset),
         flags: if has_flags { flags as c_int } else { 0 },
-        size_limit: sys::prlimit(tracee.pid, RLIMIT_FSIZE, None)?.soft,
+        size_limit: sys::file_size_limit(tracee.pid).context("read a limit of the program")?,
         is_transfer: false,
     }))
 }
@@ -177,7 +291,9 @@ fn gather(
     Ok(())
 }
 
-/// Converts a path argument of the program to one that has the same meaning in the companion.
+/// Converts a path argument of the program to one that has the same meaning in the companion,
+/// unless the thread has another root. Use it only for what matters to checkpoints, which such a
+/// thread prevents.
 pub(crate) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
     let path = tracee.read_path(address).ok()?;
     let own = PathBuf::from(format!("/proc/{}", tracee.tid));

@@ -12,12 +12,15 @@ use std::io::{self, Seek as _, SeekFrom};
 use std::iter::Peekable;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use rustix::fs::{Dir, FileType};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{BACKUP_PREFIX, FileId, Outcome};
+use super::{BACKUP_PREFIX, FileId};
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::Pid;
@@ -63,6 +66,7 @@ struct Listing {
     rest: Option<Peekable<Dir>>,
     /// The directory's path, if the ids among its names may need a translation.
     path: Option<PathBuf>,
+    used_at: Instant,
 }
 
 impl Listing {
@@ -78,6 +82,7 @@ impl Listing {
             entries: Vec::new(),
             rest: Some(rest.peekable()),
             path: path.and_then(Result::ok),
+            used_at: Instant::now(),
         };
         listing.get(read_ahead)?;
         Ok(listing)
@@ -123,50 +128,49 @@ pub(crate) struct SavedListing {
 /// The listings of the program and of its descendants.
 #[derive(Debug, Default)]
 pub(crate) struct Listings {
-    /// The listings of each directory, newest first.
-    directories: BTreeMap<FileId, Vec<Listing>>,
+    /// The listings of each directory, newest first. Only the inner locks are held during I/O.
+    directories: Mutex<BTreeMap<FileId, Arc<Mutex<Vec<Listing>>>>>,
     /// Number of listings that were started since the unused ones were last dropped.
-    started: usize,
+    started: AtomicUsize,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Listings {
-    /// Performs a `getdents` or `getdents64` call. `processes` are all traced processes.
-    pub(crate) fn on_syscall(
-        &mut self,
-        tracee: Tracee,
-        call: &Syscall,
-        processes: impl Iterator<Item = Pid>,
-    ) -> Outcome {
-        if self.started >= PRUNE_PERIOD {
-            self.prune(processes.collect());
-        }
-        Outcome::Return(match self.read(tracee, call) {
-            Ok(count) => count as i64,
-            // The program's descriptor is out of reach, which prevents checkpoints.
-            Err(error) if error.get_ref().is_some_and(|it| it.is::<crate::Error>()) => {
-                return Outcome::Proceed;
-            }
-            Err(error) => -i64::from(error.raw_os_error().unwrap_or(libc::EIO)),
-        })
+    pub(crate) fn is_due_for_pruning(&self) -> bool {
+        self.started.load(Relaxed) >= PRUNE_PERIOD
     }
 
-    fn read(&mut self, tracee: Tracee, call: &Syscall) -> io::Result<usize> {
-        let [number, address, capacity, ..] = call.arguments;
-        let mut directory = tracee.descriptor(number as i32)?;
-        let metadata = directory.metadata()?;
-        if !metadata.is_dir() {
+    fn of(&self, directory: FileId) -> Arc<Mutex<Vec<Listing>>> {
+        Arc::clone(lock(&self.directories).entry(directory).or_default())
+    }
+
+    /// Performs a `getdents` or `getdents64` call for `directory`, a duplicate of its descriptor.
+    pub(crate) fn read(
+        &self,
+        tracee: Tracee,
+        call: &Syscall,
+        mut directory: File,
+    ) -> io::Result<usize> {
+        let [_, address, capacity, ..] = call.arguments;
+        let stat = plurix_undo::Stat::identify(&directory)?;
+        if stat.kind() != libc::S_IFDIR {
             return Err(Errno::NOTDIR.into());
         }
+        let listings = self.of(stat.id);
+        let mut listings = lock(&listings);
         let offset = directory.stream_position()?;
-        let listings = self.directories.entry(FileId::of(&metadata)).or_default();
         let find = |slot| listings.iter().position(|it| it.slot == slot);
         let existing = find(offset % SLOTS).filter(|_| offset > 0);
         if existing.is_none() {
             let free = (0..SLOTS).find(|it| find(*it).is_none());
             listings.insert(0, Listing::open(&directory, free.ok_or(Errno::MFILE)?)?);
-            self.started += 1;
+            self.started.fetch_add(1, Relaxed);
         }
         let listing = &mut listings[existing.unwrap_or(0)];
+        listing.used_at = Instant::now();
         let (mut next, mut bytes) = (offset / SLOTS * SLOTS + listing.slot, Vec::new());
         while let Some(entry) = listing.get((next / SLOTS) as usize)? {
             let encoded = entry.encode(next + SLOTS, call.number == libc::SYS_getdents);
@@ -185,13 +189,14 @@ impl Listings {
     }
 
     /// Drops the listings that `processes` no longer use. Returns a descriptor of each directory
-    /// that remains.
-    fn prune(&mut self, processes: BTreeSet<Pid>) -> BTreeMap<FileId, String> {
+    /// that remains. `processes` are all that existed at `listed_at`.
+    pub(crate) fn prune(&self, processes: &[Pid], listed_at: Instant) -> BTreeMap<FileId, String> {
+        self.started.store(0, Relaxed);
         let (mut open, mut used) = (BTreeMap::new(), BTreeSet::new());
-        for pid in processes {
+        for &pid in processes {
             for link in procfs::descriptors(pid) {
                 let id = fs::metadata(link.path()).ok().map(|it| FileId::of(&it));
-                if let Some(id) = id.filter(|it| self.directories.contains_key(it)) {
+                if let Some(id) = id.filter(|it| lock(&self.directories).contains_key(it)) {
                     let number = link.file_name().to_string_lossy().into_owned();
                     let info = procfs::read_text(pid, &format!("fdinfo/{number}"));
                     let offset = procfs::field(&info.unwrap_or_default(), "pos", 10);
@@ -200,23 +205,28 @@ impl Listings {
                 }
             }
         }
-        self.directories.retain(|id, listings| {
+        lock(&self.directories).retain(|id, listings| {
+            // Another thread is reading the directory, or has read it meanwhile.
+            let idle = Arc::get_mut(listings).and_then(|it| it.get_mut().ok());
+            let Some(listings) = idle.filter(|all| all.iter().all(|it| it.used_at < listed_at))
+            else {
+                return true;
+            };
             let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
             listings.extend(older.filter(|it| used.contains(&(*id, it.slot))));
             open.contains_key(id)
         });
-        self.started = 0;
         open
     }
 
     /// Completes and returns the listings of the paused `processes`.
-    pub(crate) fn capture(&mut self, processes: &[Pid]) -> Result<Vec<SavedListing>> {
+    pub(crate) fn capture(&self, processes: &[Pid]) -> Result<Vec<SavedListing>> {
         let mut saved = Vec::new();
-        if self.directories.is_empty() {
+        if lock(&self.directories).is_empty() {
             return Ok(saved);
         }
-        for (id, descriptor) in self.prune(processes.iter().copied().collect()) {
-            for listing in self.directories.entry(id).or_default() {
+        for (id, descriptor) in self.prune(processes, Instant::now()) {
+            for listing in lock(&self.of(id)).iter_mut() {
                 (listing.get(usize::MAX)).context("read a directory that the program has open")?;
                 saved.push(SavedListing {
                     descriptor: descriptor.clone(),
@@ -229,15 +239,16 @@ impl Listings {
     }
 
     /// Attaches the `saved` listings to the directories of the restored processes.
-    pub(crate) fn restore(&mut self, saved: &[SavedListing]) -> Result<()> {
+    pub(crate) fn restore(&self, saved: &[SavedListing]) -> Result<()> {
         for listing in saved {
             let path = map_proc_path("".as_ref(), listing.descriptor.as_ref(), restored);
             let id = FileId::of(&fs::metadata(path).context("restore a directory stream")?);
-            self.directories.entry(id).or_default().push(Listing {
+            lock(&self.of(id)).push(Listing {
                 slot: listing.slot,
                 entries: listing.entries.clone(),
                 rest: None,
                 path: None,
+                used_at: Instant::now(),
             });
         }
         Ok(())

@@ -12,7 +12,7 @@ use super::Files;
 use super::decode::translate;
 use crate::error::Result;
 use crate::sys::ptrace::Syscall;
-use crate::tracer::{Host, Tracee};
+use crate::tracer::Tracee;
 
 /// The indexes of a directory argument and a path argument, and the calls that have them.
 #[rustfmt::skip]
@@ -39,12 +39,7 @@ pub(crate) fn path_calls(files: &Files) -> impl Iterator<Item = &c_long> {
 }
 
 /// Checks the paths that `call` uses. The call must not proceed after an error.
-pub(crate) fn check_paths(
-    files: &Files,
-    host: &mut dyn Host,
-    by: Tracee,
-    call: &Syscall,
-) -> Result<()> {
+pub(crate) fn check_paths(files: &Files, by: Tracee, call: &Syscall) -> Result<()> {
     if !files.checks_paths() {
         return Ok(());
     }
@@ -54,9 +49,9 @@ pub(crate) fn check_paths(
         translate(by, directory, call.arguments[*path])
     });
     for path in paths {
-        files.check_path(host, &path)?;
+        files.check_path(&path)?;
         if matches!(call.number, SYS_execve | SYS_execveat) {
-            interpreter(&path).map_or(Ok(()), |it| files.check_path(host, &it))?;
+            interpreter(&path).map_or(Ok(()), |it| files.check_path(&it))?;
         }
     }
     if matches!(call.number, SYS_getdents | SYS_getdents64) {

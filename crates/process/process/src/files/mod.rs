@@ -1,11 +1,13 @@
 //! Connects a traced process to the [undo log](plurix_undo), and emulates the system calls through
 //! which it could notice that its files were rolled back or re-created.
 
+mod caller;
 mod decode;
 mod descriptions;
-mod groups;
+pub(crate) mod groups;
 mod listings;
 mod lookups;
+mod resolve;
 pub(crate) mod splice;
 pub(crate) mod stat;
 
@@ -15,11 +17,12 @@ use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use plurix_undo::{BACKUP_PREFIX, Checkpoint};
+use plurix_undo::{BACKUP_PREFIX, Checkpoint, Policy, Recorder};
 pub(crate) use plurix_undo::{
-    FileId, Files, Location, NamedFile, Operation, Outcome, Request, Root, SharedInventory,
-    Snapshot, Unsynced, is_unlinked,
+    FileId, Files, Location, NamedFile, Operation, Outcome, Root, SharedInventory, Snapshot,
+    Unsynced, is_unlinked,
 };
 
 use crate::image::{Mapping, Mappings};
@@ -28,7 +31,8 @@ use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, namespaces};
 use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
-pub(crate) use decode::{decode, translate};
+pub(crate) use caller::{SameRights, Thread};
+pub(crate) use decode::{Request, decode_write, open_if_writable, translate};
 pub(crate) use descriptions::MappedDescriptions;
 pub(crate) use listings::SavedListing;
 pub(crate) use lookups::{check_paths, path_calls};
@@ -36,14 +40,17 @@ pub(crate) use lookups::{check_paths, path_calls};
 /// The state of the program's file system calls, apart from the undo log.
 #[derive(Debug, Default)]
 pub(crate) struct FileCalls {
-    pub(crate) listings: listings::Listings,
+    pub(crate) listings: Arc<listings::Listings>,
+    /// Whether any thread has asked for Landlock rules or a seccomp filter, which `/proc` hides.
+    pub(crate) has_sandboxes: bool,
+    /// Whether any thread has tried to change its credentials, namespaces or mounts in any way.
+    pub(crate) has_changed_rights: bool,
     pub(crate) uses_direct_io: bool,
     pub(crate) sockets: crate::image::SocketNotes,
     /// The paths of the files that have been watched with inotify, by inode and device.
     pub(crate) watched: BTreeMap<u64, BTreeMap<u64, PathBuf>>,
     has_warned_unlogged: bool,
     has_warned_peer: bool,
-    has_warned_of_group: bool,
 }
 
 impl FileCalls {
@@ -100,13 +107,14 @@ impl FileCalls {
 /// Calls [`Files::roll_back`] for the process in `checkpoint`, or for the start of the job.
 pub fn roll_back_files(
     root: Root,
-    host: &mut dyn Host,
+    host: Arc<dyn plurix_undo::Host>,
+    policy: &Policy,
     checkpoint: Option<(&Image, &mut dyn PageSource)>,
     environment: &[OsString],
 ) -> Result<Files> {
     let root = root.with_graft(namespaces::graft);
     let Some((image, source)) = checkpoint else {
-        return Ok(Files::roll_back(root, host, None, environment)?);
+        return Ok(Files::roll_back(root, host, policy, None, environment)?);
     };
     let checkpoint = Checkpoint {
         snapshot: image.files(),
@@ -119,11 +127,11 @@ pub fn roll_back_files(
             })?)
         },
     };
-    let files = Files::roll_back(root, host, Some(checkpoint), environment)?;
+    let files = Files::roll_back(root, host, policy, Some(checkpoint), environment)?;
     if image.has_locks() {
         let text = "the program's file locks were released by the failure, so other processes \
                     may have held them since";
-        host.warn(text.to_owned());
+        files.recorder.warn(text.to_owned());
     }
     Ok(files)
 }
@@ -135,44 +143,47 @@ fn is_protected(files: &Files, vma: &Vma) -> bool {
         && files.is_mapped_for_writing(vma.inode)
 }
 
-/// Saves the files whose mappings in `range` are about to become writable.
-pub(crate) fn before_unprotect(
-    files: &mut Files,
-    host: &mut dyn Host,
-    pid: Pid,
-    range: Range<u64>,
-) -> Result<Outcome> {
-    if !files.has_protected_mapping {
-        return Ok(Outcome::Proceed);
-    }
-    for vma in procfs::maps(pid)? {
-        if vma.overlaps(&range) && is_protected(files, &vma) {
-            match files.before_unprotect(host, vma.inode, &vma.name) {
-                Err(plurix_undo::Error::Busy) => return Ok(Outcome::Retry),
-                saved => saved?,
-            }
-        }
-    }
-    Ok(Outcome::Proceed)
+/// Returns the mappings of files in `range` that `mprotect` can make writable.
+pub(crate) fn protected_mappings(files: &Files, pid: Pid, range: Range<u64>) -> Result<Vec<Vma>> {
+    let mut maps = if files.has_protected_mapping {
+        procfs::maps(pid)?
+    } else {
+        Vec::new()
+    };
+    maps.retain(|it| it.overlaps(&range) && is_protected(files, it));
+    Ok(maps)
 }
 
-/// Notes the protected mappings and the deleted files of the paused `processes`, which have the
-/// `unnamed` files open.
-pub(crate) fn inspect(
-    files: &mut Files,
-    processes: &[Pid],
-    unnamed: &[(usize, File)],
-) -> Result<()> {
+/// Returns an `O_PATH` descriptor of a mapped file, unless it has neither a name nor a backup.
+pub(crate) fn open_mapped(recorder: &Recorder, tracee: Tracee, vma: &Vma) -> Option<File> {
+    let in_container =
+        PathBuf::from(format!("/proc/{}/root", tracee.tid)).join(vma.name.strip_prefix("/").ok()?);
+    let paths = [vma.name.clone(), in_container]
+        .into_iter()
+        .chain(recorder.other_path(vma.inode));
+    let mut files = paths.filter_map(|it| crate::sys::open(it, rustix::fs::OFlags::PATH).ok());
+    files.find(|it| it.metadata().is_ok_and(|it| it.ino() == vma.inode))
+}
+
+/// Notes the protected mappings and the deleted files of the paused `processes`.
+pub(crate) fn inspect(files: &mut Files, processes: &[Pid]) -> Result<()> {
     let mut maps = Vec::new();
     for pid in processes {
         maps.extend(procfs::maps(*pid)?);
     }
     files.has_protected_mapping = maps.iter().any(|it| is_protected(files, it));
-    let open = unnamed.iter().filter_map(|(_, it)| {
-        let path = fs::read_link(procfs::path_of(it)).ok()?;
-        Some((it.metadata().ok()?.ino(), path))
-    });
-    files.note_deleted(open.chain(maps.into_iter().map(|it| (it.inode, it.name))));
+    let open = processes
+        .iter()
+        .flat_map(|it| procfs::descriptors(*it))
+        .filter_map(|link| {
+            Some((
+                fs::metadata(link.path()).ok()?.ino(),
+                fs::read_link(link.path()).ok()?,
+            ))
+        });
+    files.note_used(&Vec::from_iter(
+        open.chain(maps.into_iter().map(|it| (it.inode, it.name))),
+    ));
     Ok(())
 }
 

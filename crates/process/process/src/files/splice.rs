@@ -26,7 +26,7 @@ pub(crate) struct Splice {
     tracee: Tracee,
     number: c_long,
     source: File,
-    pub(crate) target: File,
+    target: File,
     /// The addresses of the explicit offsets of the source and the target, and their values.
     addresses: [u64; 2],
     offsets: [Option<u64>; 2],
@@ -88,9 +88,18 @@ impl Splice {
         Ok(None)
     }
 
+    pub(crate) fn has_file_as_target(&self) -> bool {
+        plurix_undo::Stat::identify(&self.target).is_ok_and(|it| it.is_file())
+    }
+
+    /// Returns whether the source has ended.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.length == 0
+    }
+
     /// Describes the change to a regular file.
-    pub(crate) fn as_write(&mut self) -> io::Result<Write<'static>> {
-        let size_limit = sys::prlimit(self.tracee.pid, RLIMIT_FSIZE, None)?.soft;
+    pub(crate) fn as_write(&mut self) -> io::Result<Write> {
+        let size_limit = sys::file_size_limit(self.tracee.pid)?;
         let offset = self.offsets[1].map_or_else(|| self.target.stream_position(), Ok)?;
         if offset >= size_limit && self.length > 0 {
             return Err(io::Error::from_raw_os_error(EFBIG));
@@ -98,7 +107,7 @@ impl Splice {
         self.length = self.length.min(size_limit.saturating_sub(offset));
         Ok(Write {
             file: self.target.try_clone()?,
-            metadata: self.target.metadata()?,
+
             length: self.length,
             read: Box::new(|_, _| Err(io::ErrorKind::Unsupported.into())),
             offset: self.offsets[1],

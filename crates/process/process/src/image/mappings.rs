@@ -277,7 +277,7 @@ fn backing(
         let opened = process.code.open(&id);
         return Ok(opened.map_or(Backing::Copy, |()| Backing::Code(id)));
     }
-    let location = other_name.cloned().unwrap_or_else(|| root.locate(name));
+    let location = other_name.unwrap_or_else(|| root.locate(name));
     match fs::metadata(root.resolve(&location)) {
         Ok(metadata) if metadata.is_file() => {
             let file = NamedFile::new(location);

@@ -45,8 +45,7 @@ use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Limit, Pid};
 use crate::tracer::translation::{self, Permutation, restored};
 use crate::tracer::{
-    Batch, Executable, Exit, Host, Launch, Observed, Process, Skeleton, StopSignals, Target,
-    set_limits,
+    Batch, Executable, Exit, Launch, Observed, Process, Skeleton, StopSignals, Target, set_limits,
 };
 use address_space::Builder;
 pub use attributes::MappingFlags;
@@ -205,11 +204,7 @@ impl Image {
     ///
     /// # Errors
     /// [`crate::Error::Unsupported`] if the program holds a resource that cannot be restored.
-    pub fn capture(
-        job: &mut Process,
-        host: &mut dyn Host,
-        tracker: &mut Option<Tracker>,
-    ) -> Result<(Self, Unsynced)> {
+    pub fn capture(job: &mut Process, tracker: &mut Option<Tracker>) -> Result<(Self, Unsynced)> {
         let mut collector = Collector::default();
         let (tree, processes, terminals, system_v) = Self::examine(job, &mut collector)?;
         let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
@@ -226,7 +221,7 @@ impl Image {
             ids: Permutation::current(),
             files: files::Snapshot::default(),
         };
-        files::inspect(&mut job.files, &job.programs.ids(), &collector.unnamed)?;
+        files::inspect(&mut job.files, &job.programs.ids())?;
         let processes = image.processes.iter();
         let mappings = Mappings::from_iter(processes.map(|it| (it.pid(), it.mappings.clone())));
         let tracker = tracker.get_or_insert_with(|| Tracker::new(job));
@@ -236,7 +231,7 @@ impl Image {
         let changed = job.files.take_unnamed(collector.unnamed, is_mapped);
         let action = "inspect an unnamed file";
         tracker.set_files(changed).context(action)?;
-        let (files, unsynced) = job.files.checkpoint(host, image.writable_files(), survey)?;
+        let (files, unsynced) = job.files.checkpoint(image.writable_files(), survey)?;
         image.files = files;
         tracker.begin_survey(job, &mappings, true);
         Ok((image, unsynced))

@@ -138,11 +138,15 @@ impl SnapshotForks {
     }
 
     /// Ends the snapshot if it keeps the executable at `path` busy, which the job wants to change.
-    pub(crate) fn release_executable(&mut self, events: &mut Events, path: &Path) {
+    pub(crate) fn release_executable(
+        &mut self,
+        events: &mut Events,
+        path: impl Fn() -> Option<std::path::PathBuf>,
+    ) {
         let id = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
         let executable = |pid| id(format!("/proc/{pid}/exe").as_ref());
         let mut busy = self.0.iter().filter_map(executable);
-        if busy.any(|it| Some(it) == id(path)) {
+        if busy.any(|it| Some(it) == path().and_then(|it| id(&it))) {
             self.end(events);
         }
     }

@@ -6,8 +6,9 @@
 
 use std::mem::offset_of;
 
-use plurix_undo::{directory_grant as directory, slot};
+use plurix_undo::slot;
 
+use crate::tracer::fast_path::mailbox::{self, state, word};
 use crate::tracer::fast_path::output_buffer as buffer;
 use crate::tracer::{GRANTS, OUTPUT};
 
@@ -15,11 +16,11 @@ use crate::tracer::{GRANTS, OUTPUT};
 pub(crate) const BYTES: usize = 3072;
 /// Offset from which on `rax`, `rcx`, `rdi`, `rsi`, `rdx`, `r10`, `r8` and `r9` are saved, in that
 /// order, at [`FRAME`] bytes below the stack pointer. The thread's [`slot::LOCK`] value follows.
-pub(crate) const SAVED: u64 = 224;
+pub(crate) const SAVED: u64 = 352;
 pub(crate) const FRAME: u64 = 200;
 /// At the first of these offsets, and from the second on, the call has been made.
 pub(crate) const BUFFERED: u64 = DONE - 4;
-pub(crate) const DONE: u64 = 2560;
+pub(crate) const DONE: u64 = 2496;
 /// Distance below the stack pointer of the call's result, which is saved at [`DONE`]. The number of
 /// bytes to write follows it.
 pub(crate) const RESULT: u64 = FRAME + 16;
@@ -29,9 +30,8 @@ pub(crate) const STATE: u64 = BYTES as u64 - 1;
 pub(crate) const PID: u64 = BYTES as u64 - 8;
 /// Number of times that a thread yields while it waits for a lock.
 const LOCK_TRIES: u32 = 256;
-/// Maximum number of consecutive writes without a check of their file's identity and size. It is
-/// one less than a power of two.
-const UNIDENTIFIED_MAX: u8 = 15;
+/// Number of cycles for which a thread polls the mailbox before it sleeps.
+const REPLY_CYCLES: u32 = 200_000;
 
 std::arch::global_asm!(
     include_str!("handler.s"),
@@ -45,49 +45,50 @@ std::arch::global_asm!(
     lock_tries = const LOCK_TRIES,
     grants = const GRANTS,
     output = const OUTPUT,
-    slots = const slot::COUNT,
+    slots = const GRANTS + 8 * slot::START as u64,
     slot_bytes = const 8 * slot::WORDS,
+    usage = const 8 * slot::USE,
     key = const 8 * slot::KEY,
-    expiry = const 8 * slot::EXPIRY,
-    append = const 8 * slot::APPEND,
-    writer = const 8 * slot::WRITER,
-    only_file = const 8 * slot::ONLY_FILE,
-    unidentified_max = const UNIDENTIFIED_MAX,
-    is_new = const 8 * slot::IS_NEW,
+    flags = const 8 * slot::FLAGS,
     size = const 8 * slot::SIZE,
-    previous_size = const 8 * slot::PREVIOUS_SIZE,
-    calls = const 8 * slot::CALLS,
+    next_size = const 8 * slot::NEXT_SIZE,
+    modified = const 8 * slot::MODIFIED,
+    displaced_end = const 8 * slot::DISPLACED_END,
     written = const 8 * slot::WRITTEN,
-    head = const 8 * slot::HEAD,
-    head_bytes = const slot::HEAD_BYTES,
     ranges = const 8 * slot::RANGES,
-    directory = const GRANTS + 8 * (slot::COUNT * slot::WORDS) as u64,
-    directory_key = const 8 * directory::KEY,
-    creations = const 8 * directory::CREATIONS,
-    newest = const 8 * directory::NEWEST,
-    newest_max = const directory::WORDS - directory::ENTRY_WORDS,
-    prefix = const 8 * directory::PREFIX,
-    path = const 8 * directory::PATH,
-    path_bytes = const 8 * (directory::ENTRIES - directory::PATH),
-    name_bytes = const 8 * directory::NAME_WORDS,
-    entry_words = const directory::ENTRY_WORDS,
-    entry_id = const 8 * directory::ENTRY_ID,
-    entry_size = const 8 * directory::ENTRY_SIZE,
-    entry_name = const 8 * directory::ENTRY_NAME,
-    uncertain = const directory::UNCERTAIN,
-    created = const directory::CREATED,
+    hash = const slot::HASH,
+    hash_bits = const slot::HASH_BITS,
+    probes = const slot::PROBES,
+    used = const slot::USED,
+    is_enabled = const slot::IS_ENABLED,
+    is_new = const slot::IS_NEW,
+    may_seek = const slot::MAY_SEEK,
+    is_timed = const slot::IS_TIMED,
+    is_untracked = const slot::IS_UNTRACKED,
+    appends = const slot::APPENDS,
+    mailbox = const OUTPUT + mailbox::OFFSET,
+    reply_cycles = const REPLY_CYCLES,
+    mail_state = const 8 * word::STATE,
+    mail_is_sleeping = const 8 * word::IS_SLEEPING,
+    mail_result = const 8 * word::RESULT,
+    mail_call = const 8 * word::CALL,
+    state_idle = const state::IDLE,
+    state_posted = const state::POSTED,
+    state_executed = const state::EXECUTED,
+    state_execute = const state::EXECUTE,
+    state_proceed = const state::PROCEED,
+    state_return = const state::RETURN,
     streams = const 8 * buffer::STREAMS,
     end = const 8 * buffer::END,
     limit = const 8 * buffer::LIMIT,
     stx_mode = const offset_of!(linux_raw_sys::general::statx, stx_mode),
-    stx_nlink = const offset_of!(linux_raw_sys::general::statx, stx_nlink),
-    stx_btime = const offset_of!(linux_raw_sys::general::statx, stx_btime),
+    stx_mtime = const offset_of!(linux_raw_sys::general::statx, stx_mtime),
     stx_ino = const offset_of!(linux_raw_sys::general::statx, stx_ino),
     stx_size = const offset_of!(linux_raw_sys::general::statx, stx_size),
     stx_dev = const offset_of!(linux_raw_sys::general::statx, stx_dev_major),
 );
 
-const _: () = assert!(slot::LOCK == 0 && buffer::LOCK == 0);
+const _: () = assert!(slot::LOCK == 0 && buffer::LOCK == 0 && word::LOCK == 0);
 
 unsafe extern "C" {
     /// The handler's machine code.

@@ -1,4 +1,4 @@
-# See handler.rs. r9 is the address of the lock that the thread holds, or zero.
+# See handler.rs. r9 is the address of the lock that the thread holds or waits for, or zero.
 
 .equ .LWRITE, 1
 .equ .LLSEEK, 8
@@ -7,14 +7,24 @@
 .equ .LSCHED_YIELD, 24
 .equ .LGETPID, 39
 .equ .LFCNTL, 72
-.equ .LUNLINK, 87
 .equ .LREADLINK, 89
 .equ .LFCHMOD, 91
-.equ .LOPENAT, 257
-.equ .LUNLINKAT, 263
+.equ .LFCHOWN, 93
+.equ .LFSETXATTR, 190
 .equ .LUTIMENSAT, 280
 .equ .LPWRITEV, 296
 .equ .LSTATX, 332
+.equ .LGETTID, 186
+.equ .LFUTEX, 202
+.equ .LOPENAT, 257
+.equ .LUNLINK, 87
+.equ .LUNLINKAT, 263
+.equ .LRENAME, 82
+.equ .LRENAMEAT, 264
+.equ .LRENAMEAT2, 316
+.equ .LLINK, 86
+.equ .LLINKAT, 265
+.equ .LCOPY_FILE_RANGE, 326
 
 # The variables, as distances below the stack pointer.
 .equ .Lnumber, {frame}
@@ -30,8 +40,6 @@
 .equ .Lresult, {result}
 .equ .Lvector, {result} + 8
 .equ .Lvector_end, {result} + 16
-.equ .Lname, {result} + 24
-.equ .Lname_bytes, {result} + 32
 .equ .Lstatus, {result} + 288
 
 .macro plurix_restore_arguments
@@ -50,8 +58,8 @@
     mov rcx, [rsp - .Lsite]
 .endm
 
-# Takes the lock at r8, and preserves r10. The process and the stack pointer identify the thread.
-.macro plurix_lock
+# Sets rdx to the value of a lock. The process and the stack pointer identify the thread.
+.macro plurix_find_owner
     mov eax, [rip + .Lpid]
     test eax, eax
     jnz 2f
@@ -62,34 +70,44 @@
     shl rdx, {pid_bits}
     or rdx, rax
     mov [rsp - .Lowner], rdx
+.endm
+
+# Takes the lock at r8, and preserves r10.
+.macro plurix_lock
+    plurix_find_owner
+    mov r9, r8
     mov edi, {lock_tries}
 2:  xor eax, eax
     lock cmpxchg [r8], rdx
     je 3f
     dec edi
-    jz .Lrefuse
+    jz .Lgive_up
     mov eax, .LSCHED_YIELD
     syscall
     jmp 2b
-3:  mov r9, r8
+3:
 .endm
 
-# Examines the path rsi in the directory rdi, and sets the zero flag if that succeeds. Unlike
-# fstat, this neither flushes a file to an NFS server nor makes its timestamps finer.
-.macro plurix_statx flags
-    mov edx, \flags | 0x4000                    # AT_STATX_DONT_SYNC
-    mov r10d, 0xb05                             # STATX_TYPE, NLINK, INO, SIZE and BTIME
+# Examines the descriptor. Unlike fstat, this does not flush a file to an NFS server, and makes its
+# timestamps finer only if they are among the fields.
+.macro plurix_stat fields=0, failure=.Lrefuse
+    mov rdi, [rsp - .Lfile]
+    lea rsi, [rip + .Lempty_path]
+    mov edx, 0x5000                             # AT_EMPTY_PATH and AT_STATX_DONT_SYNC
+    mov r10d, 0x301 | \fields                   # STATX_TYPE, INO and SIZE
     lea r8, [rsp - .Lstatus]
     mov eax, .LSTATX
     syscall
     test rax, rax
+    jnz \failure
 .endm
 
-.macro plurix_stat descriptor=.Lfile, failure=.Lrefuse
-    mov rdi, [rsp - \descriptor]
-    lea rsi, [rip + .Lempty_path]
-    plurix_statx 0x1000                         # AT_EMPTY_PATH
-    jnz \failure
+# Examines the descriptor, and sets rax to its modification time in nanoseconds.
+.macro plurix_find_time failure
+    plurix_stat 0x40, \failure                  # STATX_MTIME
+    imul rax, qword ptr [rsp - .Lstatus + {stx_mtime}], 1000000000
+    mov ecx, [rsp - .Lstatus + {stx_mtime} + 8]
+    add rax, rcx
 .endm
 
 .macro plurix_find_offset
@@ -101,28 +119,6 @@
     mov r8, rax
 .endm
 
-# Sets r8 to the slot whose index is eax modulo their number.
-.macro plurix_find_slot
-    and eax, {slots} - 1
-    imul eax, eax, {slot_bytes}
-    movabs r8, {grants}
-    add r8, rax
-.endm
-
-.macro plurix_check_expiry slot
-    rdtsc
-    shl rdx, 32
-    or rax, rdx
-    cmp rax, [\slot + {expiry}]
-    jae .Lrefuse
-.endm
-
-# Sets r8 to the newest entry of the directory grant.
-.macro plurix_find_newest
-    mov r8, [r9 + {newest}]
-    lea r8, [r9 + 8 * r8]
-.endm
-
 # Sets the zero flag if the key at an address is that of the file.
 .macro plurix_compare_key base, displacement
     mov rax, [rsp - .Lstatus + {stx_ino}]
@@ -130,6 +126,37 @@
     xor rax, [\base + \displacement]
     xor rcx, [\base + \displacement + 8]
     or rax, rcx
+.endm
+
+# Jumps to target if the call in rax, which is not openat, is one for the mailbox.
+.macro plurix_select_posted target
+    .irp call, .LUNLINK, .LUNLINKAT, .LRENAME, .LRENAMEAT, .LRENAMEAT2, .LLINK, .LLINKAT, .LCOPY_FILE_RANGE
+    cmp rax, offset \call
+    je \target
+    .endr
+.endm
+
+# Sets the state of the mailbox at r9, waits for the server's reply, and returns that in rdx.
+.macro plurix_exchange state
+    mov qword ptr [r9 + {mail_state}], \state
+    rdtsc
+    mov r8d, eax
+2:  pause
+    rdtsc
+    sub eax, r8d
+    mov rdx, [r9 + {mail_state}]
+    cmp edx, {state_execute}
+    jae 3f
+    cmp eax, {reply_cycles}
+    jb 2b
+    lock or dword ptr [r9 + {mail_is_sleeping}], 1
+    lea rdi, [r9 + {mail_state}]
+    xor esi, esi                                # FUTEX_WAIT
+    xor r10d, r10d
+    mov eax, .LFUTEX
+    syscall
+    jmp 2b
+3:
 .endm
 
 .pushsection .rodata
@@ -140,10 +167,11 @@ plurix_process_handler:
     je .Lsave
     cmp byte ptr [rip + .Lstate], 1
     jne .Lignore
-.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LFCHMOD, .LUNLINK, .LUNLINKAT
+.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LFCHMOD, .LFCHOWN, .LFSETXATTR
     cmp rax, offset \call
     je .Lsave
 .endr
+    plurix_select_posted .Lsave
     cmp rax, offset .LOPENAT
     jne 2f
     test dl, 0x40                               # O_CREAT
@@ -168,48 +196,11 @@ plurix_process_handler:
     .org plurix_process_handler + {saved}, 0x90
     xor r9d, r9d
     mov [rsp - .Llength], r9
-.irp call, .LOPENAT, .LUNLINK, .LUNLINKAT
-    cmp rax, offset \call
-    je .Lchange_directory
-.endr
-    cmp rax, offset .LREADLINK
+cmp rax, offset .LREADLINK
     je .Lread_link
-    cmp rax, offset .LWRITE
-    jne .Lidentify
-
-    # Skip the identification if this extends the only file that the process can write.
-    mov r10d, [rip + .Lpid]
-    mov eax, r10d
-    test eax, eax
-    jz .Lidentify
-    plurix_find_slot
-    mov eax, [r8 + {only_file}]
-    sub eax, 1
-    jc .Lidentify
-    plurix_find_slot
-    shl rdi, 32
-    or r10, rdi
-    cmp r10, [r8 + {writer}]
-    jne .Lidentify
-    lea rax, [rdx - 1]
-    shr rax, 30
-    jnz .Lidentify
-    mov [rsp - .Llength], rdx
-    plurix_lock
-    cmp r10, [r9 + {writer}]
-    jne 3f
-    cmp qword ptr [r9 + {append}], 0
-    jne 3f
-    test byte ptr [r9 + {calls}], {unidentified_max}
-    jz 3f
-    plurix_check_expiry r9
-    plurix_find_offset
-    cmp r8, [r9 + {size}]
-    je .Lfind_range
-3:  mov qword ptr [r9], 0
-    xor r9d, r9d
-
-.Lidentify:
+    cmp rax, offset .LOPENAT
+    je .Lpost
+    plurix_select_posted .Lpost
     plurix_stat
     cmp dword ptr [rsp - .Lnumber], .LWRITEV
     ja .Lfind_grant
@@ -283,191 +274,151 @@ plurix_process_handler:
     jnz .Lread_link
     jmp .Lexecute
 
-    # See the directory grant of the undo log. The thread may be rewound after any store.
-.Lchange_directory:
-    movabs r8, {directory}
-    plurix_check_expiry r8
-    plurix_lock
-    plurix_restore_arguments
-    cmp dword ptr [rsp - .Lnumber], .LUNLINK
-    jne 2f
-    mov rsi, rdi
-    mov edi, -100                               # AT_FDCWD
-2:  plurix_statx 0x100                          # AT_SYMLINK_NOFOLLOW
-    cmp dword ptr [rsp - .Lnumber], .LOPENAT
-    je .Lcreate
-    test rax, rax
-    jnz .Lrefuse
-    cmp dword ptr [rsp - .Lstatus + {stx_nlink}], 1
+    # See mailbox.rs.
+.Lpost:
+    cmp dword ptr [rip + .Lpid], 0
+    je .Lrefuse
+    plurix_find_owner
+    movabs r9, {mailbox}
+    xor eax, eax
+    lock cmpxchg [r9], rdx
+    jne .Lgive_up
+    mov eax, [rip + .Lpid]
+    mov [r9 + {mail_call}], rax
+    mov eax, .LGETTID
+    syscall
+    mov [r9 + {mail_call} + 8], rax
+    mov rax, [rsp - .Lnumber]
+    mov [r9 + {mail_call} + 16], rax
+    .irp offset, 0, 8, 16, 24, 32, 40
+    mov rax, [rsp - .Lfile + \offset]
+    mov [r9 + {mail_call} + 24 + \offset], rax
+    .endr
+    plurix_exchange {state_posted}
+    cmp edx, {state_execute}
+    je .Lexecute
+    mov rax, [r9 + {mail_result}]
+    mov [rsp - .Lresult], rax
+    cmp edx, {state_return}
+    je .Lleave_mailbox
+    cmp edx, {state_proceed}
     jne .Lrefuse
+    mov qword ptr [r9], 0
+    xor r9d, r9d
+    jmp .Lexecute
+
+    # See the table of grants in the undo log.
+.Lfind_grant:
+    movabs rax, {hash}
+    imul rax, [rsp - .Lstatus + {stx_ino}]
+    shr rax, 64 - {hash_bits}
+    imul eax, eax, {slot_bytes}
+    movabs r8, {slots} - {slot_bytes}
+    add r8, rax
+    mov edx, {probes}
+2:  sub edx, 1
+    jc .Lrefuse
+    add r8, {slot_bytes}
+    plurix_compare_key r8, {key}
+    jne 2b
+    plurix_lock
     plurix_compare_key r9, {key}
     jne .Lrefuse
-    plurix_check_expiry r9
-    mov qword ptr [r9 + {key}], 0
-    plurix_find_newest
-    mov qword ptr [r8], {uncertain}
-    jmp .Lexecute
-
-    # Copy the path, and cut it at rdx, after its last slash.
-.Lcreate:
-    cmp rax, -2                                 # ENOENT
-    jne .Lrefuse
-    xor ecx, ecx
-2:  mov edx, ecx
-3:  cmp ecx, {path_bytes}
+    test byte ptr [r9 + {flags}], {is_enabled}
+    jz .Lrefuse
+    rdtsc
+    shl rdx, 32
+    or rax, rdx
+    movabs rdx, {grants}
+    cmp rax, [rdx]
     jae .Lrefuse
-    mov al, [rsi + rcx]
-    mov [r9 + rcx + {path}], al
-    inc ecx
-    cmp al, 0x2f
-    je 2b
-    test al, al
-    jnz 3b
-    mov [r9 + rdx + {path}], al
-    add rsi, rdx
-    sub ecx, edx
-    mov [rsp - .Lname], rsi
-    mov [rsp - .Lname_bytes], rcx
-    sub ecx, 2
-    cmp ecx, {name_bytes} - 2
-    ja .Lrefuse
-    mov rcx, [r9 + {prefix}]
-    lea rdi, [r9 + {prefix} + 8]
-    xor eax, eax                                # An empty prefix leaves the flags unchanged.
-    repe cmpsb
-    jne .Lrefuse
-    mov rdi, [rsp - .Lfile]
-    lea rsi, [r9 + {path}]
-    plurix_statx 0x1000                         # AT_EMPTY_PATH
-    jnz .Lrefuse
-    plurix_compare_key r9, {directory_key}
-    jne .Lrefuse
-    plurix_check_expiry r9
 
-    # Close the newest entry unless it is free, and fill in the next.
-    plurix_find_newest
-    cmp qword ptr [r8], {uncertain}
-    je .Lrefuse
-    jb 2f
-    cmp qword ptr [r9 + {newest}], {newest_max} - {entry_words}
-    ja .Lrefuse
-    mov qword ptr [r9 + {key}], 0
-    mov rax, [r9 + {size}]
-    mov [r8 + {entry_size}], rax
-    add qword ptr [r9 + {newest}], {entry_words}
-    plurix_find_newest
-2:  mov qword ptr [r9 + {size}], 0
-    mov qword ptr [r8 + {entry_id}], 0
-    mov rsi, [rsp - .Lname]
-    mov rcx, [rsp - .Lname_bytes]
-    lea rdi, [r8 + {entry_name}]
-    rep movsb
-    inc qword ptr [r9 + {creations}]
-    mov qword ptr [r8], {uncertain}
-    jmp .Lexecute
-
-    # The same steps as `Slot::admit`.
-.Lfind_grant:
-    movabs r8, {directory}
-    plurix_compare_key r8, {key}
-    je 4f
-    mov eax, [rsp - .Lstatus + {stx_ino}]
-    plurix_find_slot
-4:  plurix_lock
+    # Check that no other process has changed the file. Another thread may have, before the lock.
+    test byte ptr [r9 + {flags}], {is_untracked}
+    jnz .Lcheck_call
+    cmp qword ptr [r9 + {modified}], 0
+    jne 2f
     mov rax, [rsp - .Lstatus + {stx_size}]
     cmp rax, [r9 + {size}]
-    je 2f
-    plurix_stat                                 # Another thread may have written meanwhile.
-    mov rax, [rsp - .Lstatus + {stx_size}]
+    je .Lcheck_call
+    plurix_stat
+    jmp 3f
+2:  plurix_find_time .Lrefuse
+    cmp rax, [r9 + {modified}]
+    jne .Lrefuse
+3:  mov rax, [rsp - .Lstatus + {stx_size}]
     cmp rax, [r9 + {size}]
     jne .Lrefuse
-2:  plurix_compare_key r9, {key}
-    jne .Lrefuse
-    plurix_check_expiry r9
+.Lcheck_call:
     cmp dword ptr [rsp - .Lnumber], .LWRITEV
     jbe 2f
-    cmp qword ptr [r9 + {is_new}], 0
-    je .Lrefuse
-    jmp .Lexecute
+    test byte ptr [r9 + {flags}], {is_new}
+    jz .Lrefuse
+    jmp .Lbegin
 
     # Find the start of the write in r8. At the end of the file, O_APPEND makes no difference.
-2:  mov rdi, [rsp - .Lfile]
-    mov r8, [r9 + {size}]
-    cmp qword ptr [r9 + {append}], 0
-    je 2f
-    cmp edi, [r9 + {writer} + 4]
-    jne 3f
-    mov eax, [rsp - .Lowner]
-    and eax, (1 << {pid_bits}) - 1
-    cmp eax, [r9 + {writer}]
-    je .Lfind_range
+2:  test dword ptr [r9 + {flags}], {appends}
+    jz 2f
+    cmp dword ptr [rsp - .Lnumber], .LPWRITE
+    je .Lrefuse
+    mov r8, [rsp - .Lstatus + {stx_size}]
     jmp 3f
 2:  mov r8, [rsp - .Lfourth]
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
     je 2f
     plurix_find_offset
-2:  cmp r8, [r9 + {size}]
+2:  cmp r8, [rsp - .Lstatus + {stx_size}]
     je .Lfind_range
-3:  mov esi, 3                                  # F_GETFL
+    test byte ptr [r9 + {flags}], {may_seek}
+    jz .Lrefuse
+3:  mov rdi, [rsp - .Lfile]
+    mov esi, 3                                  # F_GETFL
     mov eax, .LFCNTL
     syscall
-    and eax, 0x400                              # O_APPEND
-    cmp rax, [r9 + {append}]
-    jne .Lrefuse
+    xor eax, [r9 + {flags}]
+    test eax, {appends}
+    jnz .Lrefuse
 
     # Find a range for the write from rax to r8.
 .Lfind_range:
     mov rax, r8
     test rax, rax
     js .Lrefuse
-    mov r8, [rsp - .Llength]
-    add r8, rax
-    mov edx, {ranges} - 24
-3:  add edx, 24
+    add r8, [rsp - .Llength]
+    mov edx, {ranges} - 16
+3:  add edx, 16
     cmp edx, {slot_bytes}
     jae .Lrefuse
     cmp rax, [r9 + rdx]
     jb 3b
-    cmp rax, [r9 + rdx + 8]
-    ja 3b
-    cmp r8, [r9 + rdx + 16]
+    cmp r8, [r9 + rdx + 8]
     ja 3b
 
-    # The thread may be rewound after any of these stores, so each leaves a valid slot.
+    # The thread may be rewound after any of these stores, so each leaves a valid slot. A write
+    # beyond the end also changes the bytes in between.
+    mov rdx, [rsp - .Lstatus + {stx_size}]
+    cmp rax, rdx
+    cmova rax, rdx
     cmp rax, [r9 + {written}]
     jae 2f
     mov [r9 + {written}], rax
 2:  cmp r8, [r9 + {written} + 8]
     jbe 2f
     mov [r9 + {written} + 8], r8
-2:  cmp r8, [r9 + rdx + 8]
-    jbe 2f
-    mov [r9 + rdx + 8], r8
-2:  inc qword ptr [r9 + {calls}]
-    mov rax, [r9 + {size}]
-    mov [r9 + {previous_size}], rax
-    cmp qword ptr [r9 + {append}], 0
-    je 4f
-    mov rdx, [rsp - .Lvector]
-3:  mov rsi, [rdx]
-    mov rcx, [rdx + 8]
-    add rdx, 16
-    jrcxz 3b
-    mov edx, {head_bytes}
-    cmp rcx, rdx
-    cmova rcx, rdx
-    mov [r9 + {head}], rcx
-    lea rdi, [r9 + {head} + 8]
-    rep movsb
-4:  cmp r8, rax
-    jbe .Lexecute
-    mov [r9 + {size}], r8
-
+2:  cmp r8, rdx
+    cmovb r8, rdx
+    mov [r9 + {next_size}], r8
+.Lbegin:
+    mov qword ptr [r9 + {usage}], {used}
+    mov qword ptr [r9 + {modified}], 0
 .Lexecute:
     plurix_restore_arguments
+    mov r8, [rsp - .Lfifth]
     mov rax, [rsp - .Lnumber]
     jmp .Lcall
 
+.Lgive_up:
+    xor r9d, r9d
 .Lrefuse:
     plurix_restore_arguments
     mov rax, [rsp - .Lnumber]
@@ -483,21 +434,43 @@ plurix_process_handler:
     .org plurix_process_handler + {done}, 0xcc
 .Ldone:
     mov [rsp - .Lresult], rax
-    test r9, r9
-    jz .Lreturn
-    cmp dword ptr [rsp - .Lnumber], .LOPENAT
-    je .Lopened
-.irp call, .LUNLINK, .LUNLINKAT
-    cmp dword ptr [rsp - .Lnumber], \call
-    je .Lunlinked
-.endr
+    movabs r8, {grants}                         # The other shared memory precedes the grants.
+    cmp r9, r8
+    jae .Lupdate_grant
+    movabs r8, {mailbox}
+    cmp r9, r8
+    jne .Lcheck_busy
+    mov [r9 + {mail_result}], rax
+    plurix_exchange {state_executed}
+    cmp edx, {state_return}
+    jne .Lrefuse
+.Lleave_mailbox:
+    mov qword ptr [r9 + {mail_state}], {state_idle}
+
+    # A checkpoint may be keeping an executable busy, which a stop ends.
+.Lcheck_busy:
+    cmp qword ptr [rsp - .Lresult], -26         # ETXTBSY
+    je .Lrefuse
+    jmp .Lreturn
+.Lupdate_grant:
     cmp rax, [rsp - .Llength]
-    jb .Lstop
-.Lcheck_space:
-    cmp rax, -28                                # ENOSPC
-    je .Lstop
-    cmp rax, -122                               # EDQUOT
-    je .Lstop
+    jne .Lstop
+    test rax, rax
+    jz .Lnote_time
+    mov r8, [r9 + {next_size}]
+    test dword ptr [r9 + {flags}], {appends}
+    jz 2f
+    plurix_find_offset
+    cmp r8, [r9 + {next_size}]
+    je 2f
+    mov [r9 + {displaced_end}], r8
+    jmp .Lreturn
+2:  mov [r9 + {size}], r8
+.Lnote_time:
+    test byte ptr [r9 + {flags}], {is_timed}
+    jz .Lreturn
+    plurix_find_time .Lreturn
+    mov [r9 + {modified}], rax
 .Lreturn:
     plurix_restore_arguments
     mov rax, [rsp - .Lresult]
@@ -505,42 +478,13 @@ plurix_process_handler:
     add rcx, 2
     jmp rcx
 
-    # The companion may be able to free space. It moves the thread away from this call.
+    # The call has failed, and the companion may help. It moves the thread away from this call.
 .Lstop:
     mov eax, .LPWRITEV
     syscall
     ud2
 
-.Lunlinked:
-    test rax, rax
-    jnz .Lcheck_space
-.Lfree_entry:
-    plurix_find_newest
-    mov qword ptr [r8], 0
-    jmp .Lcheck_space
-
-.Lopened:
-    test rax, rax
-    js .Lfree_entry
-    mov eax, [rsp - .Lowner]
-    plurix_find_slot
-    mov qword ptr [r8 + {only_file}], 0
-    plurix_stat .Lresult, .Lreturn
-    plurix_find_newest
-.irp word, 0, 8
-    mov rax, [rsp - .Lstatus + {stx_btime} + \word]
-    mov [r8 + {entry_id} + 16 + \word], rax
-.endr
-    mov rax, [rsp - .Lstatus + {stx_dev}]
-    mov [r8 + {entry_id} + 8], rax
-    mov [r9 + {key} + 8], rax
-    mov rax, [rsp - .Lstatus + {stx_ino}]
-    mov [r8 + {entry_id}], rax
-    mov qword ptr [r8], {created}
-    mov [r9 + {key}], rax
-    jmp .Lreturn
-
-    .org plurix_process_handler + {pid}, 0xcc
+.org plurix_process_handler + {pid}, 0xcc
 .Lpid:
     .long 0
     .org plurix_process_handler + {bytes} - 2, 0xcc

@@ -73,6 +73,27 @@ pub(crate) fn prlimit(pid: Pid, resource: u32, new: Option<&Limit>) -> io::Resul
     Ok(old)
 }
 
+/// Returns the soft `RLIMIT_FSIZE` of `pid` in bytes. For the process of another user, `prlimit`
+/// needs a capability that root lacks in most containers.
+pub(crate) fn file_size_limit(pid: Pid) -> io::Result<u64> {
+    match prlimit(pid, libc::RLIMIT_FSIZE, None) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
+            let values = limits
+                .lines()
+                .find_map(|it| it.strip_prefix("Max file size"));
+            match values
+                .and_then(|it| it.split_whitespace().next())
+                .ok_or(error)?
+            {
+                "unlimited" => Ok(u64::MAX),
+                soft => soft.parse().map_err(io::Error::other),
+            }
+        }
+        limit => Ok(limit?.soft),
+    }
+}
+
 /// Opens an existing file with the given `flags` and `O_CLOEXEC`.
 pub(crate) fn open(path: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
     let open = || rustix::fs::open(path.as_ref(), flags | OFlags::CLOEXEC, 0.into());

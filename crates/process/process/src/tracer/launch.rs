@@ -135,6 +135,8 @@ impl Process {
             tasks: Default::default(),
             files,
             file_calls: Default::default(),
+            io_threads: super::parking::IoThreads::new()?,
+            may_distribute: launch.is_distributed,
             streams: launch.streams.each_ref().map(id),
             home: None,
             unloaded: None,
@@ -190,12 +192,13 @@ impl Process {
             process.program.observed.credentials = observed::credentials(process.pid)?;
             install_filter(process.events, process.pid, &filter)
         })?;
+
         namespaces::set_last_pid(last_pid).context("write /proc/sys/kernel/ns_last_pid")?;
         // The companion changes files on the program's behalf, so it must have the same rights.
         if self.namespaces.is_unprivileged {
             namespaces::drop_capabilities().context("drop capabilities")?;
         }
-        Ok(())
+        Ok(self.files.recorder.start_flusher()?)
     }
 }
 

@@ -3,9 +3,11 @@
 mod allocations;
 mod commands;
 pub(crate) mod fast_path;
+mod file_calls;
 mod inject;
 mod launch;
 mod observed;
+mod parking;
 mod pause;
 mod proc_stat;
 mod program;
@@ -68,7 +70,10 @@ const ORPHAN_GRACE: Duration = Duration::from_secs(1);
 const EVENTS_PER_POLL: u32 = 32;
 
 /// The storage and the surroundings of a [`Process`].
-pub trait Host: plurix_undo::Host {
+pub trait Host {
+    /// Shows a warning to the user.
+    fn warn(&mut self, text: String);
+
     /// Marks the start or the end of an operation that a file server can delay.
     fn set_waiting(&mut self, is_waiting: bool);
 
@@ -138,6 +143,9 @@ pub struct Process {
     pub(crate) tasks: Tasks,
     pub(crate) files: Files,
     pub(crate) file_calls: FileCalls,
+    io_threads: parking::IoThreads,
+    /// See [`Launch::is_distributed`].
+    may_distribute: bool,
     /// The standard streams that the [`Host`] serves.
     streams: [Option<FileId>; 3],
     /// Set if the threads may run on other hosts.
@@ -171,6 +179,9 @@ impl Process {
             }
             self.report_orphans(host);
             self.tasks.release_held()?;
+            if self.handle_replies(host)? {
+                last_event = Instant::now();
+            }
             let has_event = match self.events.next(false)? {
                 Some((tid, stop)) => {
                     self.events.is_polling =
@@ -188,7 +199,7 @@ impl Process {
                 }
                 None => false,
             };
-            self.files.settle_expired(host)?;
+
             if self.events.output_delay() == Some(Duration::ZERO) {
                 self.events.drain_output(host, &self.tasks)?;
             }
@@ -225,15 +236,19 @@ impl Process {
         let mut fds = [
             PollFd::new(&wake, PollFlags::IN),
             self.namespaces.poll_children(),
+            self.io_threads.poll_fd(),
         ];
         let limit = self.home.as_ref().and_then(|it| it.retry_delay());
         let limit = limit.or(self.report_orphans_at.map(|_| ORPHAN_GRACE));
-        let limits = [limit, self.files.settle_delay(), self.events.output_delay()];
+        let limits = [limit, self.events.output_delay()];
         let limit = limits.into_iter().flatten().min();
         let limit = limit.and_then(|it| it.try_into().ok());
         let timeout = (!should_block).then(Default::default).or(limit);
         rustix::io::retry_on_intr(|| poll(&mut fds, timeout.as_ref())).context("poll")?;
         self.namespaces.reset_children();
+        if !fds[2].revents().is_empty() {
+            self.io_threads.reset();
+        }
         Ok(!fds[0].revents().is_empty())
     }
 
@@ -313,6 +328,9 @@ impl Process {
     /// Handles an event, and resumes the thread unless it must wait.
     pub(crate) fn handle(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
         self.events.drain_output(host, &self.tasks)?;
+        if self.io_threads.on_event(tid, stop) {
+            return self.tasks.get(tid).follow_script(host, &self.files);
+        }
         if let Stop::Exited(_) | Stop::Killed(_) = stop {
             self.on_exit(tid, stop);
             return Ok(());
@@ -322,12 +340,12 @@ impl Process {
             Stop::Suspended => return ptrace::listen(tid).context("suspend the program"),
             Stop::Seccomp => {
                 host.set_waiting(true);
-                let start = Instant::now();
                 let handled = self.on_selected_syscall(host, tracee);
-                self.files.waited += start.elapsed();
-                host.set_waiting(false);
+                host.set_waiting(self.io_threads.oldest().is_some());
                 handled?;
-                self.files.settle_expired(host)?;
+                if self.io_threads.is_parked(tid) {
+                    return Ok(());
+                }
             }
             Stop::Syscall => {
                 self.tasks.get(tid).follow_script(host, &self.files)?;

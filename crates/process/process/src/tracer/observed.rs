@@ -81,6 +81,22 @@ pub(super) fn is_observed(number: c_long) -> bool {
         || CALLS_EXCEPT.iter().any(|it| it.0 == number)
 }
 
+/// Returns whether an observed call can change what its thread may do to files.
+pub(super) fn changes_rights(number: c_long) -> bool {
+    matches!(
+        number,
+        SYS_setuid
+            ..=SYS_capset
+                | SYS_unshare
+                | SYS_setns
+                | SYS_chroot
+                | SYS_pivot_root
+                | SYS_mount
+                | SYS_move_mount
+                | abi::SYS_lsm_set_self_attr
+    )
+}
+
 /// What the program's system calls have revealed. It is part of each checkpoint.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Observed {

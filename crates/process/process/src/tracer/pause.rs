@@ -18,7 +18,17 @@ use crate::{image, procfs};
 const VFORK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum time for which the stopped threads wait for the others.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a pause waits for the end of a transaction on a database that other
+/// processes are known to use, and on any other.
+const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(2);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_millis(50);
+/// Maximum time for the file I/O of earlier calls, during which the other threads still run.
+const FILE_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const ACTION: &str = "stop the program";
+
+fn unhandled(error: Error) -> Error {
+    Error::Unhandled(error.into())
+}
 
 impl Process {
     /// Looks for state that prevents a checkpoint, as far as that is possible without a pause.
@@ -44,10 +54,73 @@ impl Process {
         self.tasks.check_loaded()?;
         self.check()?;
         self.with_home(|home, process| home.pause(process, host))?;
+        let start = Instant::now();
+        let is_busy = |it: &Self| it.io_threads.oldest().is_some_and(|since| since < start);
+        self.run_while(host, FILE_CALL_TIMEOUT, is_busy)?;
+        if is_busy(self) {
+            return unsupported("is waiting for a file system");
+        }
         self.pause_locally(host)?;
+        self.leave_transactions(host)?;
         self.paused = self.programs.ids();
         self.events.drain_output(host, &self.tasks)?;
-        Ok(self.files.settle(host)?)
+        Ok(self.files.recorder.revoke_grants()?)
+    }
+
+    /// Lets the paused job run on briefly while it is in a transaction on a database. Other
+    /// processes would abort that after a failure, without the restored program noticing.
+    fn leave_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
+        let start = Instant::now();
+        while !self.may_distribute
+            && let Some(is_shared) = self
+                .files
+                .find_transaction(self.ids().into_iter().flat_map(procfs::descriptors))
+            && start.elapsed()
+                < if is_shared {
+                    SHARED_TRANSACTION_TIMEOUT
+                } else {
+                    TRANSACTION_TIMEOUT
+                }
+        {
+            self.resume()?;
+            self.run_while(host, Duration::from_millis(1) + start.elapsed() / 8, |_| {
+                true
+            })?;
+            self.pause_locally(host)?;
+        }
+        Ok(())
+    }
+
+    /// Handles events for up to `timeout`, as long as `condition` holds.
+    fn run_while(
+        &mut self,
+        host: &mut dyn Host,
+        timeout: Duration,
+        condition: impl Fn(&Self) -> bool,
+    ) -> Result<()> {
+        let start = Instant::now();
+        while condition(self)
+            && !self.has_ended()
+            && let Some(rest) = timeout.checked_sub(start.elapsed())
+        {
+            let has_reply = self.handle_replies(host).map_err(unhandled)?;
+            match self.events.next(false)? {
+                Some((tid, stop)) => {
+                    ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?
+                }
+                None if has_reply => {}
+                None => self.wait_for_event(rest),
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_for_event(&self, timeout: Duration) {
+        let mut sources = [self.namespaces.poll_children(), self.io_threads.poll_fd()];
+        // The result is irrelevant, because the callers check all conditions again.
+        let _ = poll(&mut sources, timeout.try_into().ok().as_ref());
+        self.namespaces.reset_children();
+        self.io_threads.reset();
     }
 
     /// Stops the threads that run on this host.
@@ -133,16 +206,24 @@ impl Process {
         let started_at = Instant::now();
         let mut checked_at = started_at;
         while !self.has_ended() {
+            self.handle_replies(host).map_err(unhandled)?;
             match self.events.next(false)? {
                 Some((tid, stop)) => ignore_gone(self.on_event_while_stopping(host, tid, stop))?,
-                // A thread stops only after it has reported the threads that it has created.
-                None if self.tasks.iter().all(|it| it.is_paused) => return Ok(()),
-                None => {
-                    let timeout = VFORK_TIMEOUT.try_into().ok();
-                    // The result is irrelevant, because the loop checks all conditions again.
-                    let _ = poll(&mut [self.namespaces.poll_children()], timeout.as_ref());
-                    self.namespaces.reset_children();
+                None if self
+                    .events
+                    .fast_path
+                    .as_ref()
+                    .is_some_and(|it| it.mailbox.is_busy()) =>
+                {
+                    self.wait_for_event(super::SPIN)
                 }
+                // A thread stops only after it has reported the threads that it has created.
+                None if self.tasks.iter().all(|it| it.is_paused)
+                    && self.io_threads.oldest().is_none() =>
+                {
+                    return Ok(());
+                }
+                None => self.wait_for_event(VFORK_TIMEOUT),
             }
             if checked_at.elapsed() >= VFORK_TIMEOUT {
                 self.check_obstacles()?;
@@ -181,7 +262,7 @@ impl Process {
                 run_time = self.tasks.get(tid).vdso_backoff.next(registers);
             }
         }
-        ignore_gone(self.handle(host, tid, stop)).map_err(|it| Error::Unhandled(it.into()))?;
+        ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?;
         std::thread::sleep(run_time);
         self.tasks.interrupt(&mut self.programs, tid)
     }

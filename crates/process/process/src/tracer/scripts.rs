@@ -77,7 +77,7 @@ impl Task {
         self.script = match script {
             Script::Expected { paths, calls } => match opened_path(tracee, &call) {
                 Some(path) if paths.contains(&path) => {
-                    files::check_paths(files, host, tracee, &call)?;
+                    files::check_paths(files, tracee, &call)?;
                     let copy = host.script(&path)?.or_else(|| copy(tracee, &call));
                     let opening = copy.map(|it| redirect(tracee, &call, it));
                     opening.transpose().context(ACTION)?

@@ -46,6 +46,16 @@ const TRACED: &[c_long] = &[
     SYS_chmod,
     SYS_fchmod,
     SYS_fchmodat,
+    SYS_chown,
+    SYS_fchown,
+    SYS_lchown,
+    SYS_fchownat,
+    SYS_setxattr,
+    SYS_fsetxattr,
+    SYS_lsetxattr,
+    SYS_removexattr,
+    SYS_fremovexattr,
+    SYS_lremovexattr,
     SYS_utime,
     SYS_utimes,
     SYS_futimesat,
@@ -72,6 +82,8 @@ const UNAVAILABLE: &[c_long] = &[
     SYS_io_setup,
     SYS_io_uring_setup,
     SYS_fchmodat2,
+    linux_raw_sys::general::__NR_setxattrat as c_long,
+    linux_raw_sys::general::__NR_removexattrat as c_long,
 ];
 /// The last system call whose effects have been reviewed: `file_setattr` of Linux 6.17. Later calls
 /// could create state that a checkpoint misses, so they fail with `ENOSYS`.
@@ -290,9 +302,7 @@ pub(super) fn filter(
     let is_foreign = (ARCHITECTURE, BPF_JEQ, AUDIT_ARCH_X86_64, false);
     program.rule(&[is_foreign], SECCOMP_RET_TRACE);
     program.allow_handler(files);
-    if process.is_unprivileged {
-        program.trace_all(&[SYS_chown, SYS_fchown, SYS_lchown, SYS_fchownat]);
-    }
+
     for code in called_from(executable.loader.clone()) {
         for call in [SYS_open, SYS_openat, SYS_stat] {
             program.trace(call, &code);
@@ -300,9 +310,9 @@ pub(super) fn filter(
         let has_path = lacks(3, AT_EMPTY_PATH);
         program.trace(SYS_newfstatat, &[&code[..], &[has_path]].concat());
     }
-    program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC | O_ACCMODE)]);
-    program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC | O_ACCMODE)]);
-    program.trace(SYS_fcntl, &[equals(1, F_SETFL), lacks(2, O_APPEND)]);
+    program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC)]);
+    program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC)]);
+
     program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
     let large = files::MappedDescriptions::BYTES_MIN as u32;
     program.trace(SYS_munmap, &[(argument(1), BPF_JGT, large, true)]);

@@ -11,14 +11,14 @@ use super::{
     Allocations, Host, Library, Process, Tracee, fast_path, observed, seccomp, translation,
 };
 use crate::error::{Context as _, Error, Result};
-use crate::files::splice::{self, Splice};
-use crate::files::{self, FileId, MappedDescriptions, Operation, Outcome, Request, stat};
+use crate::files::splice;
+use crate::files::{self, MappedDescriptions, Outcome, stat};
 use crate::sys::ptrace::{self, Syscall};
 use crate::sys::stop_signals::add_sender;
 use crate::{image, procfs, xsave};
 
 /// Pause before a call is retried while the output is congested or a disk is full.
-const RETRY_PAUSE: Duration = Duration::from_millis(1);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Length of the `syscall` instruction.
 pub(super) const SYSCALL_BYTES: u64 = 2;
 const ACTION: &str = "handle a system call of the program";
@@ -35,9 +35,7 @@ impl Process {
             self.events.leave_handler(tracee.tid, ptrace::Stop::Seccomp);
             return Ok(());
         }
-        if self.patch_if_hot(tracee, &call)?
-            || self.events.check_writers(&mut self.tasks, tracee, &call)?
-        {
+        if self.patch_if_hot(tracee, &call)? {
             return Ok(());
         }
         let call = match self.translate(tracee, call)? {
@@ -49,7 +47,7 @@ impl Process {
         {
             return Ok(());
         }
-        files::check_paths(&self.files, host, tracee, &call)?;
+        files::check_paths(&self.files, tracee, &call)?;
         self.start_times
             .before_open(self.tasks.get(tracee.tid), &call);
         self.events.completed = None;
@@ -87,8 +85,8 @@ impl Process {
                 self.find_library(host, tracee, call)?
             }
             SYS_readlink | SYS_readlinkat if has_stub => self.programs.read_link(tracee, &call),
-            SYS_chown..=SYS_lchown | SYS_fchownat if self.namespaces.is_unprivileged => {
-                self.file_calls.on_chown(host, tracee, &call)
+            SYS_write | SYS_pwrite64 | SYS_writev | SYS_pwritev | SYS_pwritev2 => {
+                self.write(host, tracee, &call)?
             }
             SYS_rt_sigreturn => {
                 xsave::return_from_handler(&mut self.events, tracee, &program.executable.xsave)?;
@@ -125,7 +123,18 @@ impl Process {
             }
             number if observed::is_observed(number) => {
                 let option = (number, call.arguments[0] as i32);
-                if has_stub && matches!(option, (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP)) {
+                let adds_filter = matches!(option, (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP));
+                self.file_calls.has_sandboxes |=
+                    adds_filter || number == SYS_landlock_restrict_self;
+                if self.file_calls.has_sandboxes || observed::changes_rights(number) {
+                    self.file_calls.has_changed_rights = true;
+                    self.events
+                        .fast_path
+                        .iter()
+                        .for_each(|it| it.mailbox.disable());
+                    self.tasks.get(tracee.tid).same_rights = Default::default();
+                }
+                if has_stub && adds_filter {
                     fast_path::disable(tracee)?;
                 }
                 image::system_v::warn_if_hidden(host, &call);
@@ -140,148 +149,22 @@ impl Process {
             }
             SYS_getsockopt => self.file_calls.on_peer_credentials(host, tracee, &call),
             SYS_inotify_add_watch => self.file_calls.on_add_watch(tracee, &call),
-            SYS_getdents | SYS_getdents64 => {
-                let processes = self.tasks.iter().map(|it| it.id.pid);
-                let listings = &mut self.file_calls.listings;
-                listings.on_syscall(tracee, &call, processes)
-            }
-            SYS_mprotect | SYS_pkey_mprotect => {
-                let [start, length, ..] = call.arguments;
-                let range = start..start.saturating_add(length);
-                files::before_unprotect(&mut self.files, host, tracee.pid, range)?
-            }
+            SYS_getdents | SYS_getdents64 => self.list_directory(tracee, call)?,
+            SYS_mprotect | SYS_pkey_mprotect => self.unprotect(tracee, &call)?,
             number if MappedDescriptions::CALLS.contains(&number) => {
                 let needs_result = self.events.mapped.on_entry(tracee, &call);
                 self.tasks.get(tracee.tid).pending = needs_result.then_some(call);
-                self.change_file(host, tracee, call)?
+                self.change_file(tracee, call)?
             }
             SYS_mmap if call.arguments[3] as i32 & MAP_SHARED != 0 => {
-                self.change_file(host, tracee, call)?
+                self.map_shared(tracee, call)?
             }
             number if Allocations::CALLS.contains(&number) => {
                 self.tasks.get(tracee.tid).pending = (tracee.pid == self.pid).then_some(call);
                 Outcome::Proceed
             }
             number if splice::CALLS.contains(&number) => self.splice(host, tracee, &call)?,
-            _ => self.change_file(host, tracee, call)?,
-        })
-    }
-
-    fn change_file(
-        &mut self,
-        host: &mut dyn Host,
-        tracee: Tracee,
-        call: Syscall,
-    ) -> Result<Outcome> {
-        let operation = match files::decode(tracee, &call) {
-            Ok(Some(operation)) => operation,
-            Err(Error::Unsupported(reason)) => {
-                self.file_calls.warn_unlogged(host, &reason);
-                return Ok(Outcome::Proceed);
-            }
-            result => return result.map(|_| Outcome::Proceed),
-        };
-        let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
-        if let Operation::Write(write) = &operation
-            && let Some(stream) = self.stream_of(&write.metadata)
-        {
-            // The kernel rejects a write at an offset, because the stream is a pipe or a terminal.
-            if write.offset.is_some() {
-                return Ok(Outcome::Proceed);
-            }
-            if host.is_congested() {
-                return Ok(Outcome::Retry);
-            }
-            if let Some(shared) = &mut self.events.fast_path {
-                shared.output.open();
-            }
-            return Ok(write.emulate(|bytes| {
-                host.write_output(stream, bytes, is_alone)?;
-                Ok(Ok(bytes.len()))
-            })?);
-        }
-        if let Operation::Create(path, S_IFSOCK) = &operation {
-            self.file_calls.sockets.on_bind(path);
-        }
-        if let Operation::Open(path, _) | Operation::Truncate(path, _) | Operation::Unlink(path) =
-            &operation
-        {
-            self.snapshot_forks
-                .release_executable(&mut self.events, path);
-        }
-        let mut request = Request {
-            thread,
-            is_alone,
-            host,
-            execute: &mut || Ok(self.events.complete_syscall(thread)?),
-            result: None,
-        };
-        let outcome = self.files.on_request(&mut request, &operation)?;
-        if let (Operation::Map { file, length, .. }, Some(0..)) = (&operation, request.result) {
-            self.events.mapped.on_mapped(tracee.pid, file, *length);
-        }
-        if let Operation::Write(write) = &operation {
-            let (descriptor, id) = (call.arguments[0] as u32, FileId::of(&write.metadata));
-            self.events.name_writer(&self.tasks, tracee, descriptor, id);
-        }
-        Ok(outcome)
-    }
-
-    /// Returns 0 for standard output, and 1 for standard error.
-    fn stream_of(&self, file: &std::fs::Metadata) -> Option<usize> {
-        let id = Some(FileId::of(file));
-        self.streams[1..].iter().position(|it| *it == id)
-    }
-
-    fn splice(&mut self, host: &mut dyn Host, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
-        let Some(mut splice) = Splice::decode(tracee, call) else {
-            // If the descriptors may be out of reach, the program must use `read` and `write`.
-            return Ok(match *super::HAS_PIDFD_GETFD {
-                true => Outcome::Proceed,
-                false => Outcome::Return(-i64::from(ENOSYS)),
-            });
-        };
-        let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
-        let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap_or(EIO));
-        let target = splice.target.metadata().context(ACTION)?;
-        let stream = self.stream_of(&target);
-        if stream.is_none() && !target.is_file() {
-            return Ok(Outcome::Proceed);
-        }
-        if let Some(outcome) = splice.limit(stream.is_some()).transpose() {
-            return Ok(outcome.unwrap_or_else(|error| Outcome::Return(code(error))));
-        }
-        if let Some(stream) = stream {
-            if host.is_congested() {
-                return Ok(Outcome::Retry);
-            }
-            let mut done = 0;
-            loop {
-                match splice.read(done) {
-                    Ok(bytes) if !bytes.is_empty() => {
-                        host.write_output(stream, &bytes, is_alone)?;
-                        done += bytes.len();
-                    }
-                    Err(error) if done == 0 => return Ok(Outcome::Return(code(error))),
-                    _ => return Ok(Outcome::Return(done as i64)),
-                }
-            }
-        }
-        let operation = match splice.as_write() {
-            Ok(write) => Operation::Write(write),
-            Err(error) => return Ok(Outcome::Return(code(error))),
-        };
-        let run = || splice.execute().map_or_else(code, |it| it as i64);
-        let mut request = Request {
-            thread,
-            is_alone,
-            host,
-            execute: &mut || Ok(run()),
-            result: None,
-        };
-        Ok(match self.files.on_request(&mut request, &operation)? {
-            Outcome::Proceed => Outcome::Return(request.result.unwrap_or_else(run)),
-            outcome => outcome,
+            _ => self.change_file(tracee, call)?,
         })
     }
 
@@ -297,7 +180,7 @@ impl Process {
         let library = host.library(&path.unwrap_or_default())?;
         let target = match &library {
             // With some C libraries, the loader is also the library through which files are opened.
-            Library::OnHost => return self.change_file(host, tracee, call),
+            Library::OnHost => return self.change_file(tracee, call),
             Library::Absent => return Ok(Outcome::Return(-i64::from(ENOENT))),
             Library::Directory => "/".into(),
             Library::Stored(file) => procfs::path_of(file),
@@ -323,6 +206,13 @@ impl Process {
             _ if result < 0 => {}
             number if stat::CALLS.contains(&number) => {
                 stat::adjust(&self.files.numbers, tracee, &call).context(ACTION)?;
+            }
+            SYS_mmap if call.arguments[3] as i32 & MAP_SHARED != 0 => {
+                if let Ok(file) = tracee.descriptor(call.arguments[4] as i32) {
+                    self.events
+                        .mapped
+                        .on_mapped(tracee.pid, &file, call.arguments[1]);
+                }
             }
             SYS_connect => self.events.mapped.may_be_shared = true,
             SYS_rt_sigpending => after_sigpending(tracee, &call)?,

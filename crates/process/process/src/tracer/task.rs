@@ -36,8 +36,7 @@ pub(crate) struct Task {
     pub(super) vdso_backoff: Backoff,
     /// Whether the current system call opens a file named [`stat`](super::proc_stat).
     pub(super) is_opening_stat: bool,
-    /// Whether the latest call at which the thread has stopped opens a file for writing.
-    pub(super) may_be_opening: bool,
+    pub(super) same_rights: crate::files::SameRights,
     /// For a main thread, the `stat` file that its process has read last, and its text.
     pub(super) stat_text: Option<(PathBuf, Vec<u8>)>,
     /// State that cannot be restored, phrased to follow "the program". New threads inherit it.

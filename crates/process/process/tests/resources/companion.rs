@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
@@ -30,22 +31,25 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         thread::sleep(DEADLINE);
         exit(1, "the test has timed out")
     });
-    let (image, mut pages, (records, log_end)): (Option<Image>, Pages, _) = match generation {
+    let (image, mut pages, entries): (Option<Image>, Pages, _) = match generation {
         0 => Default::default(),
         _ => postcard::from_bytes(&fs::read(SAVED)?)?,
     };
     let ((input, mut replies), (mut woken, wake)) = (io::pipe()?, io::pipe()?);
     let launch = launch(input.into())?;
+    let log = Arc::new(MemoryLog(Mutex::new(entries)));
     let host = &mut MemoryHost {
-        records,
-        log_end,
         request: None,
         wake: wake.try_clone()?,
     };
     fs::create_dir_all("work")?;
     let root = Root::open("work".as_ref(), [fs::metadata("work")?.ino(); 2])?;
+    let root = root.with_history(History {
+        job: 0,
+        log_end: log.entries().len() as u64,
+    });
     let checkpoint = image.as_ref().map(|it| (it, &mut pages as _));
-    let files = roll_back_files(root, host, checkpoint, &[])?;
+    let files = roll_back_files(root, log.clone(), &Policy::default(), checkpoint, &[])?;
     let (mut process, loader) = match image {
         None => (Process::start(namespaces, &launch, files)?, None),
         Some(image) => {
@@ -77,8 +81,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
             (("restore", count), Ok(image)) => {
                 let count = count.parse();
                 assert_eq!(count, Ok(generation), "the program has started over");
-                let saved =
-                    postcard::to_allocvec(&(Some(image), pages, (&host.records, host.log_end)))?;
+                let saved = postcard::to_allocvec(&(Some(image), pages, &*log.entries()))?;
                 return Ok(fs::write(SAVED, saved)?);
             }
             (("checkpoint", _), Ok(_)) => replies.write_all(b".")?,
@@ -140,7 +143,7 @@ impl Pages {
         tracker: &mut Option<Tracker>,
     ) -> Result<Image> {
         process.pause(host)?;
-        let (image, _) = Image::capture(process, host, tracker)?;
+        let (image, _) = Image::capture(process, tracker)?;
         let tracker = tracker.as_mut().expect("a capture creates the tracker");
         let (needed, dirty) = tracker.scan(false)?;
         let snapshot = tracker.snapshot(process, &dirty, 0);
@@ -178,8 +181,6 @@ impl PageSource for Pages {
 }
 
 struct MemoryHost {
-    records: BTreeMap<u64, Vec<u8>>,
-    log_end: u64,
     request: Option<String>,
     wake: PipeWriter,
 }
@@ -192,6 +193,10 @@ impl MemoryHost {
 }
 
 impl Host for MemoryHost {
+    fn warn(&mut self, text: String) {
+        eprintln!("warning: {text}");
+    }
+
     fn is_congested(&mut self) -> bool {
         false
     }
@@ -209,43 +214,44 @@ impl Host for MemoryHost {
     fn set_waiting(&mut self, _: bool) {}
 }
 
-impl undo::Host for MemoryHost {
-    fn log(&mut self, record: &[u8]) -> undo::Result<u64> {
-        self.records.insert(self.log_end, record.to_vec());
-        self.log_end += 1;
-        Ok(self.log_end - 1)
+/// An undo log whose positions are the indexes of its entries.
+#[derive(Debug)]
+struct MemoryLog(Mutex<Vec<Vec<u8>>>);
+
+impl MemoryLog {
+    fn entries(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.0.lock().expect("no thread has panicked")
     }
-    fn replace_last(
-        &mut self,
-        positions: Range<u64>,
-        records: &BTreeMap<u64, Vec<u8>>,
-    ) -> undo::Result<()> {
-        self.records.extend(records.clone());
-        self.log_end = positions.end;
-        self.remove_record(positions.start)
+}
+
+impl undo::Host for MemoryLog {
+    fn append(&self, entry: &[u8], _: bool) -> undo::Result<u64> {
+        let mut entries = self.entries();
+        entries.push(entry.to_vec());
+        Ok(entries.len() as u64)
     }
-    fn sync_log(&mut self) -> undo::Result<()> {
+
+    fn entry_before(&self, end: u64) -> undo::Result<Option<(u64, Vec<u8>)>> {
+        let entries = self.entries();
+        let position = end.min(entries.len() as u64).checked_sub(1);
+        Ok(position.map(|it| (it, entries[it as usize].clone())))
+    }
+
+    fn is_resumable(&self) -> bool {
+        false
+    }
+
+    fn check_lease(&self) -> undo::Result<()> {
         Ok(())
     }
-    fn log_generation(&self) -> Option<u32> {
-        None
-    }
-    fn last_record(&mut self, range: Range<u64>) -> undo::Result<Option<(u64, Vec<u8>)>> {
-        let last = self.records.iter().rfind(|it| range.contains(it.0));
-        Ok(last.map(|(position, record)| (*position, record.clone())))
-    }
-    fn remove_record(&mut self, position: u64) -> undo::Result<()> {
-        self.records.remove(&position);
+
+    fn request_space(&self) {}
+
+    fn set_directory(&self, _: &Path) -> undo::Result<()> {
         Ok(())
     }
-    fn check_lease(&mut self) -> undo::Result<()> {
-        Ok(())
-    }
-    fn request_space(&mut self) {}
-    fn set_directory(&mut self, _: &Path) -> undo::Result<()> {
-        Ok(())
-    }
-    fn warn(&mut self, text: String) {
+
+    fn warn(&self, text: String) {
         eprintln!("warning: {text}");
     }
 }

@@ -6,57 +6,122 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::{Entry, Inventory, Role, Status, Usage, Written, places};
-use crate::{FileId, Files, Location, RangeSet, is_unlinked};
+use rustc_hash::FxHashMap;
+
+use super::{CLOSED_FILES_MAX, Entry, Inventory, Places, Role, Status, Usage, Written, places};
+use crate::pages::whole_pages;
+use crate::{FileId, Files, Location, Lock, RangeSet, Stat, is_unlinked};
 
 #[derive(Debug)]
 enum Event {
     Changed(Location, Role),
     Renamed(Location, Location),
+    Deleted(Location),
 }
 
 /// The program's changes that the [`Inventory`] does not know yet.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    events: Vec<Event>,
-    pub(crate) backed_up: BTreeSet<u64>,
-    /// The bytes that may have changed.
-    dirty: BTreeMap<FileId, RangeSet>,
-    written: BTreeMap<FileId, Written>,
+    /// Each event comes with whether it concerns scratch space.
+    events: Vec<(Event, bool)>,
+    /// Number of the other events. Only the latest are retained.
+    permanent_events: usize,
+    /// The inodes whose link counts may include backups.
+    backed_up: BTreeSet<u64>,
+    written: FxHashMap<FileId, Written>,
     /// The mapped files for which a [survey](crate::survey) will report the modified pages.
     tracked: BTreeSet<FileId>,
 }
 
 impl Changes {
-    pub(crate) fn on_changed(&mut self, file: &Location, role: Role) {
-        self.events.push(Event::Changed(file.clone(), role));
+    pub(crate) fn on_changed(&mut self, places: &Places, file: &Location, role: Role) {
+        self.push(
+            Event::Changed(file.clone(), role),
+            places.may_be_scratch(file),
+        );
     }
 
-    pub(crate) fn on_renamed(&mut self, from: &Location, to: &Location) {
-        self.events.push(Event::Renamed(from.clone(), to.clone()));
+    pub(crate) fn on_renamed(&mut self, places: &Places, from: &Location, to: &Location) {
+        self.push(
+            Event::Renamed(from.clone(), to.clone()),
+            places.may_be_scratch(from) || places.may_be_scratch(to),
+        );
     }
 
-    pub(crate) fn on_dirty(&mut self, id: FileId, bytes: Range<u64>) {
-        let pages = crate::pages::whole_pages(bytes);
-        self.dirty.entry(id).or_default().insert(pages);
+    pub(crate) fn on_deleted(&mut self, places: &Places, file: &Location, stat: &Stat) {
+        if stat.is_file() && stat.links > 1 {
+            self.backed_up.insert(stat.id.inode);
+        }
+        self.push(Event::Deleted(file.clone()), places.may_be_scratch(file));
+    }
+
+    fn push(&mut self, event: Event, is_scratch: bool) {
+        self.events.push((event, is_scratch));
+        self.permanent_events += usize::from(!is_scratch);
+        if self.permanent_events > (2 * CLOSED_FILES_MAX).max(self.events.len() / 2) {
+            let mut excess = 0..self.permanent_events - CLOSED_FILES_MAX;
+            self.events
+                .retain(|(_, is_scratch)| *is_scratch || excess.next().is_none());
+            self.permanent_events = CLOSED_FILES_MAX;
+        }
     }
 
     /// Drops the assumption that stores change all of a mapped file in the new epoch.
     pub(crate) fn on_tracked(&mut self, id: FileId) {
-        self.dirty.remove(&id);
+        self.written.remove(&id);
     }
 
-    pub(crate) fn on_written(&mut self, id: FileId, bytes: Range<u64>) {
-        self.written.entry(id).or_default().bytes.insert(bytes);
-    }
-
-    pub(crate) fn on_appended(&mut self, id: FileId, end: u64) {
-        self.on_written(id, 0..end);
-        self.written.entry(id).or_default().is_log = true;
+    /// Notes that the metadata of a file and its `bytes` may have changed.
+    pub(crate) fn on_written(&mut self, id: FileId, bytes: Range<u64>, is_append: bool) {
+        let written = self.written.entry(id).or_default();
+        written.bytes.insert(bytes);
+        written.is_log |= is_append;
     }
 }
 
+/// A file that the paused program has open or mapped.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Used {
+    usage: Usage,
+    /// `S_IRUSR` and `S_IWUSR`, if a descriptor or mapping permits reading and writing.
+    access: u32,
+    role: Role,
+    uses_locks: bool,
+    is_locked: bool,
+}
+
+/// Returns whether a range lock is held through the descriptor at `link` in `/proc/PID/fd`.
+fn is_locked(link: &Path) -> bool {
+    let info = link
+        .with_file_name("../fdinfo")
+        .join(link.file_name().unwrap_or_default());
+    fs::read_to_string(info).is_ok_and(|it| Lock::parse(&it) == Some(Lock::Range))
+}
+
 impl Files {
+    /// Returns whether one of the paused program's `descriptors` is in a transaction on a database,
+    /// and if so, whether other processes are known to use that. They could invalidate a checkpoint
+    /// that is taken now.
+    pub fn find_transaction(
+        &self,
+        descriptors: impl Iterator<Item = fs::DirEntry>,
+    ) -> Option<bool> {
+        let recorder = &self.recorder;
+        if !recorder.state().neighbors.has_databases() && recorder.shared_paths.is_empty() {
+            return None;
+        }
+        let examine = |link: PathBuf| {
+            let id = FileId::of(&fs::metadata(&link).ok()?);
+            let is_exempt = recorder
+                .shared_paths
+                .contains(&self.root.locate(&fs::read_link(&link).ok()?));
+            let neighbors = &recorder.state().neighbors;
+            let is_database = is_exempt || neighbors.uses_locks(id);
+            (is_database && is_locked(&link)).then(|| is_exempt || neighbors.is_contended(id))
+        };
+        descriptors.filter_map(|it| examine(it.path())).max()
+    }
+
     /// Updates the inventory while the program is paused. `descriptors` and `directories` are
     /// links to its open files and working directories. `writable` is a subset of `mapped`.
     pub fn update_inventory<'a>(
@@ -67,16 +132,43 @@ impl Files {
         writable: impl Iterator<Item = &'a Location>,
     ) {
         let locate = |link: &Path| match fs::read_link(link).ok()? {
-            path if is_unlinked(&path) => self.other_name(fs::metadata(link).ok()?.ino()).cloned(),
+            path if is_unlinked(&path) => self.other_name(fs::metadata(link).ok()?.ino()),
             path => path.is_absolute().then(|| self.root.locate(&path)),
         };
-        let open = descriptors
-            .filter_map(|it| Some((locate(&it.path())?, Usage::Open, it.metadata().ok()?.mode())));
-        let mapped = mapped.map(|it| (it.clone(), Usage::Open, libc::S_IRUSR));
-        let mut used: Vec<_> = open.chain(mapped).collect();
-        used.extend(writable.map(|it| (it.clone(), Usage::MappedForWriting, libc::S_IRWXU)));
+        let mut used = BTreeMap::<Location, Used>::new();
+        for link in descriptors {
+            let Some((file, metadata)) = locate(&link.path()).zip(link.metadata().ok()) else {
+                continue;
+            };
+            let it = used.entry(file).or_default();
+            it.usage = Usage::Open;
+            it.access |= metadata.mode() & (libc::S_IRUSR | libc::S_IWUSR);
+            it.is_locked |= it.access == libc::S_IRUSR | libc::S_IWUSR && is_locked(&link.path());
+        }
+        let mapped = mapped.map(|it| (it, Usage::Open, libc::S_IRUSR));
+        for (file, usage, access) in
+            mapped.chain(writable.map(|it| (it, Usage::MappedForWriting, libc::S_IWUSR)))
+        {
+            let it = used.entry(file.clone()).or_default();
+            (it.usage, it.access) = (it.usage.max(usage), it.access | access);
+        }
+        for (file, it) in used
+            .iter_mut()
+            .filter(|it| it.1.access & libc::S_IWUSR != 0)
+        {
+            let Ok(Some(Stat { id, .. })) = self.root.stat(file) else {
+                continue;
+            };
+            let state = self.recorder.state();
+            it.uses_locks = state.neighbors.uses_locks(id);
+            it.role = match state.changes.get(id) {
+                Some(node) if node.is_new() => Role::Created,
+                Some(node) if node.is_tracked() => Role::Changed,
+                _ => Role::Input,
+            };
+        }
         let directories = directories.filter_map(|it| locate(&it)).collect();
-        let mut changes = std::mem::take(&mut self.changes);
+        let mut changes = std::mem::take(&mut self.recorder.state().news);
         changes.tracked = self.surveys.tracked.clone();
         self.inventory.lock().apply(changes, used, directories);
     }
@@ -88,14 +180,18 @@ impl Inventory {
     pub(super) fn apply(
         &mut self,
         changes: Changes,
-        used: Vec<(Location, Usage, u32)>,
+        used: BTreeMap<Location, Used>,
         mut directories: Vec<Location>,
     ) {
         self.catalog.backed_up.extend(changes.backed_up);
-        for event in changes.events {
+        for (event, _) in changes.events {
             match event {
                 Event::Changed(file, role) => self.touch(file, role),
                 Event::Renamed(from, to) => self.rename(&from, &to),
+                Event::Deleted(file) => {
+                    self.catalog.unlisted.remove(&file);
+                    self.catalog.entries.remove(&file);
+                }
             }
         }
         let places = &self.catalog.places;
@@ -105,20 +201,25 @@ impl Inventory {
         }
         let everything = RangeSet::from(0..u64::MAX);
         for entry in self.catalog.entries.values_mut() {
-            entry.access = 0;
+            (entry.access, entry.is_locked) = (0, false);
             let was_mapped = std::mem::take(&mut entry.usage) == Usage::MappedForWriting;
-            let dirty = changes.dirty.get(&entry.status.id);
+            let dirty = changes
+                .written
+                .get(&entry.status.id)
+                .map(|it| RangeSet::from_iter(it.bytes.iter().map(whole_pages)));
             entry.is_touched |= was_mapped;
             let is_unknown = was_mapped && !changes.tracked.contains(&entry.status.id);
-            if let Some(bytes) = is_unknown.then_some(&everything).or(dirty) {
+            if let Some(bytes) = is_unknown.then_some(&everything).or(dirty.as_ref()) {
                 entry.invalidate(bytes);
                 entry.is_touched = true;
             }
         }
-        for (file, usage, mode) in used {
+        for (file, used) in used {
             let entry = self.catalog.entries.entry(file).or_default();
-            entry.access |= mode & (libc::S_IRUSR | libc::S_IWUSR);
-            entry.usage = entry.usage.max(usage);
+            (entry.usage, entry.access, entry.is_locked) =
+                (used.usage, used.access, used.is_locked);
+            entry.role = entry.role.max(used.role);
+            entry.uses_locks |= used.uses_locks;
             entry.is_touched |= entry.status == Status::default();
         }
         self.catalog.entries.retain(|file, entry| {
@@ -128,10 +229,7 @@ impl Inventory {
                 && !places::is_generated(file)
                 && !file.is_root()
         });
-        for (id, new) in changes.written {
-            let all = self.written.entry(id).or_default();
-            (all.bytes, all.is_log) = (all.bytes.union(&new.bytes), all.is_log || new.is_log);
-        }
+        self.written.push(changes.written);
     }
 
     /// Notes that `bytes` of file `id` may have changed.

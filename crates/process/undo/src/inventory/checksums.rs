@@ -68,6 +68,9 @@ impl Checksums {
     pub(super) fn add_own(&mut self, written: &Written) {
         self.is_log |= written.is_log;
         let mut own = self.own.union(&written.bytes);
+        if written.is_log {
+            own.insert(0..written.bytes.iter().last().map_or(0, |it| it.end));
+        }
         if own.iter().nth(RANGES_MAX).is_some() {
             own = (0..u64::MAX).into();
         }

@@ -7,17 +7,22 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::time::Instant;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use plurix_wire::envelope::{Format, FormatError};
-use serde::{Deserialize, Serialize};
 
 use super::{Status, is_own, open};
 use crate::access::create_private;
+use crate::backup::keeping_time;
 use crate::error::Result;
-use crate::{BACKUP_PREFIX, Files, Host, Location, Root};
+use crate::log::journal::Journal;
+use crate::{BACKUP_PREFIX, Location, Root, lock};
 
 const FORMAT: Format = Format::new("undo marker", 1);
+/// Minimum time between two updates, and its multiple of the time for a sync.
+const PERIOD: Duration = Duration::from_secs(1);
+const PERIOD_PER_SYNC: u32 = 100;
 
 /// The identity of a job, and how far its undo log reaches.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,68 +44,107 @@ impl History {
     }
 }
 
-/// The position that was last written to the hidden file, if any.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Marker(pub(crate) Option<u64>);
+/// The hidden file. It never gets ahead of the durable log.
+#[derive(Debug)]
+pub(crate) struct Marker(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The position in the file, if that exists.
+    position: Option<u64>,
+    written_at: Option<Instant>,
+    is_unsynced: bool,
+    /// Set once the job has ended.
+    is_frozen: bool,
+}
 
 impl Marker {
+    pub(crate) fn new(root: &Root) -> Result<Self> {
+        Ok(Self(Mutex::new(State {
+            position: Self::read(root)?,
+            ..State::default()
+        })))
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        lock(&self.0).position.is_some()
+    }
+
+    pub(crate) fn freeze(&self) {
+        lock(&self.0).is_frozen = true;
+    }
+
     fn open(root: &Root) -> io::Result<File> {
         let path = root.resolve(&root.history.marker());
         let status = Status::at(&path).filter(|it| it.links == 1 && is_own(&path));
         open(&path, status.ok_or(io::ErrorKind::NotFound)?.id, true)
     }
 
-    pub(crate) fn read(root: &Root) -> Result<Self> {
+    pub(crate) fn read(root: &Root) -> Result<Option<u64>> {
         let mut bytes = [0; 64];
         let read = Self::open(root).and_then(|it| it.read_at(&mut bytes, 0));
         if read.is_err() {
-            return Ok(Self(None));
+            return Ok(None);
         }
         match FORMAT.decode(&bytes) {
             // A crash or a full disk has prevented the first write.
-            Err(FormatError::Damaged(_)) => Ok(Self(Some(0))),
-            position => Ok(Self(Some(u64::from_le_bytes(position?)))),
+            Err(FormatError::Damaged(_)) => Ok(Some(0)),
+            position => Ok(Some(u64::from_le_bytes(position?))),
         }
     }
 
     /// Records `position`, unless the job's directory is read-only or full.
-    fn write(root: &Root, position: u64) -> Self {
-        let create = |_| create_private(&root.resolve(&root.history.marker()));
-        let file = Self::open(root).or_else(create);
+    fn write(&self, root: &Root, position: u64) {
+        let mut state = lock(&self.0);
+        if state.is_frozen || (state.written_at.is_some() && state.position >= Some(position)) {
+            return;
+        }
+        let path = root.resolve(&root.history.marker());
+        let file = Self::open(root).or_else(|_| {
+            keeping_time(&path, || create_private(&path)).and_then(|_| Self::open(root))
+        });
         let written = file.and_then(|it| it.write_all_at(&FORMAT.wrap(&position.to_le_bytes()), 0));
-        let is_written = written.and_then(|()| Self::open(root)).is_ok();
-        Self(is_written.then_some(position))
+        state.position = written.is_ok().then_some(position);
+        (state.written_at, state.is_unsynced) = (Some(Instant::now()), true);
+    }
+
+    /// Creates or updates the marker before a change to a file, unless it is recent.
+    pub(crate) fn advance(&self, root: &Root, journal: &Journal) -> Result<()> {
+        let period = PERIOD.max(journal.sync_time() * PERIOD_PER_SYNC);
+        let is_due = lock(&self.0)
+            .written_at
+            .is_none_or(|it| it.elapsed() >= period);
+        if is_due && root.history.job != 0 {
+            self.write(root, journal.sync()?);
+        }
+        Ok(())
+    }
+
+    /// Like [`advance`](Self::advance), for a marker that exists.
+    pub(crate) fn refresh(&self, root: &Root, journal: &Journal) -> Result<()> {
+        if self.exists() {
+            self.advance(root, journal)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Makes the log durable, and an existing marker that covers all of it.
+    pub(crate) fn complete(&self, root: &Root, journal: &Journal) -> Result<()> {
+        let position = journal.sync()?;
+        if self.exists() {
+            self.write(root, position);
+        }
+        if std::mem::take(&mut lock(&self.0).is_unsynced) {
+            // A lost update only weakens the detection.
+            let _ = Self::open(root).and_then(|it| it.sync_data());
+        }
+        Ok(())
     }
 
     pub(crate) fn remove(root: &Root) {
+        let path = root.resolve(&root.history.marker());
         // A job that has not changed any file has no marker.
-        let _ = fs::remove_file(root.resolve(&root.history.marker()));
-    }
-}
-
-impl Files {
-    /// Makes an existing marker cover all changes before a checkpoint.
-    pub(crate) fn complete_marker(&mut self, host: &mut dyn Host) -> Result<()> {
-        if self.marker.0.is_some_and(|it| it < self.log_position) {
-            self.marked_at = None;
-            self.advance_marker(host)?;
-        }
-        Ok(())
-    }
-
-    /// Updates the marker before a change to a file. It never gets ahead of the durable log.
-    pub(crate) fn advance_marker(&mut self, host: &mut dyn Host) -> Result<()> {
-        let period = self.sync_period();
-        if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= period) {
-            // The announcement of a batch is already durable, whereas a sync would end the batch.
-            let announced = self.batches.unscoped().map(|it| it.start + 1);
-            self.needs_flush |= announced.is_none();
-            self.flush(host)?;
-            self.marker = Marker::write(&self.root, announced.unwrap_or(self.log_position));
-            self.marked_at = Some(Instant::now());
-            self.unsynced
-                .extend([self.root.history.marker(), Location::default()]);
-        }
-        Ok(())
+        let _ = keeping_time(&path, || fs::remove_file(&path));
     }
 }

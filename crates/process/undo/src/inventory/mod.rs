@@ -46,7 +46,7 @@ pub(super) use verify::Recovery;
 const SURVEY_BYTES_MAX: u64 = 512 << 20;
 const PAUSE_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of closed files outside scratch space. The oldest are forgotten.
-const CLOSED_FILES_MAX: usize = 10_000;
+const CLOSED_FILES_MAX: usize = 1000;
 
 /// The metadata of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,6 +110,9 @@ struct Entry {
     usage: Usage,
     /// `S_IRUSR` and `S_IWUSR`, if a descriptor or mapping permits reading and writing.
     access: u32,
+    /// Whether the program writes the file under locks, and whether it holds one at present.
+    uses_locks: bool,
+    is_locked: bool,
     is_scratch: bool,
     /// Whether the file is [staged], and the program has not changed it.
     is_staged: bool,
@@ -140,7 +143,7 @@ impl Entry {
     fn refresh(&mut self, root: &Root, places: &Places, location: &Location) -> bool {
         let path = root.resolve(location);
         let metadata = match fs::symlink_metadata(&path) {
-            Ok(it) if !location.ancestors().any(|it| it.is_backup()) => it,
+            Ok(it) if !location.is_hidden() => it,
             _ => return false,
         };
         let (then, now) = (self.status, Status::of(&metadata));
@@ -242,7 +245,7 @@ impl SharedInventory {
         Self(Arc::new(Mutex::new(Inventory {
             root,
             catalog: Catalog::default(),
-            written: BTreeMap::new(),
+            written: Vec::new(),
             pages: stored::Pages::default(),
         })))
     }
@@ -259,7 +262,7 @@ pub struct Inventory {
     root: Root,
     catalog: Catalog,
     /// The bytes that the program has written since the last checkpoint.
-    written: BTreeMap<FileId, Written>,
+    written: Vec<rustc_hash::FxHashMap<FileId, Written>>,
     pages: stored::Pages,
 }
 
@@ -278,7 +281,7 @@ impl Inventory {
     }
 
     /// Completes the inventory of the paused program.
-    pub(super) fn capture(&mut self, host: &mut dyn Host) -> Catalog {
+    pub(super) fn capture(&mut self, host: &dyn Host) -> Catalog {
         let (entries, places) = (&mut self.catalog.entries, &self.catalog.places);
         entries.retain(|file, entry| {
             entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
@@ -292,7 +295,8 @@ impl Inventory {
         let is_recent = self.recency_test();
         self.catalog.entries.retain(|_, it| is_recent(it));
         self.update_checksums(PAUSE_BYTES_MAX);
-        self.written.clear();
+        let count = self.written.iter().map(|it| it.len()).sum();
+        crate::files::discard(std::mem::take(&mut self.written), count);
         self.update_pages(true);
         self.pages.warn_if_incomplete(host);
         self.catalog.clone()
@@ -335,8 +339,12 @@ impl Inventory {
         files.sort_by_key(|it| it.1.status.size);
         for (file, entry) in files {
             let Status { id, size, .. } = entry.status;
-            if let Some(bytes) = self.written.get(&id) {
+            for bytes in self.written.iter().filter_map(|it| it.get(&id)) {
                 entry.checksums.add_own(bytes);
+            }
+            // A change to any other file causes only a warning, for which its metadata suffices.
+            if entry.usage == Usage::Closed && !entry.is_scratch {
+                continue;
             }
             // A file that cannot be read is compared by its metadata.
             let open = || open(&self.root.resolve(file), id, false);
@@ -345,13 +353,13 @@ impl Inventory {
     }
 
     /// Reports where the scratch files of a program that has ended are, if they have moved.
-    pub(super) fn report_remaining(&mut self, host: &mut dyn Host, changes: Changes) {
+    pub(super) fn report_remaining(&mut self, host: &dyn Host, changes: Changes) {
         if !self.catalog.has_moved {
             return;
         }
-        self.apply(changes, Vec::new(), Vec::new());
+        self.apply(changes, BTreeMap::new(), Vec::new());
         let files = self.catalog.entries.keys();
-        let mut files = files.filter(|it| !it.ancestors().any(|it| it.is_backup()));
+        let mut files = files.filter(|it| !it.is_hidden());
         if let Some(file) =
             files.find(|it| self.catalog.places.is_scratch(it) && self.root.resolve(it).is_file())
         {

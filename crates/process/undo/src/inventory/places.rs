@@ -81,6 +81,11 @@ impl Places {
         directories.any(|it| file.is_within(it))
     }
 
+    /// Like [`is_scratch`](Self::is_scratch) without I/O, and with false positives.
+    pub(crate) fn may_be_scratch(&self, file: &Location) -> bool {
+        self.is_temporary(file) || (self.is_root_remote && file.path().has_root())
+    }
+
     /// Returns whether `file` is in scratch space.
     pub(crate) fn is_scratch(&self, file: &Location) -> bool {
         let is_local = || {

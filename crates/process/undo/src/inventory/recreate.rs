@@ -9,17 +9,20 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustix::fs::{CWD, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use super::verify::{Name, OVERRIDE};
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
-use crate::access::{Inode, create_private};
+use crate::access::create_private;
 use crate::error::{Context as _, Error, Result};
 use crate::location::has_name_prefix;
-use crate::{Change, FileId, Files, Host, LoadPages, Location, Root};
+use crate::log::record::{Note, Record};
+use crate::rollback::Context;
+use crate::rollback::scan::Scan;
+use crate::{FileId, Files, Host, LoadPages, Location, OnConflict, Policy, Root, Unsynced};
 
 /// Maximum number of files that are remembered from before the latest move.
 const ABANDONED_MAX: usize = 1 << 14;
@@ -199,7 +202,7 @@ impl Recovery {
 
     /// Warns of scratch directories that any user could have created. They are not refused, because
     /// a user namespace does not reveal whether their owner is root.
-    pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &mut dyn Host) {
+    pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
         let known = self.directories().map(|it| it.0);
         for location in BTreeSet::from_iter(known.chain(&self.catalog.places.named)) {
             let (path, then) = (root.resolve(location), self.catalog.entries.get(location));
@@ -220,60 +223,69 @@ impl Recovery {
         }
     }
 
-    fn log(
-        &mut self,
-        files: &mut Files,
-        host: &mut dyn Host,
-        relocation: Relocation,
-    ) -> Result<()> {
+    fn log(&mut self, context: &Context<'_>, relocation: Relocation) -> Result<()> {
         self.catalog.relocate(&relocation);
-        files.log_global(host, Change::Relocated(relocation))?;
-        files.flush(host)
+        context
+            .journal
+            .append(&Record::Note(Note::Relocated(relocation)));
+        context.journal.sync().map(drop)
     }
 
-    /// Lets the undo log apply to the files that the user has replaced with copies.
-    pub(crate) fn adopt_copies(&self, files: &mut Files, host: &mut dyn Host) -> Result<()> {
-        for (file, is_unchecked) in &self.copies {
-            if *is_unchecked && let Ok(Some(inode)) = Inode::at(&files.root.resolve(file)) {
-                files.preserve(host, file, &inode)?;
+    /// Returns whether `file` is an outdated copy that the job has left on this host earlier.
+    pub(crate) fn is_stale(&self, root: &Root, file: &Location) -> bool {
+        let is_stale =
+            |it| self.catalog.is_abandoned(file, &it) == Some(true) && is_own(&root.resolve(file));
+        self.catalog.abandoned.contains_key(file)
+            && Status::at(&root.resolve(file)).is_some_and(is_stale)
+    }
+
+    /// Returns the job's own scratch files that are on another host, under their latest names.
+    fn left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
+        let mut files = Vec::new();
+        for (file, entry) in &self.catalog.entries {
+            let is_own = entry.role == Role::Created
+                || (entry.role == Role::Changed && entry.stored.is_some());
+            let is_here = || {
+                scan.follow(file)
+                    .1
+                    .and_then(|it| Status::at(&root.resolve(&it)))
+                    .is_some_and(|it| it.id.is_same_inode(entry.status.id))
+            };
+            if is_own
+                && entry.can_be_recreated()
+                && self.catalog.places.is_scratch(file)
+                && !is_here()
+            {
+                files.push((file.clone(), entry.status.id));
             }
-            files.root.copies.insert(file.clone());
         }
-        Ok(())
-    }
-
-    /// Returns the scratch files, and every name that a file has received since the checkpoint.
-    fn scratch_names(&self) -> Vec<Name> {
-        let known = self.catalog.entries.iter().map(|(file, it)| {
-            let is_own =
-                it.role == Role::Created || (it.role == Role::Changed && it.stored.is_some());
-            (file.clone(), it.status.id, is_own && it.can_be_recreated())
+        // The job may have renamed or deleted them, or their directories.
+        let moved = files.iter().filter_map(|(file, id)| {
+            let (old, node) = file
+                .ancestors()
+                .find_map(|it| Some((it.clone(), scan.follow(&it).0?)))?;
+            let mut latest = file.clone();
+            latest.on_rename(&old, &scan.changes.location(node)?);
+            (latest != *file).then_some((latest, *id))
         });
-        let mut names: Vec<_> = known.collect();
-        names.retain(|it| self.catalog.places.is_scratch(&it.0));
-        let mut current: BTreeMap<_, _> = names.iter().map(|it| (it.0.clone(), it.1)).collect();
-        for (name, from) in self.named.iter().rev() {
-            let first = names.len();
-            names.push(name.clone());
-            if let Some(from) = from {
-                for (mut file, id) in current.extract_if(from.descendants(), |_, _| true) {
-                    file.on_rename(from, &name.0);
-                    names.push((file, id, false));
-                }
-            }
-            current.extend(names[first..].iter().map(|it| (it.0.clone(), it.1)));
+        files.extend(Vec::from_iter(moved));
+        for (id, node) in scan.changes.iter().filter(|it| it.1.is_new()) {
+            let names = node.names.iter().filter(|_| !scan.found.contains_key(&id));
+            files.extend(
+                names.filter_map(|it| Some((scan.changes.location(it.0)?.child(&it.1), node.id?))),
+            );
         }
-        names
+        files.retain(|it| self.catalog.places.is_scratch(&it.0));
+        files
     }
 
     /// Removes the scratch files that the job has left on this host earlier, and records those that
-    /// it now leaves on another host. The rollback then discards their undo records.
-    pub(crate) fn change_host(&mut self, files: &mut Files, host: &mut dyn Host) -> Result<()> {
+    /// it now leaves on another host.
+    pub(crate) fn change_host(&mut self, context: &Context<'_>, scan: &Scan) -> Result<()> {
         for file in self.catalog.abandoned.keys().rev() {
-            let path = files.root.resolve(file);
-            let is_stale = |it| self.catalog.is_abandoned(file, &it) == Some(true);
-            if Status::at(&path).is_some_and(is_stale) && is_own(&path) {
-                host.check_lease()?;
+            let path = context.root.resolve(file);
+            if self.is_stale(context.root, file) {
+                context.host.check_lease()?;
                 // A directory remains if it has other files.
                 let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
             }
@@ -285,61 +297,44 @@ impl Recovery {
         });
         let known = entries.iter().filter(|it| it.1.status.changed.is_some());
         let mut changed = Vec::from_iter(known.map(|(file, it)| (file.clone(), it.status.id)));
-        changed.retain(|it| self.recorded.contains(&it.1.inode));
+        changed.retain(|it| scan.follow(&it.0).0.is_some() || scan.changes.get(it.1).is_some());
         for batch in changed.chunks(BATCH_FILES) {
-            self.log(files, host, Relocation::RolledBack(batch.to_vec()))?;
+            self.log(context, Relocation::RolledBack(batch.to_vec()))?;
         }
-        let mut names = self.scratch_names();
-        let is_here = |(file, id, _): &&Name| {
-            Status::at(&files.root.resolve(file)).is_some_and(|it| it.id.is_same_inode(*id))
-        };
-        let present: BTreeSet<_> = names.iter().filter(is_here).map(|it| it.1.inode).collect();
-        names.retain(|it| self.catalog.places.is_scratch(&it.0));
-        // The rollback moves files back that the program has renamed out of scratch space.
-        let returning = names.iter().filter(|it| present.contains(&it.1.inode));
-        for directory in BTreeSet::from_iter(returning.flat_map(|it| it.0.ancestors().skip(1))) {
-            if let Some(entry) = self.catalog.entries.get(&directory)
-                && !self.is_moved(&directory)
-                && !entry.check_directory(&files.root, &directory)?
-            {
-                provide_directory(&files.root, &directory)?;
-            }
-        }
-        let own = BTreeSet::from_iter(names.iter().filter(|it| it.2).map(|it| it.1.inode));
-        names.retain(|(_, id, _)| own.contains(&id.inode) && !present.contains(&id.inode));
-        for batch in names.chunks(BATCH_FILES) {
-            let batch = batch.iter().map(|it| (it.0.clone(), it.1)).collect();
-            self.log(files, host, Relocation::Abandoned(batch, SystemTime::now()))?;
+        for batch in self.left_behind(context.root, scan).chunks(BATCH_FILES) {
+            self.log(
+                context,
+                Relocation::Abandoned(batch.to_vec(), SystemTime::now()),
+            )?;
         }
         Ok(())
     }
 
-    /// Re-creates the files that are missing after the rollback.
+    /// Re-creates the files that are missing after the rollback. Returns the private copies.
     pub(crate) fn restore_missing(
         &mut self,
-        files: &mut Files,
-        host: &mut dyn Host,
+        context: &Context<'_>,
         source: &mut LoadPages<'_>,
-    ) -> Result<()> {
+    ) -> Result<BTreeMap<Location, Arc<File>>> {
         let mut created = Vec::new();
         for (location, entry) in self.directories() {
-            if !entry.check_directory(&files.root, location)? {
-                provide_directory(&files.root, location)?;
+            if !entry.check_directory(context.root, location)? {
+                provide_directory(context.root, location)?;
                 created.push((location.clone(), entry.status.mode));
             }
         }
-        let id = |it| Status::at(&files.root.resolve(it)).unwrap_or_default().id;
+        let id = |it| Status::at(&context.root.resolve(it)).unwrap_or_default().id;
         let directories = self.directories().map(|(location, _)| location);
         let directories = directories.filter(|it| self.catalog.abandoned.contains_key(it));
         let directories: Vec<_> = directories.map(|it| (it.clone(), id(it))).collect();
         for batch in directories.chunks(BATCH_FILES) {
-            self.log(files, host, Relocation::Recreated(batch.to_vec()))?;
+            self.log(context, Relocation::Recreated(batch.to_vec()))?;
         }
         let mut drafts = Vec::new();
-        let recreated = self.recreate(files, host, source, &mut drafts);
+        let recreated = self.recreate(context, source, &mut drafts);
         drafts.iter().for_each(|it| drop(fs::remove_file(it)));
         recreated?;
-        let root = &mut files.root;
+        let (root, mut substitutes) = (context.root, BTreeMap::new());
         for (location, mode) in created.iter().rev() {
             let (path, name) = (root.resolve(location), root.describe(location));
             let changed = fs::set_permissions(path, PermissionsExt::from_mode(*mode));
@@ -350,50 +345,47 @@ impl Recovery {
             let copy =
                 File::from(memfd_create("plurix-copy", MemfdFlags::CLOEXEC).context(&action)?);
             self.catalog.entries[file].fill(&copy, &action, source)?;
-            root.substitutes.insert(file.clone(), copy.into());
+            substitutes.insert(file.clone(), copy.into());
         }
-        Ok(())
+        Ok(substitutes)
     }
 
     /// Hands the inventory to `files`.
-    pub(crate) fn finish(mut self, files: &mut Files, saved: &Catalog) -> Result<()> {
+    pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
         let root = &files.root;
         for (file, entry) in &mut self.catalog.entries {
             entry.status.id = Status::at(&root.resolve(file)).unwrap_or_default().id;
             (entry.stored, entry.is_touched) = (None, true);
         }
-        if self.accepts_changes {
+        if policy.on_conflict != OnConflict::Stop {
             self.catalog.unlisted.take_missing(root);
-            let path = root.resolve(&Location::default()).join(OVERRIDE);
-            fs::remove_file(path).context(format_args!("remove {OVERRIDE}"))?;
         }
-        files.lost = self.catalog.unlisted.clone().take_missing(root);
+        files.recorder.state().lost = self.catalog.unlisted.clone().take_missing(root);
         self.catalog.numbers = InodeNumbers::new(saved, &self.catalog);
         files.numbers = self.catalog.numbers.clone();
         files.inventory.lock().catalog = self.catalog;
-        Ok(())
     }
 
     /// Writes the missing files under the hidden names `drafts`. They get their real names once
     /// they are complete and the undo log has their inodes, so that a restore can be interrupted.
     fn recreate(
         &mut self,
-        files: &mut Files,
-        host: &mut dyn Host,
+        context: &Context<'_>,
         source: &mut LoadPages<'_>,
         drafts: &mut Vec<PathBuf>,
     ) -> Result<()> {
+        let mut unsynced = Unsynced::default();
         let (mut inodes, mut links) = (Vec::new(), BTreeMap::<FileId, PathBuf>::new());
         for (file, entry) in &self.catalog.entries {
             if entry.status.links > 1 && !self.missing.contains(file) {
-                links.insert(entry.status.id, files.root.resolve(file));
+                links.insert(entry.status.id, context.root.resolve(file));
             }
         }
         for (index, file) in self.missing.iter().enumerate() {
-            host.check_lease()?;
-            let (entry, name) = (&self.catalog.entries[file], files.root.describe(file));
-            let draft = file.sibling(&files.root.history.hidden_name(index));
-            let path = files.root.resolve(&draft);
+            context.host.check_lease()?;
+            let (entry, name) = (&self.catalog.entries[file], context.root.describe(file));
+            let draft = file.sibling(&context.root.history.hidden_name(index));
+            let path = context.root.resolve(&draft);
             // An interrupted restore may have left the draft.
             let _ = fs::remove_file(&path);
             drafts.push(path.clone());
@@ -404,23 +396,23 @@ impl Recovery {
                 None => entry.create(&path, &name, source)?,
             }
             inodes.push((file.clone(), Status::at(&path).unwrap_or_default().id));
-            files.unsynced.extend(entry.stored.as_ref().map(|_| draft));
+            unsynced.add(&path);
             if !entry.is_scratch {
-                host.warn(format!(
+                context.host.warn(format!(
                     "{name} is missing on this host, and is re-created from the checkpoint; unless \
                      it was deleted, its directory is not shared between the hosts"
                 ));
             }
         }
-        files.take_unsynced(host).sync()?;
+        unsynced.sync()?;
         for batch in inodes.chunks(BATCH_FILES) {
-            self.log(files, host, Relocation::Recreated(batch.to_vec()))?;
+            self.log(context, Relocation::Recreated(batch.to_vec()))?;
         }
         for (file, draft) in self.missing.iter().zip(drafts) {
-            let linked = fs::hard_link(draft, files.root.resolve(file));
-            linked.context(format_args!("re-create {}", files.root.describe(file)))?;
-            files.unsynced.insert(file.sibling(""));
+            let linked = fs::hard_link(draft, context.root.resolve(file));
+            linked.context(format_args!("re-create {}", context.root.describe(file)))?;
+            unsynced.add(&context.root.resolve(&file.sibling("")));
         }
-        Ok(())
+        unsynced.sync()
     }
 }

@@ -7,10 +7,10 @@ use std::{fs, mem::replace, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-use super::verify::OVERRIDE;
 use super::{Entry, Inventory, Recovery, Role, Status, Usage, is_own};
 use crate::error::{Error, Result};
-use crate::{Change, Files, Host, Location, Root, location::has_name_prefix};
+use crate::log::record::{Note, Record};
+use crate::{Files, Host, Location, Root, location::has_name_prefix};
 
 const FILES_MAX: usize = 1000;
 pub(super) const BYTES_MAX: u64 = 256 << 20;
@@ -41,11 +41,17 @@ impl Names {
         names.insert(checksum(file.path()));
     }
 
-    /// Removes `from`, which the program has renamed or deleted, and moves the files below it.
-    pub(crate) fn on_rename(&mut self, from: &Location, to: &Location) {
-        if let Some(names) = self.0.get_mut(&parent(from)) {
-            names.remove(&checksum(from.path()));
+    pub(crate) fn remove(&mut self, file: &Location) {
+        if !self.is_empty()
+            && let Some(names) = self.0.get_mut(&parent(file))
+        {
+            names.remove(&checksum(file.path()));
         }
+    }
+
+    /// Removes `from`, which the program has renamed, and moves the files below it.
+    pub(crate) fn on_rename(&mut self, from: &Location, to: &Location) {
+        self.remove(from);
         let below = Vec::from_iter(self.0.extract_if(from.descendants(), |_, _| true));
         for (mut directory, names) in below.into_iter().chain(self.0.remove_entry(from)) {
             directory.on_rename(from, to);
@@ -68,21 +74,27 @@ impl Names {
 impl Files {
     /// Adds the staged files of a program that is about to start. The first start logs their names,
     /// so that a restart without a checkpoint notices their loss.
-    pub(crate) fn add_staged(&mut self, host: &mut dyn Host) -> Result<()> {
+    pub(crate) fn add_staged(&mut self) -> Result<()> {
         let mut inventory = self.inventory.lock();
-        let logged = replace(&mut inventory.catalog.unlisted, self.lost.clone());
-        let names = inventory.add_staged(host);
+        let logged = replace(
+            &mut inventory.catalog.unlisted,
+            self.recorder.state().lost.clone(),
+        );
+        let names = inventory.add_staged(&*self.recorder.host);
         drop(inventory);
         if logged.is_empty() && !names.is_empty() {
-            self.log_global(host, Change::Staged(names))?;
-            self.flush(host)?;
+            self.recorder
+                .journal
+                .append(&Record::Note(Note::Staged(names)));
+            self.recorder.journal.sync()?;
         }
         Ok(())
     }
 
     /// Fails if `entry` is a lost staged file.
     pub(crate) fn check_staged(&self, entry: &Path) -> Result<()> {
-        let names = self.lost.0.get(&parent(&self.root.locate(entry)));
+        let state = self.recorder.state();
+        let names = state.lost.0.get(&parent(&self.root.locate(entry)));
         if names.is_some_and(|it| it.contains(&checksum(entry))) && Status::at(entry).is_none() {
             return Err(refusal(entry, "is missing"));
         }
@@ -91,7 +103,8 @@ impl Files {
 
     /// Fails if `directory` has lost staged files.
     pub fn check_listing(&self, directory: &Path) -> Result<()> {
-        let names = self.lost.0.get(&self.root.locate(directory));
+        let state = self.recorder.state();
+        let names = state.lost.0.get(&self.root.locate(directory));
         names.map_or(Ok(()), |_| Err(refusal(directory, "is incomplete")))
     }
 }
@@ -99,7 +112,7 @@ impl Files {
 fn refusal(path: &Path, problem: &str) -> Error {
     Error::Incompatible(format!(
         "{} {problem}, and the program uses it; put back what was in TMPDIR at the job's start, \
-         or create the file {OVERRIDE} in the working directory to continue without it",
+         or resume with --on-conflict keep to continue without it",
         path.display()
     ))
 }
@@ -119,7 +132,7 @@ fn is_internal(file: &Path) -> bool {
 
 impl Inventory {
     /// Adds the staged files, and returns their names.
-    fn add_staged(&mut self, host: &mut dyn Host) -> Names {
+    fn add_staged(&mut self, host: &dyn Host) -> Names {
         let (mut names, mut has_omitted) = (Names::default(), false);
         let (catalog, job) = (&mut self.catalog, self.root.path().unwrap_or_default());
         let mut pending = VecDeque::from(catalog.places.named.clone());

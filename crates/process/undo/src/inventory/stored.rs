@@ -88,7 +88,7 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    pub(super) fn warn_if_incomplete(&mut self, host: &mut dyn Host) {
+    pub(super) fn warn_if_incomplete(&mut self, host: &dyn Host) {
         if let (Some(name), false) = &self.omitted {
             host.warn(format!(
                 "the node-local file {name} is not in the checkpoint, because it is unreadable or \

@@ -9,11 +9,13 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use rustix::fs::{CWD, FallocateFlags, OFlags, RenameFlags, fallocate, fcntl_setfl, renameat_with};
 
-use crate::{Operation, Write};
+use crate::{Creation, Entry, Operation, Write, access};
 
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
 
-type Name = &'static str;
+pub(super) const ATTRIBUTE: &str = "user.test";
+
+pub(super) type Name = &'static str;
 
 /// A call without a name applies to the file that was opened last.
 #[derive(Debug, Clone, Copy)]
@@ -26,6 +28,8 @@ pub(super) enum Call {
     /// Stores the first byte through a mapping.
     Store(u8),
     Chmod(Name, u32),
+    SetAttribute(Name, u8),
+    SetTime(Name),
     Mkdir(Name),
     Symlink(Name, Name),
     Link(Name, Name),
@@ -34,11 +38,14 @@ pub(super) enum Call {
     Rename(Name, Name, u32),
 }
 
+/// With few names, calls often concern the same file.
+pub(super) fn name() -> impl Strategy<Value = Name> {
+    select(&["a", "a", "b", "b", "c", "d", "d/a", "d/b", "c/a"][..])
+}
+
 pub(super) fn call() -> impl Strategy<Value = Call> {
-    // With few names, calls often concern the same file.
-    let name = || select(&["a", "a", "b", "b", "c", "d", "d/a", "d/b", "c/a"][..]);
     // `prop_oneof!` would take longer to generate a call than the test takes to check it.
-    let arguments = (0..32, name(), name(), 0..40_u64, 1..40_u64, any::<u8>());
+    let arguments = (0..34, name(), name(), 0..40_u64, 1..40_u64, any::<u8>());
     arguments.prop_map(|(kind, name, other, offset, length, byte)| match kind {
         0..2 => Call::Open(name, 0),
         2..4 => Call::Open(name, libc::O_CREAT),
@@ -56,6 +63,8 @@ pub(super) fn call() -> impl Strategy<Value = Call> {
         25 => Call::Rmdir(name),
         26..30 => Call::Rename(name, other, 0),
         30 => Call::Rename(name, other, libc::RENAME_EXCHANGE),
+        31 => Call::SetAttribute(name, byte),
+        32 => Call::SetTime(name),
         _ => Call::Rename(name, other, libc::RENAME_NOREPLACE),
     })
 }
@@ -67,19 +76,49 @@ fn pattern(length: u64, first: u8) -> Vec<u8> {
     bytes
 }
 
+fn entry(path: &Path) -> Option<Entry> {
+    let directory = access::open(path.parent()?, OFlags::PATH | OFlags::DIRECTORY).ok()?;
+    Some(Entry {
+        directory,
+        name: path.file_name()?.to_owned(),
+    })
+}
+
+fn prepare_open(mut path: std::path::PathBuf, flags: i32) -> Option<Operation> {
+    match access::open(&path, OFlags::PATH) {
+        Ok(file) if flags & libc::O_TRUNC != 0 && path.is_file() => {
+            Some(Operation::Resize(file, 0))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound && flags & libc::O_CREAT != 0 => {
+            while let Ok(target) = path.read_link() {
+                path.set_file_name(target);
+            }
+            Some(Operation::Create(entry(&path)?, Creation::Open(flags)))
+        }
+        _ => None,
+    }
+}
+
 impl Call {
+    pub(super) fn needs_file(self) -> bool {
+        matches!(
+            self,
+            Self::Write(..) | Self::Resize(_) | Self::PunchHole(..) | Self::Store(_)
+        )
+    }
+
     /// Describes the call, and sets the flags of the `open` file for it. Returns `None` if the call
-    /// needs an open file, and there is none.
-    pub(super) fn prepare(self, root: &Path, open: Option<&File>) -> Option<Operation<'static>> {
+    /// changes nothing.
+    pub(super) fn prepare(self, root: &Path, open: Option<&File>) -> Option<Operation> {
         let (path, file) = (|name| root.join(name), || open?.try_clone().ok());
         let mut flags = OFlags::empty();
         flags.set(OFlags::APPEND, matches!(self, Self::Write(None, ..)));
         open.inspect(|it| fcntl_setfl(it, flags).unwrap());
         Some(match self {
-            Self::Open(name, flags) => Operation::Open(path(name), flags),
+            Self::Open(name, flags) => prepare_open(path(name), flags)?,
             Self::Write(offset, length, first) => Operation::Write(Write {
                 file: file()?,
-                metadata: open?.metadata().unwrap(),
+
                 length,
                 read: Box::new(move |_, bytes| {
                     bytes.copy_from_slice(&pattern(bytes.len() as u64, first));
@@ -94,18 +133,21 @@ impl Call {
             Self::PunchHole(at, length) => {
                 Operation::Allocate(file()?, at..at + length, PUNCH.bits() as i32)
             }
-            Self::Store(_) => Operation::Map {
-                file: file()?,
-                length: 1,
-                is_writable: true,
-            },
-            Self::Chmod(name, _) => Operation::ChangeMode(path(name)),
-            Self::Mkdir(name) => Operation::Create(path(name), libc::S_IFDIR),
-            Self::Symlink(_, name) => Operation::Create(path(name), libc::S_IFLNK),
-            Self::Link(from, to) => Operation::Link(path(from), path(to)),
-            Self::Unlink(name) => Operation::Unlink(path(name)),
-            Self::Rmdir(name) => Operation::RemoveDirectory(path(name)),
-            Self::Rename(from, to, flags) => Operation::Rename(path(from), path(to), flags),
+            Self::Store(_) => Operation::Map(file()?),
+            Self::Chmod(name, _) | Self::SetAttribute(name, _) | Self::SetTime(name) => {
+                Operation::SetAttributes(access::open(&path(name), OFlags::PATH).ok()?)
+            }
+            Self::Mkdir(name) => Operation::Create(entry(&path(name))?, Creation::Directory),
+            Self::Symlink(_, name) => Operation::Create(entry(&path(name))?, Creation::Other),
+            Self::Link(from, to) => Operation::Link(
+                access::open(&path(from), OFlags::PATH | OFlags::NOFOLLOW).ok()?,
+                entry(&path(to))?,
+            ),
+            Self::Unlink(name) => Operation::Unlink(entry(&path(name))?),
+            Self::Rmdir(name) => Operation::RemoveDirectory(entry(&path(name))?),
+            Self::Rename(from, to, flags) => {
+                Operation::Rename(entry(&path(from))?, entry(&path(to))?, flags)
+            }
         })
     }
 
@@ -127,6 +169,13 @@ impl Call {
             Self::Chmod(name, mode) => {
                 fs::set_permissions(path(name), PermissionsExt::from_mode(mode))?
             }
+            Self::SetAttribute(name, value) => rustix::fs::setxattr(
+                path(name),
+                ATTRIBUTE,
+                &[value],
+                rustix::fs::XattrFlags::empty(),
+            )?,
+            Self::SetTime(name) => File::open(path(name))?.set_modified(std::time::UNIX_EPOCH)?,
             Self::Mkdir(name) => fs::create_dir(path(name))?,
             Self::Symlink(target, name) => symlink(target, path(name))?,
             Self::Link(from, to) => fs::hard_link(path(from), path(to))?,

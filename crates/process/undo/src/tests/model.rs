@@ -1,265 +1,364 @@
-//! Compares a job that crashes with a model: a second directory, in which the calls that have not
-//! been rolled back run without an undo log.
+//! Random jobs with crashes, power cuts, I/O errors, containers and a second writer.
 //!
-//! A power failure loses unsynced changes to the log, while all changes to files have reached the
-//! disk. `PROPTEST_CASES` sets the number of jobs.
+//! The oracles are:
+//!
+//! - A job that is alone sees what it would see without the undo log, and each rollback returns
+//!   exactly to the tree of its checkpoint, including times and extended attributes.
+//! - Everything that the second writer can read of its own data before a rollback still exists
+//!   afterwards. A refusal changes nothing. A shared path is not rolled back.
+//!
+//! `PROPTEST_CASES` sets the number of jobs.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::iter::empty;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt;
+use std::panic::catch_unwind;
 
 use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
-use tempfile::TempDir;
+use proptest::strategy::ValueTree as _;
+use proptest::test_runner::TestRunner;
 
-use super::calls::{Call, call};
-use super::log::Log;
-use crate::location::has_name_prefix;
-use crate::{
-    BACKUP_PREFIX, Checkpoint, Error, Files, GrantTable, History, Host as _, LoadPages, Result,
-    Root, Snapshot,
-};
+use super::calls::{Call, Name, call, name};
+use super::disk::{FAILS_NEXT_SYNC, Volatile};
+use super::job::{Job, Rights, Tree, contains, directory, tree};
+use crate::mutant::{ACTIVE, Mutant};
+use crate::{Error, Files, OnConflict, Result};
+
+const SHARED: Name = "shared";
+
+/// An action of the second writer.
+#[derive(Debug, Clone, Copy)]
+enum Foreign {
+    Append,
+    Overwrite,
+    Replace,
+    LinkToArchive,
+    MoveToArchive,
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    Call(Call),
-    /// Consecutive writes from an offset on, or appends. They lead to reserve copies and grants.
-    Burst(Option<u64>),
-    /// Creates and deletes a file repeatedly, which leads to a batch.
-    Churn(&'static str),
+    Call(Call, Rights),
+    Foreign(Foreign, Name),
+    BecomeLazy,
+    Flush,
+    WriteShared,
+    DeleteBackups,
     /// A checkpoint that is captured, but never commits.
     Capture,
     Commit {
         trims_log: bool,
     },
+    /// A checkpoint whose files cannot be written to disk.
+    FailedCommit,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Crash {
     /// Number of crash points that are passed.
     after: Option<u32>,
-    /// Number of changes to the log that are lost, if the power fails.
+    /// Number of changes to files that are lost, if the host is.
     lost: Option<usize>,
 }
 
 /// The events of one execution, the crash that ends it, and the crashes during the rollback.
 type Execution = (Vec<Event>, Crash, Vec<Crash>);
 
-fn execution() -> impl Strategy<Value = Execution> {
-    let event = (0..1000_u64, call()).prop_map(|(kind, call)| match kind {
-        0..820 => Event::Call(call),
-        820..860 => Event::Burst(Some(kind % 20)),
-        860..885 => Event::Burst(None),
-        885..900 => Event::Churn("b"),
-        900..930 => Event::Capture,
-        930..985 => Event::Commit {
-            trims_log: kind > 960,
-        },
-        _ => Event::Churn("c/a"),
-    });
-    let crash = |probability, points| {
-        (weighted(probability, 0..points), weighted(0.4, 0..20_usize))
-            .prop_map(|(after, lost)| Crash { after, lost })
-    };
-    let later_crashes = vec(crash(0.99, 40), 0..4);
-    (vec(event, 0..30), crash(0.6, 200_u32), later_crashes)
+#[derive(Debug, Clone)]
+struct Scenario {
+    /// The initial size of the file `d/a`.
+    size: usize,
+    /// If there is a second writer, how the user resolves conflicts.
+    resolution: Option<OnConflict>,
+    executions: Vec<Execution>,
 }
 
-/// The mode, size, checksum and first name of each entry.
-type Tree = BTreeMap<PathBuf, (u32, usize, u32, PathBuf)>;
+fn scenario() -> impl Strategy<Value = Scenario> {
+    let event = (0..100, call(), name()).prop_map(|(kind, call, name)| match kind {
+        0..60 => Event::Call(call, Rights::Same),
+        60..72 => Event::Call(call, Rights::Container),
+        72..76 if !call.needs_file() => Event::Call(call, Rights::ReadOnly),
+        76..78 => Event::Foreign(Foreign::Append, name),
+        78..80 => Event::Foreign(Foreign::Overwrite, name),
+        80 => Event::Foreign(Foreign::Replace, name),
+        81 => Event::Foreign(Foreign::LinkToArchive, name),
+        82 => Event::Foreign(Foreign::MoveToArchive, name),
+        83..85 => Event::Flush,
+        85 => Event::WriteShared,
+        86 => Event::DeleteBackups,
+        87..90 => Event::Capture,
+        90..94 => Event::Commit {
+            trims_log: kind > 91,
+        },
+        94 => Event::FailedCommit,
+        _ => Event::BecomeLazy,
+    });
+    let crash = |probability, points| {
+        (weighted(probability, 0..points), weighted(0.4, 0..6_usize))
+            .prop_map(|(after, lost)| Crash { after, lost })
+    };
+    let execution = (
+        vec(event, 0..40),
+        crash(0.5, 120_u32),
+        vec(crash(0.99, 25), 0..3),
+    );
+    // The old contents of a large file are saved in a backup instead of the log.
+    let size = prop_oneof![9 => Just(20), 1 => Just(200_000)];
+    let resolution = weighted(
+        0.4,
+        prop_oneof![Just(OnConflict::Keep), Just(OnConflict::RollBack)],
+    );
+    (size, resolution, vec(execution, 1..4)).prop_map(|(size, resolution, executions)| Scenario {
+        size,
+        resolution,
+        executions,
+    })
+}
 
-fn tree(root: &Path, shows_backups: bool) -> Tree {
-    let (mut tree, mut inodes, mut pending) = (Tree::new(), BTreeMap::new(), vec![root.to_owned()]);
-    while let Some(path) = pending.pop() {
-        let metadata = path.symlink_metadata().unwrap();
-        let bytes = if metadata.is_dir() {
-            pending.extend(path.read_dir().unwrap().map(|it| it.unwrap().path()));
-            pending.retain(|it| shows_backups || !has_name_prefix(it, BACKUP_PREFIX));
-            pending.sort();
-            Vec::new()
-        } else if let Ok(target) = path.read_link() {
-            target.into_os_string().into_encoded_bytes()
-        } else {
-            fs::read(&path).unwrap()
-        };
-        let name = path.strip_prefix(root).unwrap().to_owned();
-        let first = inodes.entry(metadata.ino()).or_insert(name.clone()).clone();
-        let crc = crc32fast::hash(&bytes);
-        tree.insert(name, (metadata.mode(), bytes.len(), crc, first));
-    }
+struct Model<'a> {
+    scenario: &'a Scenario,
+    job: Job,
+    /// The calls that have not been rolled back. `None` closes the file.
+    calls: Vec<Option<Call>>,
+    /// The tree at the latest checkpoint, and the number of `calls` before it.
+    checkpoint: (Tree, usize),
+    volatile: Vec<Volatile>,
+    /// The unique strings that the second writer has written.
+    tokens: Vec<String>,
+}
+
+fn without_times(mut tree: Tree) -> Tree {
+    tree.values_mut().for_each(|it| it.modified = None);
     tree
 }
 
-/// Returns a new directory in which `calls` have run without an undo log. `None` closes the file.
-fn replay(calls: &[Option<Call>]) -> TempDir {
-    let (directory, mut open) = (super::directory(), None);
-    for call in calls {
-        match call {
-            Some(it) if it.prepare(directory.path(), open.as_ref()).is_none() => {}
-            Some(it) => _ = it.execute(directory.path(), &mut open),
-            None => open = None,
-        }
-    }
-    directory
-}
-
-struct Job {
-    directory: TempDir,
-    log: Log,
-    calls: Vec<Option<Call>>,
-    /// The latest checkpoint, and the number of `calls` before it.
-    checkpoint: (Option<Snapshot>, usize),
-}
-
-impl Job {
-    fn new(size: u64) -> Self {
-        let calls = [
-            Call::Mkdir("d"),
-            Call::Open("a", libc::O_CREAT),
-            Call::Write(Some(0), 30, 1),
-            Call::Open("d/a", libc::O_CREAT),
-            Call::Write(Some(0), size, 1),
-        ];
-        let calls = Vec::from_iter(calls.into_iter().map(Some).chain([None]));
-        Self {
-            directory: replay(&calls),
-            log: Log::default(),
-            checkpoint: (None, calls.len()),
-            calls,
-        }
+impl Model<'_> {
+    fn is_alone(&self) -> bool {
+        self.scenario.resolution.is_none()
     }
 
-    fn root(&self) -> Root {
-        let job = self.directory.path().metadata().unwrap().ino();
-        let log_end = self.log.end;
-        super::root(self.directory.path()).with_history(History { job, log_end })
+    fn private_tree(&self) -> Tree {
+        let mut tree = tree(&self.job.work);
+        tree.remove(std::path::Path::new(SHARED));
+        tree
     }
 
-    #[track_caller]
-    fn assert_matches_model(&self, shows_backups: bool) {
-        let model = tree(replay(&self.calls).path(), true);
-        assert_eq!(tree(self.directory.path(), shows_backups), model);
-    }
-
-    fn run(&mut self, mut files: Files, events: &[Event]) -> Result<()> {
-        let (files, open) = (&mut files, &mut None);
+    fn run(&mut self, events: &[Event]) -> Result<()> {
         for event in events {
-            match *event {
-                Event::Call(call) => self.call(files, open, call)?,
-                Event::Burst(start) => (0..24).try_for_each(|it| {
-                    self.call(files, open, Call::Write(start.map(|at| at + it), 1, 0xff))
-                })?,
-                Event::Churn(name) => {
-                    self.call(files, open, Call::Mkdir("c"))?;
-                    // A batch cannot start in the clock tick of a checkpoint or a rename.
-                    std::thread::sleep(std::time::Duration::from_millis(10));
-                    let create = Call::Open(name, libc::O_CREAT);
-                    let cycle = [Call::Unlink(name), create, Call::Write(Some(0), 3, 7)];
-                    for call in cycle.repeat(20) {
-                        self.call(files, open, call)?;
-                    }
-                }
-                Event::Capture => _ = self.capture(files)?,
-                Event::Commit { trims_log } => {
-                    *open = None;
-                    self.commit(files, trims_log)?;
+            self.on_event(*event)?;
+            self.job.log.crash_point()?;
+        }
+        if self.is_alone() {
+            let (native, mut open) = (directory(self.scenario.size), None);
+            let work = native.path().join("work");
+            for call in &self.calls {
+                match call {
+                    Some(it) if it.needs_file() && it.prepare(&work, open.as_ref()).is_none() => {}
+                    Some(it) => _ = it.execute(&work, &mut open),
+                    None => open = None,
                 }
             }
+            assert_eq!(
+                without_times(self.private_tree()),
+                without_times(tree(&work))
+            );
         }
-        self.assert_matches_model(false);
         Ok(())
     }
 
-    fn call(&mut self, files: &mut Files, open: &mut Option<File>, call: Call) -> Result<()> {
-        super::perform(files, &mut self.log, self.directory.path(), open, call)?;
-        self.calls.push(Some(call));
-        self.log.crash_point()
+    fn on_event(&mut self, event: Event) -> Result<()> {
+        match event {
+            // Nothing reveals other writers of a file that is mapped.
+            Event::Call(Call::Store(_), _) if !self.is_alone() => {}
+            Event::Call(call, rights) => {
+                self.volatile.push(Volatile::before(
+                    call,
+                    &self.job.work,
+                    self.job.open.as_ref(),
+                ));
+                self.job.call(call, rights)?;
+                self.calls
+                    .extend((rights != Rights::ReadOnly).then_some(Some(call)));
+            }
+            Event::Foreign(..) if self.is_alone() => {}
+            Event::Foreign(action, name) => _ = self.interfere(action, name),
+            Event::BecomeLazy => self.job.become_lazy(),
+            Event::Flush => self.job.recorder().flush()?,
+            Event::WriteShared => {
+                let open = self.job.open.take();
+                self.job.call(Call::Open(SHARED, 0), Rights::Same)?;
+                self.job.call(Call::Write(None, 1, 1), Rights::Same)?;
+                self.job.open = open;
+            }
+            Event::DeleteBackups => {
+                for directory in self.job.recorder().backups.all() {
+                    for entry in Vec::from_iter(directory.path("".as_ref()).read_dir().unwrap()) {
+                        let path = directory.location.path().join(entry.unwrap().file_name());
+                        let path = path.display().to_string().leak();
+                        self.job.call(Call::Unlink(path), Rights::Same)?;
+                        assert!(self.job.work.join(&*path).symlink_metadata().is_ok());
+                    }
+                }
+            }
+            Event::Capture => _ = self.job.capture()?,
+            Event::Commit { trims_log } => self.commit(trims_log)?,
+            Event::FailedCommit => {
+                FAILS_NEXT_SYNC.set(true);
+                let result = self.commit(false);
+                assert!(
+                    FAILS_NEXT_SYNC.take() || result.is_err(),
+                    "the checkpoint lacks data"
+                );
+                result?;
+            }
+        }
+        Ok(())
     }
 
-    fn capture(&mut self, files: &mut Files) -> Result<Snapshot> {
-        files.settle(&mut self.log)?;
-        files.update_inventory(empty(), empty(), empty(), empty());
-        Ok(files.checkpoint(&mut self.log, empty(), None)?.0)
+    fn interfere(&mut self, action: Foreign, name: Name) -> std::io::Result<()> {
+        let token = format!("<foreign {}>", self.tokens.len());
+        let (path, archived) = (
+            self.job.work.join(name),
+            self.job.top.path().join("archive").join(&token),
+        );
+        self.tokens.push(token.clone());
+        // The second writer syncs its changes.
+        self.volatile.clear();
+        let write = |file: File, offset| {
+            file.write_all_at(token.as_bytes(), offset)?;
+            // Before Linux 6.13, two writes in one clock tick get the same time.
+            file.set_modified(std::time::SystemTime::now())
+        };
+        match action {
+            Foreign::Append => write(File::options().create(true).append(true).open(path)?, 0),
+            Foreign::Overwrite => write(File::options().write(true).open(path)?, 1),
+            Foreign::Replace => {
+                fs::write(&archived, &token).and_then(|()| fs::rename(archived, path))
+            }
+            Foreign::LinkToArchive => fs::hard_link(path, archived),
+            Foreign::MoveToArchive => fs::rename(path, archived),
+        }
     }
 
-    fn commit(&mut self, files: &mut Files, trims_log: bool) -> Result<()> {
-        let snapshot = self.capture(files)?;
-        self.log.sync_log()?;
+    fn commit(&mut self, trims_log: bool) -> Result<()> {
+        self.job.open = None;
+        let snapshot = self.job.capture()?;
         if trims_log {
-            Files::delete_backups(files.take_backups(snapshot.log_position));
-            self.log.records = self.log.records.split_off(&snapshot.log_position);
+            Files::delete_backups(self.job.recorder().take_backups(snapshot.log_position));
+            self.job.log.state().trimmed = snapshot.log_position as usize;
         }
         self.calls.push(None);
-        self.checkpoint = (Some(snapshot), self.calls.len());
+        self.volatile.clear();
+        (self.job.snapshot, self.checkpoint) =
+            (Some(snapshot), (self.private_tree(), self.calls.len()));
         Ok(())
     }
 
-    fn roll_back(&mut self) -> Result<Files> {
-        let pages: &mut LoadPages<'_> = &mut |_, _| panic!("the rollback has lost a file");
-        let checkpoint = self.checkpoint.0.as_ref().map(|snapshot| Checkpoint {
-            snapshot,
-            open: &[],
-            writable: &[],
-            pages,
-        });
-        let files = Files::roll_back(self.root(), &mut self.log, checkpoint, &[])?;
+    fn roll_back(&mut self) -> Result<()> {
+        let (before, shared) = (
+            tree(&self.job.work),
+            fs::read(self.job.work.join(SHARED)).unwrap(),
+        );
+        self.job.policy.on_conflict = OnConflict::Stop;
+        let mut result = self.job.roll_back();
+        if let (Err(Error::Incompatible(_)), Some(resolution)) = (&result, self.scenario.resolution)
+        {
+            assert_eq!(tree(&self.job.work), before, "a refusal has changed files");
+            self.job.policy.on_conflict = resolution;
+            result = self.job.roll_back();
+        }
+        result?;
+        assert_eq!(fs::read(self.job.work.join(SHARED)).unwrap(), shared);
+        if self.is_alone() {
+            assert_eq!(self.private_tree(), self.checkpoint.0);
+        }
         self.calls.truncate(self.checkpoint.1);
-        self.assert_matches_model(false);
-        Ok(files)
+        self.calls.push(None);
+        Ok(())
     }
 
     fn crash_in(&mut self, crash: Crash, action: impl FnOnce(&mut Self) -> Result<()>) {
-        self.log.crash_after = crash.after;
+        self.job.log.state().crash_after = crash.after;
         let result = action(self);
-        assert!(matches!(result, Ok(()) | Err(Error::Host(_))), "{result:?}");
-        self.log.crash_after = None;
-        // A temporary job loses its host instead of its power.
-        if crash.lost.is_some() && !self.log.ends_with_host {
-            GrantTable::remove(&self.root());
-        }
-        if let Some(count) = crash.lost.filter(|_| !self.log.is_temporary) {
-            self.log.lose_power(count);
+        assert!(
+            matches!(result, Ok(()) | Err(Error::Host(_) | Error::WritesLost(_))),
+            "{result:?}"
+        );
+        self.job.log.state().crash_after = None;
+        let volatile = std::mem::take(&mut self.volatile);
+        if let Some(count) = crash.lost {
+            self.job.lose_host();
+            Volatile::lose(volatile, count);
         }
     }
 }
 
-/// Runs a job whose file `d/a` initially has `size` bytes.
-fn check(size: u64, [is_temporary, is_local]: [bool; 2], executions: &[Execution]) {
-    let mut job = Job::new(size);
-    (job.log.is_temporary, job.log.ends_with_host) = (is_temporary, is_temporary && is_local);
-    let mut files = job.roll_back().unwrap();
-    for (events, crash, later_crashes) in executions {
-        job.crash_in(*crash, |job| job.run(files, events));
+fn check(scenario: &Scenario) {
+    let mut job = Job::start(scenario.size);
+    fs::write(job.work.join(SHARED), "").unwrap();
+    job.policy.shared.push(SHARED.into());
+    job.roll_back().unwrap();
+    let top = job.top.path().to_owned();
+    let mut model = Model {
+        scenario,
+        job,
+        calls: Vec::new(),
+        checkpoint: Default::default(),
+        volatile: Vec::new(),
+        tokens: Vec::new(),
+    };
+    model.checkpoint.0 = model.private_tree();
+    let mut has_lost_host = false;
+    for (events, crash, later_crashes) in &scenario.executions {
+        model.crash_in(*crash, |it| it.run(events));
+        let mut readable = model.tokens.clone();
+        readable.retain(|it| contains(&top, it.as_bytes()));
         for crash in later_crashes {
-            job.crash_in(*crash, |job| job.roll_back().map(drop));
+            model.crash_in(*crash, Model::roll_back);
         }
-        files = job.roll_back().unwrap();
+        model.roll_back().unwrap();
+        readable.retain(|it| !contains(&top, it.as_bytes()));
+        assert_eq!(readable, [""; 0], "data of another process is lost");
+        has_lost_host |= later_crashes
+            .iter()
+            .chain([crash])
+            .any(|it| it.lost.is_some());
     }
-    // The calls are not repeated, so the quarantined bytes would become conflict copies.
-    let mut crashes = executions.iter().flat_map(|it| it.2.iter().chain([&it.1]));
-    if crashes.any(|it| it.lost.is_some()) {
-        let _ = fs::remove_file(crate::quarantine::Quarantine::path(&job.root()));
+    if model.is_alone() {
+        model.job.clean_up();
+        let has_stores = scenario
+            .executions
+            .iter()
+            .flat_map(|it| &it.0)
+            .any(|it| matches!(it, Event::Call(Call::Store(_), _)));
+        let is_expected = |it: &String| {
+            it.contains("to disk") || (has_lost_host || has_stores) && it.contains("cannot be told")
+        };
+        assert_eq!(
+            model
+                .job
+                .log
+                .state()
+                .warnings
+                .iter()
+                .find(|it| !is_expected(it)),
+            None
+        );
     }
-    Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end), true).unwrap();
-    job.assert_matches_model(true);
-    assert_eq!(job.log.warnings, [""; 0]);
 }
 
 /// Sequences that random jobs rarely contain, with a crash at each point of their rollback.
 #[test]
 fn rare_sequences_are_rolled_back() {
     let (capture, commit) = (Event::Capture, Event::Commit { trims_log: false });
-    let open = |name| Event::Call(Call::Open(name, 0));
-    let unlink = |name| Event::Call(Call::Unlink(name));
-    let rename = |from, to| Event::Call(Call::Rename(from, to, 0));
-    let exchange = |from, to| Event::Call(Call::Rename(from, to, libc::RENAME_EXCHANGE));
-    let link = Event::Call(Call::Link("b", "a"));
-    let publish = Event::Call(Call::Link("b", "c"));
-    let write = Event::Call(Call::Write(Some(20), 20, 0));
-    let cut = Event::Call(Call::Resize(9));
+    let call = |call| Event::Call(call, Rights::Same);
+    let open = |name| call(Call::Open(name, 0));
+    let unlink = |name| call(Call::Unlink(name));
+    let rename = |from, to| call(Call::Rename(from, to, 0));
+    let exchange = |from, to| call(Call::Rename(from, to, libc::RENAME_EXCHANGE));
+    let (link, publish) = (call(Call::Link("b", "a")), call(Call::Link("b", "c")));
+    let (write, cut) = (call(Call::Write(Some(20), 20, 0)), call(Call::Resize(9)));
     let [first, second, third] = [rename("a", "c"), rename("b", "a"), rename("c", "b")];
     for events in [
         vec![exchange("a", "b")],
@@ -271,40 +370,58 @@ fn rare_sequences_are_rolled_back() {
         vec![publish, open("c"), write, unlink("b")],
         vec![publish, exchange("a", "c"), unlink("b")],
         vec![publish, capture, commit, unlink("b")],
-        vec![open("a"), Event::Burst(Some(0))],
+        vec![
+            Event::BecomeLazy,
+            unlink("d/a"),
+            call(Call::Rmdir("d")),
+            call(Call::Mkdir("d")),
+        ],
         vec![open("a"), first, cut, write, second, third, cut, write],
     ] {
-        for (after, lost) in (0..40).flat_map(|it| [(Some(it), None), (Some(it), Some(9))]) {
-            let kill = Crash {
-                after: None,
-                lost: None,
-            };
+        for (after, lost) in (0..20).flat_map(|it| [(Some(it), None), (Some(it), Some(0))]) {
+            let [kill, failure] = [None, lost].map(|lost| Crash { after: None, lost });
             // Deleting a file reveals whether the rollback took it for that of another process.
             let deletions = (vec![unlink("a"), unlink("b")], kill, vec![]);
-            let crashes = vec![Crash { after, lost }, kill];
-            let executions = [(events.clone(), kill, crashes), deletions];
-            check(20, [false; 2], &executions);
+            let executions = vec![
+                (events.clone(), failure, vec![Crash { after, lost }]),
+                deletions,
+            ];
+            check(&Scenario {
+                size: 20,
+                resolution: None,
+                executions,
+            });
         }
     }
 }
 
 #[test]
-fn a_sequential_overwrite_is_undone_without_the_grant_table() {
-    let events = vec![Event::Call(Call::Open("a", 0)), Event::Burst(Some(0))];
-    let (after, lost) = (None, Some(0));
-    let execution = (events, Crash { after, lost }, vec![]);
-    check(20, [true, false], &[execution]);
+fn the_oracles_detect_a_violation_of_each_invariant() {
+    use Mutant::*;
+    for mutant in [
+        UnsyncedBeforeImage,
+        UnannouncedLaziness,
+        UncheckedVersion,
+        NoSalvage,
+        LateConflict,
+        UnrecordedRollback,
+        IgnoredExemption,
+        RetriedSync,
+        OwnRights,
+        UnprotectedBackups,
+    ] {
+        let (strategy, mut runner) = (scenario(), TestRunner::deterministic());
+        let mut scenarios = (0..5000).map(|_| strategy.new_tree(&mut runner).unwrap().current());
+        ACTIVE.set(Some(mutant));
+        let failing = scenarios.find(|it| catch_unwind(|| check(it)).is_err());
+        ACTIVE.set(None);
+        check(&failing.unwrap_or_else(|| panic!("{mutant:?} has survived")));
+    }
 }
 
 proptest! {
     #[test]
-    fn files_match_the_model_after_any_crashes(
-        // The old contents of a large file are saved in a backup instead of the log.
-        size in prop_oneof![15 => Just(20), 1 => Just(1_100_000)],
-        is_temporary in prop::bool::weighted(0.4),
-        is_local in any::<bool>(),
-        executions in vec(execution(), 1..4),
-    ) {
-        check(size, [is_temporary, is_local], &executions);
+    fn files_match_the_model_after_any_crashes(scenario in scenario()) {
+        check(&scenario);
     }
 }

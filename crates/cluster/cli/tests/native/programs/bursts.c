@@ -1,4 +1,4 @@
-/* Changes files in bursts, which get grants and batches, and with the calls that copy between
+/* Changes files in bursts, which run without stops, and with the calls that copy between
  * descriptors. Repeating a step without a rollback gives another result. */
 #include "steps.h"
 #include <linux/openat2.h>
@@ -64,7 +64,7 @@ static void create(const char *name) {
     CHECK(write(file, name, 5) == 5 && fchmod(file, 0440) == 0 && close(file) == 0);
 }
 
-/* Replaces the wait at the second point, so that the failure finds a directory grant in use. */
+/* Replaces the wait at the second point, so that the failure finds the mailbox in use. */
 static void create_until_killed(void) {
     char name[32];
     for (int i = 0;; i++, usleep(i / 10)) {

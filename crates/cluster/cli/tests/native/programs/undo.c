@@ -32,13 +32,6 @@ static void writes(int step) {
     put("log", 0, O_APPEND, 5);
 }
 
-/* Like `writes`, but ends the write grants with a rename. During a grant, a shorter file counts as
- * the work of another process, unless the table of grants is lost with its host. */
-static void settled(int step) {
-    writes(step);
-    if (step == 139) CHECK(rename("stream", "stream") == 0);
-}
-
 /* Leaves names that the test reuses. */
 static void names(int step) {
     if (step != 100) return;
@@ -90,7 +83,7 @@ int main(int count, char **arguments) {
     for (int step = 0; step < STEPS; step++) {
         begin_step(step);
 #define CASE(name) if (strcmp(arguments[1], #name) == 0) name(step)
-        CASE(writes); CASE(settled); CASE(names); CASE(backups); CASE(indirect); CASE(convert);
+        CASE(writes); CASE(names); CASE(backups); CASE(indirect); CASE(convert);
     }
     return 0;
 }

@@ -403,7 +403,7 @@ impl Home {
                 let is_congested = granted == 0 || credit_left == 0;
                 self.flush()?;
                 self.with_node(Node::resume_released)?;
-                process.files.settle_expired(host)?;
+
                 let is_congested = is_congested || self.snapshot.has_orders();
                 let has_room = is_congested && credit(self.connections()) > 0;
                 let deadline = earliest(deadline, self.report_deadline());

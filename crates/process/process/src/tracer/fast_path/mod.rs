@@ -3,16 +3,17 @@
 //!
 //! A call site that stops often is [patched](patch) to enter the [`handler`], whose calls the
 //! seccomp filter permits. The handler performs writes to pipes, sockets and devices, and the
-//! calls that the [`GrantTable`] covers. It copies the standard streams to the [`output_buffer`].
+//! calls that the [`GrantTable`] covers. It copies the standard streams to the [`output_buffer`],
+//! and posts changes to directories to the [`mailbox`].
 //! All other calls continue at the original instruction, and stop as before.
 //!
 //! **Invariant**: no stopped thread is inside the handler or holds one of its locks. Such a thread
 //! is moved to its call site, before or after the call. Signal handlers and checkpoints therefore
 //! never see the handler.
 
+pub(crate) mod mailbox;
 pub(crate) mod output_buffer;
 mod patch;
-mod writer;
 
 use std::io::{self, Seek as _};
 use std::sync::Arc;
@@ -24,21 +25,30 @@ use super::syscalls::SYSCALL_BYTES;
 use super::{GRANTS, HANDLER, Tracee};
 use crate::sys::ptrace::{self, Registers, Stop};
 use crate::sys::{Pid, handler};
+use mailbox::Mailbox;
 use output_buffer::OutputBuffer;
 pub(crate) use patch::free_page;
 pub(super) use patch::{disable, is_disabled, set_pid};
 
-/// The calls that the handler can perform. Changes other than writes must concern a new file.
-pub(super) const CALLS: [c_long; 9] = [
-    SYS_readlink,
-    SYS_openat,
-    SYS_unlink,
-    SYS_unlinkat,
+/// The calls that the handler can perform.
+pub(super) const CALLS: [c_long; 17] = [
     SYS_write,
     SYS_pwrite64,
     SYS_writev,
+    SYS_readlink,
     SYS_fchmod,
+    SYS_fchown,
+    SYS_fsetxattr,
     SYS_utimensat,
+    SYS_openat,
+    SYS_unlink,
+    SYS_unlinkat,
+    SYS_rename,
+    SYS_renameat,
+    SYS_renameat2,
+    SYS_link,
+    SYS_linkat,
+    SYS_copy_file_range,
 ];
 
 /// The memory that the companion shares with the handlers of all processes.
@@ -46,37 +56,31 @@ pub(super) const CALLS: [c_long; 9] = [
 pub(super) struct FastPath {
     grants: Arc<GrantTable>,
     pub(super) output: OutputBuffer,
+    pub(super) mailbox: Mailbox,
 }
 
 /// Establishes the invariant for a thread that has reported `stop`. Returns the stop to handle.
 pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop {
-    let rewound = match stop {
-        Stop::Spawned => None,
-        // `execve` ends the main thread without a report.
-        Stop::Exited(_) | Stop::Killed(_) | Stop::Executed => Some((stop, None)),
-        // After an error, the thread's next event is its death.
-        _ => match leave_handler(Tracee::main(tid), stop) {
-            Ok(Some((stop, owner))) => Some((stop, Some(owner))),
-            _ => None,
-        },
-    };
-    if let (Some(shared), Some((_, owner))) = (shared, rewound) {
+    match stop {
+        Stop::Spawned => stop,
         // A thread can end in the handler only with its process, whose own event comes last.
-        let is_abandoned = |it| match owner {
-            Some(owner) => it == owner,
-            None => it % (1 << slot::PID_BITS) == tid as u64,
-        };
-        shared.grants.release(is_abandoned);
-        shared.output.release(is_abandoned);
-        // The handler may have created a file.
-        (shared.grants).forget_only_file(owner.unwrap_or(tid as u64));
+        // `execve` ends the main thread without a report.
+        Stop::Exited(_) | Stop::Killed(_) | Stop::Executed => {
+            if let Some(shared) = shared {
+                shared.grants.release_all(tid);
+                let is_owner = |it| it % (1 << slot::PID_BITS) == tid as u64;
+                shared.output.release(is_owner);
+                shared.mailbox.abandon(is_owner, None);
+            }
+            stop
+        }
+        // After an error, the thread's next event is its death.
+        _ => leave_handler(shared, Tracee::main(tid), stop).unwrap_or(stop),
     }
-    rewound.map_or(stop, |it| it.0)
 }
 
-/// Moves a thread to its call site. Returns the stop to handle and the thread's value for locks, or
-/// `None` if it is not in the handler.
-fn leave_handler(tracee: Tracee, stop: Stop) -> io::Result<Option<(Stop, u64)>> {
+/// Moves a thread that is in the handler to its call site. Returns the stop to handle.
+fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::Result<Stop> {
     let mut registers = ptrace::registers(tracee.tid)?;
     let offset = registers.rip.wrapping_sub(HANDLER);
     if offset >= handler::BYTES as u64 {
@@ -84,7 +88,7 @@ fn leave_handler(tracee: Tracee, stop: Stop) -> io::Result<Option<(Stop, u64)>> 
         if let Stop::Signal(_) = stop {
             patch::leave_trampoline(tracee, registers)?;
         }
-        return Ok(None);
+        return Ok(stop);
     }
     let (mut result, [lock, _], r) = (registers.rax, registers.r9_r8, &mut registers);
     let mut owner = 0;
@@ -99,11 +103,19 @@ fn leave_handler(tracee: Tracee, stop: Stop) -> io::Result<Option<(Stop, u64)>> 
         if offset > handler::DONE {
             result = saved;
         }
-        // The repeated call stops, which lets the companion free the space of backups.
+        // The repeated call stops, which lets the companion free the space of backups, or deal with
+        // an unmapped group.
         let is_withdrawn = (GRANTS..GRANTS + GrantTable::BYTES).contains(&lock)
             && ([ENOSPC, EDQUOT].map(i64::from).contains(&-result)
+                || (r.rax == SYS_fchown && result < 0)
                 || ((1..length).contains(&result) && withdraw(tracee, r, lock, result).is_some()));
         is_done = !is_withdrawn;
+    }
+    let own_result = if is_done { result } else { -i64::from(EINTR) };
+    if let Some(served) =
+        shared.and_then(|it| it.mailbox.abandon(|it| it == owner, Some(own_result)))
+    {
+        (result, is_done) = (served, true);
     }
     if is_done {
         // If the call was interrupted, the kernel restarts it at the original instruction.
@@ -114,11 +126,14 @@ fn leave_handler(tracee: Tracee, stop: Stop) -> io::Result<Option<(Stop, u64)>> 
     }
     r.rip = r.rcx;
     ptrace::set_registers(tracee.tid, registers)?;
+    if let Some(shared) = shared {
+        shared.grants.release(lock.wrapping_sub(GRANTS), owner);
+        shared.output.release(|it| it == owner);
+    }
     // The original call reports an invalid buffer as `EFAULT`.
     let is_fault =
         matches!(stop, Stop::Signal(SIGSEGV | SIGBUS)) && ptrace::signal_info(tracee.tid)?.code > 0;
-    let stop = if is_fault { Stop::Interrupted } else { stop };
-    Ok(Some((stop, owner)))
+    Ok(if is_fault { Stop::Interrupted } else { stop })
 }
 
 /// Makes a write repeatable that was cut short after `count` bytes, under the slot at `grant`.
@@ -127,7 +142,7 @@ fn withdraw(mut tracee: Tracee, call: &Registers, grant: u64, count: i64) -> Opt
     tracee.pid = crate::procfs::status(tracee.tid).ok()?.tgid;
     let mut file = tracee.descriptor(call.rdi as c_int).ok()?;
     let words: [u64; slot::WORDS] = tracee.read(grant).ok()?;
-    let previous = words[slot::PREVIOUS_SIZE];
+    let previous = words[slot::SIZE];
     let flags = rustix::fs::fcntl_getfl(&file).ok()?;
     if flags.contains(rustix::fs::OFlags::APPEND) {
         // Another process may have appended as well.

@@ -25,8 +25,8 @@ pub(crate) const END: usize = 1;
 pub(crate) const LIMIT: usize = 2;
 /// The [keys](FileId::key) of the two streams.
 pub(crate) const STREAMS: usize = 3;
-/// The offset of the first record.
-const START: u64 = 64;
+/// The offset of the first record, which follows the [mailbox](super::mailbox).
+const START: u64 = super::mailbox::OFFSET + super::mailbox::BYTES;
 pub(crate) const BYTES: u64 = 4 << 20;
 /// Maximum time that output remains in the buffer.
 const PERIOD: Duration = Duration::from_millis(10);

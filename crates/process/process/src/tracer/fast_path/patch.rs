@@ -13,7 +13,7 @@ use libc::*;
 use plurix_undo::GrantTable;
 
 use super::output_buffer::{self, OutputBuffer};
-use super::{CALLS, FastPath};
+use super::{CALLS, FastPath, Mailbox};
 use crate::error::{Context as _, Error, Result};
 use crate::memory::PAGE_BYTES;
 use crate::procfs::{self, Vma};
@@ -178,15 +178,14 @@ impl Process {
             return Ok(false);
         }
         repeat_syscall(tracee, call.number)?;
-        let is_first = self.events.fast_path.is_none() && must_attach;
+
         match self.patch(tracee, site, replaceable(code), must_attach) {
             // A process that has reached one of its limits keeps the slow path.
             Err(Error::System { .. }) => return Ok(true),
             result => result?,
         }
         // Repeating the call in the handler saves a stop, unless the thread stops at every call.
-        // The job's first stop with a fast path is needed to name a grant's writer.
-        if !is_first && !self.tasks.get(tracee.tid).is_watched() {
+        if !self.tasks.get(tracee.tid).is_watched() {
             let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             (registers.rip, registers.rcx) = (HANDLER, site);
             ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
@@ -197,7 +196,7 @@ impl Process {
     /// Stops the other threads of a process until their events are handled, unless that takes long.
     fn stop_siblings(&mut self, tracee: Tracee) -> Result<bool> {
         let mut others = self.tasks.threads(tracee.pid);
-        others.retain(|it| *it != tracee.tid);
+        others.retain(|it| *it != tracee.tid && !self.io_threads.is_parked(*it));
         if self.tasks.iter().any(|it| it.is_paused) {
             return Ok(false);
         }
@@ -218,10 +217,17 @@ impl Process {
     fn attach_handler(&mut self, batch: &mut Batch) -> Result<()> {
         let shared = match &mut self.events.fast_path {
             Some(shared) => shared,
-            none => none.insert(FastPath {
-                grants: Arc::clone(self.files.grant_table()?),
-                output: OutputBuffer::new(&self.streams[1..]).context(ACTION)?,
-            }),
+            none => {
+                let (recorder, output) = (
+                    &self.files.recorder,
+                    OutputBuffer::new(&self.streams[1..]).context(ACTION)?,
+                );
+                none.insert(FastPath {
+                    grants: Arc::clone(recorder.grant_table()),
+                    mailbox: Mailbox::new(&output.file, Arc::clone(recorder)).context(ACTION)?,
+                    output,
+                })
+            }
         };
         let access = (PROT_READ | PROT_WRITE) as u64;
         let flags = (MAP_SHARED | MAP_FIXED) as u64;

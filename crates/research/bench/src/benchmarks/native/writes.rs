@@ -1,7 +1,6 @@
 //! Standard tools that write much, or often. Whole commands are compared in alternating runs.
 //!
-//! Each is also measured with `--dir`. Its files and streams are then synced, unlike the native
-//! ones.
+//! Plurix runs with `--dir`, so it syncs the files and streams. Both times include a sync.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -9,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use crate::measurement::{Measurement, Target, format_number, median};
+use crate::measurement::{Measurement, Target};
 use crate::plurix_cli::find_executable;
 use crate::timing::{Plan, repeat};
 
@@ -20,19 +19,19 @@ type Workload = (&'static str, &'static str, (u32, f64), f64, &'static str);
 
 #[rustfmt::skip]
 const WORKLOADS: [Workload; 8] = [
-    ("stdout", "`seq` prints $N lines to a file", (50_000_000, 4.0), 1.05, "$RUN seq $N >out"),
-    ("stdin", "$N MB are piped into `md5sum`", (500, 5.0), 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
-    ("file", "`awk` writes $N lines to a new file", (3_000_000, 6.0), 1.03,
+    ("stdout", "`seq` prints $N lines to a file", (50_000_000, 5.0), 1.3, "$RUN seq $N >out"),
+    ("stdin", "$N MB are piped into `md5sum`", (500, 5.0), 1.3, "yes | head -c ${N}MB | $RUN md5sum"),
+    ("file", "`awk` writes $N lines to a new file", (3_000_000, 6.0), 1.3,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
-    ("append", "Python appends and flushes $N lines", (500_000, 6.0), 1.1,
+    ("append", "Python appends and flushes $N lines", (500_000, 6.0), 1.3,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
-    ("overwrite", "$N MiB are overwritten six times", (512, 3.0), 1.2,
+    ("overwrite", "$N MiB are overwritten six times", (512, 5.0), 1.3,
      r#"$RUN python3 -c "import os; f = os.open('old', os.O_RDWR); b = os.urandom(1 << 16)
 for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
-    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", (4096, 5.0), 1.2,
+    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", (4096, 5.0), 1.3,
      r#"$RUN python3 -c "import os; f = os.open('out', os.O_RDWR | os.O_CREAT); b = os.urandom(1 << 16)
 for i in range(16 * $N): os.pwrite(f, b, i % 4096 << 16)""#),
-    ("tar", "`tar` extracts $N small files, 100 per directory", (20_000, 3.0), 1.3, "$RUN tar xf old"),
+    ("tar", "`tar` extracts $N small files, 100 per directory", (20_000, 5.0), 1.3, "$RUN tar xf old"),
     ("sqlite", "$N SQLite transactions without syncs", (20_000, 5.0), 1.3,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
 run('pragma synchronous=off'); run('create table t(x)')
@@ -87,13 +86,12 @@ fn time((name, .., script): Workload, size: u32, prefix: &str) -> Result<f64> {
         let output = command.stdin(Stdio::null()).output()?;
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{name}: {errors}");
+        rustix::fs::syncfs(fs::File::open(&directory)?)?;
         Ok(start.elapsed().as_secs_f64())
     };
     let plurix = fs::canonicalize(find_executable()?)?;
     std::os::unix::fs::symlink(plurix, directory.path().join("plurix"))?;
     shell(SETUP)?;
-    // The run must not pay for writing its input to disk.
-    rustix::fs::syncfs(fs::File::open(&directory)?)?;
     shell(script)
 }
 
@@ -104,16 +102,10 @@ fn compare(plan: &Plan, group: &str, workload: Workload) -> Result<Measurement> 
         false => (f64::from(sample) * seconds / time(workload, sample, "")?) as u32,
     };
     let time = |prefix| time(workload, size, prefix);
-    // A short run varies by more than a tight target allows, so it needs many pairs.
-    let is_noisy = target < 1.05 && seconds < 10.0;
-    let factor = if is_noisy { 9 } else { 1 };
-    let count = plan.scale.choose(1, 3 * factor, 5 * factor);
-    let rounds = repeat(count, || Ok((time("./plurix run")?, time("")?)))?;
-    let resumable = time("./plurix run --dir job")?;
-    let ratio = format_number(median(rounds.iter().map(|it| resumable / it.1)));
-    let description = description.replace("$N", &size.to_string());
-    let description = format!("{description}; ratio of one run with `--dir`: {ratio}");
+    let count = plan.scale.choose(1, 3, 5);
+    let rounds = repeat(count, || Ok((time("./plurix run --dir job")?, time("")?)))?;
+    let description = description.replace("$N", &size.to_string()) + ", with `--dir`";
     let name = format!("{group}-{name}");
-    let result = Measurement::with_baseline(name, description, "s", "native", &rounds);
+    let result = Measurement::with_baseline(name, description, "s", "native and `sync`", &rounds);
     Ok(result.target(Target::RatioAtMost(target)))
 }

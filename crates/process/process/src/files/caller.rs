@@ -1,0 +1,177 @@
+//! What the undo log needs to know about a thread that changes a file. The thread may be in a
+//! container, or may have dropped privileges.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use plurix_undo::{Caller, FileId, Lock, Stat};
+
+use crate::procfs;
+use crate::sys::Pid;
+
+/// Caches [`Caller::has_same_rights`] until a call may have changed the rights of the thread.
+pub(crate) type SameRights = Arc<OnceLock<bool>>;
+
+/// A stopped thread.
+pub(crate) struct Thread<'a> {
+    pub(crate) tid: Pid,
+    /// The descriptor that the call writes to.
+    pub(crate) descriptor: i32,
+    pub(crate) is_alone: bool,
+    pub(crate) same_rights: SameRights,
+    pub(crate) execute: &'a mut dyn FnMut() -> Option<i64>,
+}
+
+impl Thread<'_> {
+    fn shares_namespace(&self, kind: &str) -> bool {
+        let link = |task: &str| fs::read_link(format!("/proc/{task}/ns/{kind}")).ok();
+        link(&self.tid.to_string()) == link("thread-self")
+    }
+
+    /// Converts the `path` of `file` in the thread's mount namespace to the paths that it has here.
+    fn translate(&self, file: &File, path: &Path) -> Option<Vec<PathBuf>> {
+        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+        let id = procfs::field(&info, "mnt_id", 10)?;
+        let mount = Mount::list(&self.tid.to_string())
+            .into_iter()
+            .find(|it| it.id == id)?;
+        // Mount points are relative to the thread's root, and `path` to that of its namespace.
+        let root = fs::read_link(format!("/proc/{}/root", self.tid)).ok()?;
+        let inside = Path::new("/").join(path.strip_prefix(root).ok()?);
+        let within_file_system = mount.root.join(inside.strip_prefix(&mount.point).ok()?);
+        let own = Mount::list("self")
+            .into_iter()
+            .filter(|it| it.device == mount.device);
+        let paths = own.filter_map(|it| {
+            Some(
+                it.point
+                    .iter()
+                    .chain(within_file_system.strip_prefix(&it.root).ok()?)
+                    .collect(),
+            )
+        });
+        Some(paths.collect())
+    }
+}
+
+impl Caller for Thread<'_> {
+    fn execute(&mut self) -> Option<i64> {
+        (self.execute)()
+    }
+
+    fn locate(&mut self, file: &File) -> Vec<PathBuf> {
+        let Ok(path) = fs::read_link(procfs::path_of(file)) else {
+            return Vec::new();
+        };
+        if procfs::strip_deleted(&path).is_some() || self.shares_namespace("mnt") {
+            return Vec::from_iter(path.is_absolute().then_some(path));
+        }
+        let id = Stat::identify(file).ok().map(|it| it.id);
+        let mut paths = self.translate(file, &path).unwrap_or_default();
+        // The thread may have inherited the descriptor.
+        paths.push(path);
+        paths.retain(|it| {
+            it.symlink_metadata()
+                .is_ok_and(|it| Some(FileId::of(&it)) == id)
+        });
+        paths
+    }
+
+    fn has_same_rights(&mut self) -> bool {
+        *self.same_rights.get_or_init(|| {
+            let (own, other) = (
+                credentials("thread-self"),
+                credentials(&self.tid.to_string()),
+            );
+            own.is_some()
+                && own == other
+                && self.shares_namespace("user")
+                && self.shares_namespace("mnt")
+        })
+    }
+
+    fn lock(&mut self) -> Option<Lock> {
+        Lock::parse(&procfs::read_text(self.tid, &format!("fdinfo/{}", self.descriptor)).ok()?)
+    }
+
+    fn is_alone(&self) -> bool {
+        self.is_alone
+    }
+}
+
+/// Returns the ids, the effective capabilities and the security label of a directory in `/proc`.
+fn credentials(task: &str) -> Option<(String, u64, Option<Vec<u8>>)> {
+    let status =
+        String::from_utf8_lossy(&fs::read(format!("/proc/{task}/status")).ok()?).into_owned();
+    let is_id = |line: &&str| {
+        ["Uid", "Gid", "Groups"]
+            .iter()
+            .any(|it| line.starts_with(it))
+    };
+    // The companion keeps this capability, which grants no access to files.
+    let capabilities =
+        procfs::field(&status, "CapEff", 16)? & !rustix::thread::CapabilitySet::SYS_PTRACE.bits();
+    Some((
+        status.lines().filter(is_id).collect(),
+        capabilities,
+        fs::read(format!("/proc/{task}/attr/current")).ok(),
+    ))
+}
+
+/// A line of `/proc/PID/mountinfo`. `procfs-core` neither unescapes paths nor accepts all bytes.
+#[derive(Debug)]
+struct Mount {
+    id: u64,
+    device: Vec<u8>,
+    /// The mounted directory within its file system.
+    root: PathBuf,
+    point: PathBuf,
+}
+
+impl Mount {
+    fn list(task: &str) -> Vec<Self> {
+        let text = fs::read(format!("/proc/{task}/mountinfo")).unwrap_or_default();
+        text.split(|it| *it == b'\n')
+            .filter_map(Self::parse)
+            .collect()
+    }
+
+    fn parse(line: &[u8]) -> Option<Self> {
+        let mut fields = line.split(|it| *it == b' ');
+        Some(Self {
+            id: str::from_utf8(fields.next()?).ok()?.parse().ok()?,
+            device: fields.nth(1)?.to_vec(),
+            root: unescape(fields.next()?)?,
+            point: unescape(fields.next()?)?,
+        })
+    }
+}
+
+/// Replaces each backslash and three octal digits with the byte that they stand for.
+fn unescape(field: &[u8]) -> Option<PathBuf> {
+    let mut parts = field.split(|it| *it == b'\\');
+    let mut bytes = parts.next()?.to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(3)?;
+        bytes.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);
+        bytes.extend(rest);
+    }
+    Some(OsString::from_vec(bytes).into())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn mount_points_are_unescaped() {
+        let mount =
+            super::Mount::parse(br"36 35 98:0 /my\040data /a\134b rw - ext4 /dev/sda rw").unwrap();
+        assert_eq!(
+            (mount.id, mount.root, mount.point),
+            (36, "/my data".into(), r"/a\b".into())
+        );
+    }
+}

@@ -1,0 +1,220 @@
+//! Resolves paths as the kernel does for a traced thread: in its root, with its mounts, and with
+//! its own `/proc/self`.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use libc::{AT_FDCWD, S_IFLNK, c_int};
+use plurix_undo::{Entry, Stat};
+use rustix::fs::{
+    AtFlags, FileType, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, openat, openat2,
+    readlinkat, statat,
+};
+use rustix::io::Errno;
+
+use crate::sys::{self, Pid};
+
+/// Maximum number of symbolic links in one lookup.
+const LINKS_MAX: u32 = 40;
+const PROC_ROOT_INODE: u64 = 1;
+const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+
+/// What a path leads to.
+pub(super) enum Resolved {
+    Existing(File),
+    Absent(Entry),
+}
+
+/// What a symbolic link leads to.
+enum Target {
+    Path(PathBuf),
+    /// A link in `/proc` refers to an object, which may have no path.
+    Object(File),
+}
+
+/// One lookup.
+pub(super) struct Resolver {
+    tid: Pid,
+    /// The descriptor of the directory at which a relative path starts, or `AT_FDCWD`.
+    start: c_int,
+    /// Whether that directory is also the root, as with `RESOLVE_IN_ROOT`.
+    pub(super) is_confined: bool,
+    links: u32,
+}
+
+/// Splits `path` into its directory and its last component, without any trailing slashes.
+fn split(path: &Path) -> (&Path, &OsStr) {
+    let mut bytes = path.as_os_str().as_bytes();
+    while let [rest @ .., b'/'] = bytes
+        && !rest.is_empty()
+    {
+        bytes = rest;
+    }
+    let (directory, name) = bytes.split_at(
+        bytes
+            .iter()
+            .rposition(|it| *it == b'/')
+            .map_or(0, |it| it + 1),
+    );
+    (
+        Path::new(OsStr::from_bytes(directory)),
+        OsStr::from_bytes(name),
+    )
+}
+
+fn has_trailing_slash(path: &Path) -> bool {
+    path.as_os_str().as_bytes().ends_with(b"/")
+}
+
+fn is_ordinary(name: &OsStr) -> bool {
+    !matches!(name.as_bytes(), b"" | b"." | b"..")
+}
+
+impl Resolver {
+    pub(super) fn new(tid: Pid, start: c_int) -> Self {
+        Self {
+            tid,
+            start,
+            is_confined: false,
+            links: 0,
+        }
+    }
+
+    /// Returns an `O_PATH` descriptor of the object at which a relative path starts.
+    pub(super) fn start(&self) -> io::Result<File> {
+        match self.start {
+            AT_FDCWD => sys::open(format!("/proc/{}/cwd", self.tid), HANDLE),
+            number => sys::open(format!("/proc/{}/fd/{number}", self.tid), HANDLE),
+        }
+    }
+
+    fn root(&self) -> io::Result<File> {
+        match self.is_confined {
+            true => self.start(),
+            false => sys::open(format!("/proc/{}/root", self.tid), HANDLE),
+        }
+    }
+
+    /// Returns the entry that `path` names, without following it.
+    pub(super) fn entry(&mut self, path: &Path) -> io::Result<Entry> {
+        let (parent, name) = split(path);
+        if !is_ordinary(name) {
+            return Err(Errno::INVAL.into());
+        }
+        let directory = self.walk(None, parent)?;
+        let is_other =
+            |it: rustix::fs::Stat| FileType::from_raw_mode(it.st_mode) != FileType::Directory;
+        if has_trailing_slash(path)
+            && statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(is_other)
+        {
+            return Err(Errno::NOTDIR.into());
+        }
+        Ok(Entry {
+            directory,
+            name: name.to_owned(),
+        })
+    }
+
+    /// Returns the object at `path`, or else the entry that `open(2)` would create.
+    pub(super) fn resolve(&mut self, path: &Path, follows: bool) -> io::Result<Resolved> {
+        self.resolve_from(None, path, follows)
+    }
+
+    fn resolve_from(
+        &mut self,
+        start: Option<File>,
+        path: &Path,
+        follows: bool,
+    ) -> io::Result<Resolved> {
+        let (parent, name) = split(path);
+        if !is_ordinary(name) || has_trailing_slash(path) {
+            return self.walk(start, path).map(Resolved::Existing);
+        }
+        let directory = self.walk(start, parent)?;
+        let file = match openat(&directory, name, HANDLE | OFlags::NOFOLLOW, 0.into()) {
+            Err(Errno::NOENT) => {
+                return Ok(Resolved::Absent(Entry {
+                    directory,
+                    name: name.to_owned(),
+                }));
+            }
+            file => File::from(file?),
+        };
+        if !follows || Stat::identify(&file)?.kind() != S_IFLNK {
+            return Ok(Resolved::Existing(file));
+        }
+        match self.read_link(&directory, name)? {
+            Target::Object(file) => Ok(Resolved::Existing(file)),
+            Target::Path(path) => self.resolve_from(Some(directory), &path, true),
+        }
+    }
+
+    /// Follows all components of `path`.
+    fn walk(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
+        let (mut directory, path) = match (path.strip_prefix("/"), start) {
+            (Ok(rest), _) => (self.root()?, rest),
+            (Err(_), Some(start)) => (start, path),
+            (Err(_), None) => (self.start()?, path),
+        };
+        // Without links and `..`, a path means the same for every thread.
+        let rules = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
+        if !path.as_os_str().is_empty()
+            && let Ok(file) = openat2(&directory, path, HANDLE, 0.into(), rules)
+        {
+            return Ok(file.into());
+        }
+        for name in path {
+            directory = match name.as_bytes() {
+                b"." => continue,
+                b".." if Stat::identify(&directory)?.id == Stat::identify(self.root()?)?.id => {
+                    continue;
+                }
+                b".." => openat(&directory, name, HANDLE, 0.into())?.into(),
+                _ => match self.resolve_from(Some(directory), name.as_ref(), true)? {
+                    Resolved::Existing(file) => file,
+                    Resolved::Absent(_) => return Err(Errno::NOENT.into()),
+                },
+            };
+        }
+        Ok(directory)
+    }
+
+    fn read_link(&mut self, directory: &File, name: &OsStr) -> io::Result<Target> {
+        self.links += 1;
+        if self.links > LINKS_MAX {
+            return Err(Errno::LOOP.into());
+        }
+        if fstatfs(directory)?.f_type == PROC_SUPER_MAGIC {
+            if Stat::identify(directory)?.id.key()[0] != PROC_ROOT_INODE {
+                return Ok(Target::Object(
+                    openat(directory, name, HANDLE, 0.into())?.into(),
+                ));
+            } else if name == "self" || name == "thread-self" {
+                return sys::open(format!("/proc/{}", self.tid), HANDLE).map(Target::Object);
+            }
+        }
+        let target = readlinkat(directory, name, [])?;
+        Ok(Target::Path(OsStr::from_bytes(target.as_bytes()).into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_last_component_is_split_off() {
+        for (path, directory, name) in [
+            ("a", "", "a"),
+            ("/a//", "/", "a"),
+            ("a/b/.", "a/b/", "."),
+            ("/", "/", ""),
+        ] {
+            assert_eq!(
+                super::split(path.as_ref()),
+                (directory.as_ref(), name.as_ref())
+            );
+        }
+    }
+}

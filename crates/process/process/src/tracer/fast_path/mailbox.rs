@@ -1,0 +1,346 @@
+//! Passes frequent changes to directories to the undo log without a stop.
+//!
+//! While one thread makes such calls in quick succession, a server thread polls a mailbox in shared
+//! memory. The handler posts its call there, and makes it when the server has recorded it. If the
+//! mailbox is closed or in use, the call stops as usual.
+//!
+//! ```text
+//!   IDLE ─▶ POSTED ─▶ SERVING ─┬─▶ EXECUTE ─▶ EXECUTED ─┬─▶ RETURN or REFUSE ─▶ IDLE
+//!                              ├────────────────────────┘
+//!                              └─▶ PROCEED
+//! ```
+//!
+//! **Invariant**: a thread that stops or dies meanwhile *abandons* its call. The tracer and the
+//! server then agree on whether the call has taken effect. Any process of the job can write to the
+//! mailbox, so it stays closed once one of them has changed its rights.
+
+use std::fs::File;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use plurix_undo::{Recorder, SharedWords};
+use zerocopy::FromZeros as _;
+
+use crate::error::Result;
+use crate::files::splice::Splice;
+use crate::files::{Operation, Outcome, Request, Thread};
+use crate::sys::Pid;
+use crate::sys::ptrace::Syscall;
+use crate::tracer::{TIME_SLICE, Tracee};
+
+/// The offset of the mailbox in the file of the output buffer, and its size.
+pub(crate) const OFFSET: u64 = 64;
+pub(super) const BYTES: u64 = 128;
+
+/// The indexes of the mailbox's words.
+pub(crate) mod word {
+    /// Zero if the mailbox is open, or else a value that identifies the calling thread.
+    pub(crate) const LOCK: usize = 0;
+    pub(crate) const STATE: usize = 1;
+    /// Nonzero if the thread may be sleeping on the futex in [`STATE`].
+    pub(crate) const IS_SLEEPING: usize = 2;
+    pub(crate) const RESULT: usize = 3;
+    /// The ids of the process and the thread, the number of the call, and its six arguments.
+    pub(crate) const CALL: usize = 4;
+}
+
+/// The values of [`word::STATE`]. The handler waits for one from [`EXECUTE`](state::EXECUTE) on.
+pub(crate) mod state {
+    pub(crate) const IDLE: u64 = 0;
+    pub(crate) const POSTED: u64 = 1;
+    pub(crate) const SERVING: u64 = 2;
+    pub(crate) const EXECUTED: u64 = 3;
+    /// Make the call, and report its result.
+    pub(crate) const EXECUTE: u64 = 4;
+    /// Leave the mailbox, and make the call.
+    pub(crate) const PROCEED: u64 = 5;
+    pub(crate) const RETURN: u64 = 6;
+    /// Repeat the call with a stop.
+    pub(crate) const REFUSE: u64 = 7;
+}
+
+/// Further values of [`word::LOCK`].
+const CLOSED: u64 = u64::MAX;
+const ABANDONED: u64 = u64::MAX - 1;
+/// The mailbox opens after this many calls of one thread that are less than [`IDLE_AFTER`] apart.
+const STREAK_MIN: u32 = 4;
+const IDLE_AFTER: Duration = Duration::from_millis(1);
+/// If other threads keep the server from its core for more than a third of the time, and by this
+/// much, it closes the mailbox for [`BACKOFF`].
+const PREEMPTED_MAX: Duration = Duration::from_millis(20);
+const BACKOFF: Duration = Duration::from_millis(200);
+/// Maximum size of a copy that the server makes. The tracer may have to wait for it.
+const COPY_BYTES_MAX: u64 = 1 << 20;
+
+/// The result of the current call, as far as only one side knows it.
+#[derive(Debug, Default)]
+struct Results {
+    /// The server has made the call itself.
+    served: Option<i64>,
+    /// The thread has abandoned the call. It is `None` if the thread has died.
+    abandoned: Option<i64>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    words: SharedWords,
+    results: Mutex<Results>,
+    is_disabled: AtomicBool,
+    recorder: Arc<Recorder>,
+}
+
+/// The tracer's side of the mailbox.
+#[derive(Debug)]
+pub(in crate::tracer) struct Mailbox {
+    shared: Arc<Shared>,
+    server: Option<std::thread::Thread>,
+    /// The thread of the latest calls that have stopped, their number, and the time of the last.
+    streak: (Pid, u32, Instant),
+}
+
+impl Mailbox {
+    pub(super) fn new(file: &File, recorder: Arc<Recorder>) -> io::Result<Self> {
+        let words = SharedWords::map(file, (OFFSET + BYTES) as usize / 8)?;
+        let shared = Arc::new(Shared {
+            words,
+            results: Mutex::default(),
+            is_disabled: false.into(),
+            recorder,
+        });
+        shared.word(word::LOCK).store(CLOSED, SeqCst);
+        Ok(Self {
+            shared,
+            server: None,
+            streak: (0, 0, Instant::now()),
+        })
+    }
+
+    /// Notes a call of thread `tid` that has stopped, and opens the mailbox if more will follow.
+    pub(in crate::tracer) fn on_stop(&mut self, tid: Pid) {
+        let (previous, count, at) = self.streak;
+        let count = if previous == tid && at.elapsed() < IDLE_AFTER {
+            count + 1
+        } else {
+            1
+        };
+        self.streak = (tid, count, Instant::now());
+        match &self.server {
+            _ if count < STREAK_MIN => {}
+            Some(server) => server.unpark(),
+            None => {
+                let (shared, builder) = (Arc::clone(&self.shared), std::thread::Builder::new());
+                let server = builder
+                    .name("plurix-mailbox".to_owned())
+                    .spawn(move || shared.run());
+                self.server = server.ok().map(|it| it.thread().clone());
+            }
+        }
+    }
+
+    /// Makes the server refuse all further calls.
+    pub(in crate::tracer) fn disable(&self) {
+        self.shared.is_disabled.store(true, SeqCst);
+    }
+
+    /// Returns whether the server is still recording an abandoned call.
+    pub(in crate::tracer) fn is_busy(&self) -> bool {
+        self.shared.is_abandoned()
+    }
+
+    /// Ends the current call if `is_owner` accepts the value of its lock. `result` is that of the
+    /// thread. Returns the result with which the server has made the call instead, if it has.
+    pub(super) fn abandon(
+        &self,
+        is_owner: impl Fn(u64) -> bool,
+        result: Option<i64>,
+    ) -> Option<i64> {
+        let lock = self.shared.word(word::LOCK);
+        Some(lock.load(SeqCst)).filter(|it| (1..ABANDONED).contains(it) && is_owner(*it))?;
+        let mut results = self.shared.results();
+        let is_current = self.shared.word(word::STATE).load(SeqCst) >= state::SERVING;
+        results.abandoned = result;
+        lock.store(ABANDONED, SeqCst);
+        results.served.filter(|_| is_current)
+    }
+}
+
+impl Shared {
+    fn word(&self, index: usize) -> &AtomicU64 {
+        &self.words[OFFSET as usize / 8 + index]
+    }
+
+    fn results(&self) -> MutexGuard<'_, Results> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.word(word::LOCK).load(SeqCst) == ABANDONED
+    }
+
+    /// The body of the server thread.
+    fn run(&self) {
+        let mut preempted = Duration::ZERO;
+        loop {
+            self.word(word::LOCK).store(0, SeqCst);
+            self.serve_until_idle(&mut preempted);
+            if preempted > PREEMPTED_MAX {
+                std::thread::sleep(BACKOFF);
+                preempted /= 2;
+            }
+            std::thread::park();
+        }
+    }
+
+    /// Serves calls, and closes the mailbox once polling it is no longer worthwhile.
+    fn serve_until_idle(&self, preempted: &mut Duration) {
+        let (lock, state) = (self.word(word::LOCK), self.word(word::STATE));
+        let (mut served_at, mut polled_at, mut known) = (Instant::now(), Instant::now(), None);
+        loop {
+            if self.is_abandoned() {
+                state.store(state::IDLE, SeqCst);
+                lock.store(0, SeqCst);
+            } else if state.load(SeqCst) == state::POSTED {
+                self.results().served = None;
+                state.store(state::SERVING, SeqCst);
+                self.reply(self.serve(&mut known));
+                served_at = Instant::now();
+            }
+            let must_close = served_at.elapsed() > IDLE_AFTER
+                || *preempted > PREEMPTED_MAX
+                || self.is_disabled.load(SeqCst);
+            if must_close && lock.compare_exchange(0, CLOSED, SeqCst, SeqCst).is_ok() {
+                return;
+            }
+            let yielded_at = Instant::now();
+            std::thread::yield_now();
+            let previous = std::mem::replace(&mut polled_at, Instant::now());
+            *preempted = match polled_at - yielded_at {
+                delay if delay > TIME_SLICE => *preempted + delay,
+                _ => preempted.saturating_sub((polled_at - previous) / 2),
+            };
+        }
+    }
+
+    fn reply(&self, state: u64) {
+        self.word(word::STATE).store(state, SeqCst);
+        if self.word(word::IS_SLEEPING).swap(0, SeqCst) != 0 {
+            self.words.wake(OFFSET as usize / 8 + word::STATE);
+        }
+    }
+
+    /// Records the posted call, and returns the final state. `known` is the latest valid thread.
+    fn serve(&self, known: &mut Option<Tracee>) -> u64 {
+        let [pid, tid, number, arguments @ ..]: [u64; 9] =
+            std::array::from_fn(|it| self.word(word::CALL + it).load(SeqCst));
+        let (tracee, mut call) = (
+            Tracee {
+                pid: pid as Pid,
+                tid: tid as Pid,
+            },
+            Syscall::new_zeroed(),
+        );
+        (call.number, call.arguments) = (number as i64, arguments);
+        // A thread in another PID namespace knows itself by another id.
+        let is_valid = *known == Some(tracee)
+            || std::fs::exists(format!("/proc/{pid}/task/{tid}")).unwrap_or(false);
+        if !is_valid || self.is_disabled.load(SeqCst) {
+            return state::REFUSE;
+        }
+        *known = Some(tracee);
+        let failure = match catch_unwind(AssertUnwindSafe(|| self.record(tracee, &call))) {
+            Ok(Ok(Outcome::Proceed)) if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
+                return state::RETURN;
+            }
+            Ok(Ok(Outcome::Proceed)) => return state::PROCEED,
+            Ok(Ok(Outcome::Retry)) => return state::REFUSE,
+            Ok(Ok(Outcome::Return(result))) => {
+                self.word(word::RESULT).store(result as u64, SeqCst);
+                return state::RETURN;
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "an assertion of the undo log has failed".to_owned(),
+        };
+        // The repeated call reports this to the tracer.
+        self.recorder.fail(failure);
+        state::REFUSE
+    }
+
+    fn record(&self, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
+        // An abandoned call is repeated, so the recorder must not make it in the thread's place.
+        let perform = |operation: &Operation, execute: &mut dyn FnMut() -> Option<i64>| {
+            let (descriptor, same_rights) =
+                (call.arguments[2] as i32, Arc::new(OnceLock::from(false)));
+            let mut thread = Thread {
+                tid: tracee.tid,
+                descriptor,
+                is_alone: false,
+                same_rights,
+                execute,
+            };
+            Ok(self.recorder.perform(&mut thread, operation)?)
+        };
+        if call.number != libc::SYS_copy_file_range {
+            return match Request::decode(tracee, call) {
+                // Only the companion can back up a directory with its inode.
+                None | Some(Request::RemoveDirectory(_)) => Ok(Outcome::Retry),
+                Some(request) => request.resolve(tracee)?.map_or(Ok(Outcome::Proceed), |it| {
+                    perform(&it, &mut || self.execute())
+                }),
+            };
+        }
+        let prepare = || {
+            let mut splice =
+                crate::tracer::HAS_PIDFD_GETFD.then(|| Splice::decode(tracee, call))??;
+            (splice.has_file_as_target() && matches!(splice.limit(false), Ok(None)))
+                .then_some(splice)
+        };
+        let Some(mut splice) = prepare() else {
+            return Ok(Outcome::Retry);
+        };
+        if splice.is_empty() {
+            return Ok(Outcome::Return(0));
+        }
+        let Some(write) = splice
+            .as_write()
+            .ok()
+            .filter(|it| it.length <= COPY_BYTES_MAX)
+        else {
+            return Ok(Outcome::Retry);
+        };
+        let outcome = perform(&Operation::Write(write), &mut || {
+            let mut results = self.results();
+            results.served = if self.is_abandoned() {
+                None
+            } else {
+                splice.execute().ok().map(|it| it as i64)
+            };
+            results.served
+        });
+        // A failed copy is repeated, which reports its error.
+        outcome.map(|it| {
+            if self.results().served.is_some() {
+                it
+            } else {
+                Outcome::Retry
+            }
+        })
+    }
+
+    /// Lets the thread make its call, and waits for the result.
+    fn execute(&self) -> Option<i64> {
+        self.reply(state::EXECUTE);
+        let start = Instant::now();
+        while self.word(word::STATE).load(SeqCst) != state::EXECUTED {
+            match start.elapsed() {
+                _ if self.is_abandoned() => return self.results().abandoned,
+                waited if waited < IDLE_AFTER => std::thread::yield_now(),
+                waited => std::thread::sleep(IDLE_AFTER.min(waited / 8)),
+            }
+        }
+        Some(self.word(word::RESULT).load(SeqCst) as i64)
+    }
+}

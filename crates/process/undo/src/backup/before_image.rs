@@ -1,0 +1,215 @@
+//! The contents that a file had at the start of an epoch, as far as they are saved.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::access::Inode;
+use crate::{Location, PAGE_BYTES, RangeSet, Root, data_pages};
+
+/// The sizes of the smallest and the largest block that is saved ahead of a write.
+const BLOCK_BYTES_MIN: u64 = 32 << 10;
+const BLOCK_BYTES_MAX: u64 = 64 << 20;
+/// Copying this many bytes takes about as long as the syncs for one extent.
+const EXTENT_COST_BYTES: u64 = 1 << 20;
+/// Files are compared in parts of this size.
+const COMPARED_BYTES: u64 = 256 << 10;
+
+/// A saved range of a file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Extent {
+    pub(crate) range: Range<u64>,
+    pub(crate) source: Source,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Source {
+    Hole,
+    /// The bytes are in the log.
+    Inline(Bytes),
+    /// The bytes are in this backup, from the given offset on.
+    Backup(Arc<Location>, u64),
+}
+
+impl Extent {
+    /// Returns the part of the extent that is in `range`, which must overlap it.
+    fn slice(&self, range: &Range<u64>) -> Self {
+        let range = range.start.max(self.range.start)..range.end.min(self.range.end);
+        let [start, end] = [range.start, range.end].map(|it| it - self.range.start);
+        let source = match &self.source {
+            Source::Hole => Source::Hole,
+            Source::Inline(bytes) => Source::Inline(bytes.slice(start as usize..end as usize)),
+            Source::Backup(file, offset) => Source::Backup(Arc::clone(file), offset + start),
+        };
+        Self { range, source }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct BeforeImage {
+    /// Disjoint extents, by their ends.
+    extents: BTreeMap<u64, Extent>,
+    /// The bytes that may be written, because they are saved or follow the old end of the file.
+    pub(crate) writable: RangeSet,
+}
+
+impl BeforeImage {
+    pub(crate) fn new(size: u64) -> Self {
+        Self {
+            extents: BTreeMap::new(),
+            writable: (size..u64::MAX).into(),
+        }
+    }
+
+    /// Adds the parts of `extent` that are not saved yet.
+    pub(crate) fn insert(&mut self, extent: Extent) {
+        for range in self.unsaved(extent.range.clone()).iter() {
+            self.extents.insert(range.end, extent.slice(&range));
+        }
+        self.writable.insert(extent.range);
+    }
+
+    pub(crate) fn unsaved(&self, range: Range<u64>) -> RangeSet {
+        RangeSet::from(range.clone()).difference(&self.writable.within(range).collect())
+    }
+
+    /// Iterates over the saved parts of `range`.
+    pub(crate) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Extent> {
+        let following = self.extents.range(range.start + 1..).map(|it| it.1);
+        let end = range.end;
+        following
+            .take_while(move |it| it.range.start < end)
+            .map(move |it| it.slice(&range))
+    }
+
+    /// Returns the bytes to save before `range` is overwritten.
+    ///
+    /// As in the ski rental problem, a block is saved whole once the extents in and before it have
+    /// cost as much as that. The blocks of a sequential overwrite therefore double in size.
+    pub(crate) fn to_save(&self, range: Range<u64>) -> RangeSet {
+        if self.unsaved(range.clone()).is_empty() {
+            return RangeSet::default();
+        }
+        let block =
+            |size: u64| range.start / size * size..range.end.div_ceil(size).saturating_mul(size);
+        let is_paid = |size: &u64| {
+            let near = self.within(block(*size).start.saturating_sub(*size)..block(*size).end);
+            near.map(|it| it.range.end - it.range.start + EXTENT_COST_BYTES)
+                .sum::<u64>()
+                >= *size
+        };
+        let mut sizes = (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2()).map(|it| 1 << it);
+        self.unsaved(block(sizes.rfind(is_paid).unwrap_or(BLOCK_BYTES_MIN)))
+    }
+
+    /// Returns the saved pages among `candidates` in which `file` differs.
+    pub(crate) fn differences(
+        &self,
+        root: &Root,
+        file: &File,
+        candidates: &RangeSet,
+    ) -> io::Result<RangeSet> {
+        let (mut reader, mut different) = (Reader::new(root), RangeSet::default());
+        let mut current = Vec::new();
+        for extent in candidates.iter().flat_map(|it| self.within(it)) {
+            let compared: RangeSet = match extent.source {
+                Source::Hole => data_pages(file, extent.range.clone())
+                    .within(extent.range.clone())
+                    .collect(),
+                _ => extent.range.clone().into(),
+            };
+            for part in compared
+                .chunks(COMPARED_BYTES)
+                .iter()
+                .flat_map(RangeSet::iter)
+            {
+                let old = reader.read(&extent.slice(&part))?;
+                current.resize(old.len(), 0);
+                let count = file.read_at(&mut current, part.start)?;
+                for start in (0..old.len()).step_by(PAGE_BYTES as usize) {
+                    let end = old.len().min(start + PAGE_BYTES as usize);
+                    if end > count || old[start..end] != current[start..end] {
+                        different.insert(part.start + start as u64..part.start + end as u64);
+                    }
+                }
+            }
+        }
+        Ok(different)
+    }
+}
+
+/// Reads extents, and keeps the latest backup open.
+pub(crate) struct Reader<'a> {
+    root: &'a Root,
+    open: Option<(Arc<Location>, File)>,
+    buffer: Vec<u8>,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(root: &'a Root) -> Self {
+        Self {
+            root,
+            open: None,
+            buffer: Vec::new(),
+        }
+    }
+
+    pub(crate) fn read(&mut self, extent: &Extent) -> io::Result<&[u8]> {
+        self.buffer
+            .resize((extent.range.end - extent.range.start) as usize, 0);
+        match &extent.source {
+            Source::Hole => self.buffer.fill(0),
+            Source::Inline(bytes) => self.buffer.copy_from_slice(bytes),
+            Source::Backup(location, offset) => {
+                let file = match self.open.take().filter(|it| it.0 == *location) {
+                    Some((_, file)) => file,
+                    None => {
+                        let inode = Inode::at(&self.root.resolve(location))?;
+                        let inode = inode.filter(|it| it.metadata.is_file());
+                        inode.ok_or(io::ErrorKind::NotFound)?.open(OFlags::RDONLY)?
+                    }
+                };
+                file.read_exact_at(&mut self.buffer, *offset)?;
+                self.open = Some((Arc::clone(location), file));
+            }
+        }
+        Ok(&self.buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of syncs and the bytes that are saved for writes of one page each.
+    fn cost(size: u64, pages: impl Iterator<Item = u64>) -> (u64, u64) {
+        let (mut image, mut syncs, mut bytes) = (BeforeImage::new(size), 0, 0);
+        for offset in pages.map(|it| it * PAGE_BYTES % size) {
+            let ranges = image.to_save(offset..offset + PAGE_BYTES);
+            (syncs, bytes) = (syncs + u64::from(!ranges.is_empty()), bytes + ranges.len());
+            ranges.iter().for_each(|range| {
+                image.insert(Extent {
+                    range,
+                    source: Source::Hole,
+                })
+            });
+            assert!(image.unsaved(offset..offset + PAGE_BYTES).is_empty());
+        }
+        (syncs, bytes)
+    }
+
+    #[test]
+    fn dense_overwrites_need_few_syncs_and_sparse_ones_few_bytes() {
+        let scattered = || (0..).map(|it| it * 1_000_003);
+        assert!(cost(256 << 20, 0..65_536).0 < 20);
+        assert!(cost(256 << 20, scattered().take(65_536)).0 < 200);
+        assert!(cost(1 << 40, scattered().take(1000)).1 < 64 << 20);
+    }
+}

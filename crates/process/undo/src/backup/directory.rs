@@ -1,0 +1,299 @@
+//! The hidden directories that hold the backups of an epoch.
+//!
+//! A file can only be moved within its mount. The backups are in the job's working directory if
+//! that is possible, and otherwise in the topmost writable directory above the file, which the job
+//! is unlikely to rename or delete.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+
+use rustc_hash::FxHashMap;
+use rustix::fs::{Access, AtFlags, OFlags, access, unlinkat};
+
+use crate::access::{open, with_owner_access};
+use crate::log::journal::Journal;
+use crate::log::record::Record;
+use crate::stat::set_times;
+use crate::{BACKUP_PREFIX, FileId, Location, Result, Root, Stat, lock, procfs, random};
+
+/// The name of a deleted object's backup. It identifies the object and its former entry, so a
+/// deletion needs no durable record.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct BackupName<'a> {
+    pub(crate) id: FileId,
+    /// The directory and the name of the entry.
+    pub(crate) origin: Option<(FileId, &'a OsStr)>,
+}
+
+impl<'a> BackupName<'a> {
+    /// Maximum length of the name in an `origin`.
+    pub(crate) const NAME_BYTES_MAX: usize = 128;
+
+    pub(crate) fn encode(&self) -> OsString {
+        let text = |id: FileId| {
+            let [device, inode, birth] = id.to_words();
+            format!("{device:x}.{inode:x}.{birth:x}")
+        };
+        let mut encoded = OsString::from(format!("{BACKUP_PREFIX}{}-", text(self.id)));
+        match self.origin {
+            Some((directory, name)) => {
+                encoded.extend([text(directory).as_ref(), "-".as_ref(), name])
+            }
+            None => encoded.push(format!("{:x}", random())),
+        }
+        encoded
+    }
+
+    pub(crate) fn decode(name: &'a OsStr) -> Option<Self> {
+        let id = |text: &[u8]| {
+            let mut words = str::from_utf8(text).ok()?.split('.');
+            let mut next = || u64::from_str_radix(words.next()?, 16).ok();
+            Some(FileId::from_words([next()?, next()?, next()?]))
+        };
+        let mut parts = name
+            .as_bytes()
+            .strip_prefix(BACKUP_PREFIX.as_bytes())?
+            .splitn(3, |it| *it == b'-');
+        Some(Self {
+            id: id(parts.next()?)?,
+            origin: parts
+                .next()
+                .and_then(id)
+                .zip(parts.next().map(OsStr::from_bytes)),
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct BackupDirectory {
+    pub(crate) handle: File,
+    pub(crate) location: Location,
+    pub(crate) device: u64,
+    /// A position in the log that belongs to the directory's epoch.
+    position: u64,
+    /// The disk space and the inodes that a checkpoint would free.
+    pub(crate) bytes: AtomicU64,
+    pub(crate) count: AtomicU64,
+    /// The number of links that each deleted object has here, by device and inode.
+    links: Mutex<FxHashMap<(u64, u64), u64>>,
+}
+
+impl BackupDirectory {
+    fn open(root: &Root, location: Location, position: u64) -> io::Result<Self> {
+        let handle = open(
+            &root.resolve(&location),
+            OFlags::DIRECTORY | OFlags::NOFOLLOW,
+        )?;
+        Ok(Self {
+            device: Stat::of(&handle)?.id.device,
+            handle,
+            location,
+            position,
+            bytes: AtomicU64::new(0),
+            count: AtomicU64::new(0),
+            links: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn path(&self, name: &OsStr) -> PathBuf {
+        procfs::path_of(&self.handle).join(name)
+    }
+
+    /// Accounts for an object that has been moved or linked here.
+    pub(crate) fn add(&self, stat: &Stat) {
+        self.bytes.fetch_add(stat.allocated_bytes, Relaxed);
+        self.count.fetch_add(1, Relaxed);
+        *lock(&self.links)
+            .entry((stat.id.device, stat.id.inode))
+            .or_default() += 1;
+    }
+}
+
+/// The backup directories of all retained epochs.
+#[derive(Debug, Default)]
+pub(crate) struct Backups {
+    directories: Mutex<Vec<Arc<BackupDirectory>>>,
+    /// The position at which the epoch has started. The lock is held while a directory is created.
+    epoch: Mutex<u64>,
+}
+
+impl Backups {
+    pub(crate) fn begin_epoch(&self, position: u64) {
+        *lock(&self.epoch) = position;
+    }
+
+    /// Adds a directory that an earlier execution has recorded at `position`, if it still exists.
+    pub(crate) fn adopt(&self, root: &Root, location: Location, position: u64) {
+        let Ok(directory) = BackupDirectory::open(root, location, position) else {
+            return;
+        };
+        for entry in fs::read_dir(directory.path("".as_ref()))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            if let Ok(Some(stat)) = Stat::at(&directory.handle, entry.file_name()) {
+                directory.add(&stat);
+            }
+        }
+        lock(&self.directories).push(directory.into());
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<BackupDirectory>> {
+        lock(&self.directories).clone()
+    }
+
+    /// Returns the number of backups that are links to a file.
+    pub(crate) fn links(&self, device: u64, inode: u64) -> u64 {
+        let links = |it: &Arc<BackupDirectory>| lock(&it.links).get(&(device, inode)).copied();
+        lock(&self.directories).iter().filter_map(links).sum()
+    }
+
+    /// Searches for the backup of a deleted file.
+    pub(crate) fn find(&self, inode: u64) -> Option<PathBuf> {
+        let directory = self
+            .all()
+            .into_iter()
+            .find(|it| lock(&it.links).contains_key(&(it.device, inode)))?;
+        let mut entries = fs::read_dir(directory.path("".as_ref())).ok()?.flatten();
+        entries
+            .find(|it| BackupName::decode(&it.file_name()).is_some_and(|it| it.id.inode == inode))
+            .map(|it| it.path())
+    }
+
+    /// Removes the directories of the epochs before `position` from the list.
+    pub(crate) fn take(&self, position: u64) -> Vec<Arc<BackupDirectory>> {
+        lock(&self.directories)
+            .extract_if(.., |it| it.position < position)
+            .collect()
+    }
+
+    /// Calls `store` with this epoch's directories on `device` until it does not fail with `EXDEV`.
+    /// Creates further directories above `file` as necessary. The inner error is that of `store`,
+    /// or the reason why there is no directory.
+    pub(crate) fn store<T>(
+        &self,
+        (root, journal): (&Root, &Journal),
+        (file, device): (&Location, u64),
+        mut store: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
+    ) -> Result<io::Result<T>> {
+        let mut tried = 0;
+        loop {
+            let epoch = lock(&self.epoch);
+            let mut existing = self.all();
+            existing.retain(|it| it.position >= *epoch && it.device == device);
+            if existing.len() <= tried {
+                let is_unused = |parent: &Location| {
+                    existing
+                        .iter()
+                        .all(|it| it.location.sibling("").path() != parent.path())
+                };
+                let Some(parent) = parents(root, file, device).find(is_unused) else {
+                    return Ok(Err(ErrorKind::CrossesDevices.into()));
+                };
+                let location = parent.child(
+                    root.history
+                        .hidden_name(format_args!("{:x}", random()))
+                        .as_ref(),
+                );
+                journal.append(&Record::BackupDirectory(location.clone()));
+                journal.sync()?;
+                match create(root, location, *epoch) {
+                    Ok(directory) => lock(&self.directories).push(directory.into()),
+                    Err(error) => return Ok(Err(error)),
+                }
+                continue;
+            }
+            drop(epoch);
+            match store(&existing[tried]) {
+                Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
+                result => return Ok(result),
+            }
+        }
+    }
+}
+
+/// Iterates over the directories that could hold the backups of `file`, starting with the best.
+fn parents(root: &Root, file: &Location, device: u64) -> impl Iterator<Item = Location> {
+    let mut all = Vec::from_iter(file.ancestors().skip(1));
+    if file.path().has_root() && !all.is_empty() {
+        // Even the superuser's backups do not belong in `/`.
+        all.rotate_right(1);
+    }
+    all.push(Location::default());
+    all.into_iter().rev().filter(move |it| {
+        root.stat(it)
+            .is_ok_and(|it| it.is_some_and(|it| it.id.device == device && it.links > 0))
+            && access(root.resolve(it), Access::WRITE_OK | Access::EXEC_OK).is_ok()
+    })
+}
+
+fn create(root: &Root, location: Location, position: u64) -> io::Result<BackupDirectory> {
+    let path = root.resolve(&location);
+    keeping_time(&path, || DirBuilder::new().mode(0o700).create(&path))?;
+    BackupDirectory::open(root, location, position)
+}
+
+/// Creates or deletes the hidden `path` with `change`, and preserves the modification time of its
+/// directory, by which `tar` and `make` would notice the change.
+pub(crate) fn keeping_time<T>(
+    path: &Path,
+    change: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    let directory = open(path.parent().unwrap_or(path), OFlags::PATH)?;
+    let before = Stat::of(&directory)?;
+    let result = change()?;
+    set_times(&directory, None, Some(before.version.modified));
+    Ok(result)
+}
+
+/// Deletes a backup directory. Failures are ignored, because they only waste space.
+pub(crate) fn delete(path: &Path) {
+    delete_entries(path, "");
+    let remove = || keeping_time(path, || fs::remove_dir(path));
+    // The program may have made the directory read-only since.
+    if remove().is_err_and(|it| it.kind() == ErrorKind::PermissionDenied)
+        && let Some(parent) = path.parent()
+    {
+        let _ = with_owner_access(parent, remove);
+    }
+}
+
+/// Deletes the entries of a directory whose names start with `prefix`.
+fn delete_entries(path: &Path, prefix: &str) {
+    let Ok(directory) = open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW) else {
+        return;
+    };
+    let mut entries = Vec::from_iter(
+        fs::read_dir(procfs::path_of(&directory))
+            .into_iter()
+            .flatten()
+            .flatten(),
+    );
+    // This order is that of the blocks on disk.
+    entries.sort_by_key(std::os::unix::fs::DirEntryExt::ino);
+    for entry in entries {
+        let name = entry.file_name();
+        if name.as_bytes().starts_with(prefix.as_bytes())
+            && unlinkat(&directory, &name, AtFlags::empty()).is_err()
+        {
+            // Another process may have created files in a directory that the job has deleted.
+            let is_deleted_directory = BackupName::decode(&name).is_some();
+            delete_entries(
+                &entry.path(),
+                if is_deleted_directory {
+                    BACKUP_PREFIX
+                } else {
+                    ""
+                },
+            );
+            let _ = unlinkat(&directory, &name, AtFlags::REMOVEDIR);
+        }
+    }
+}

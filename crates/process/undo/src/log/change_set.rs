@@ -1,0 +1,595 @@
+//! The state machine of the undo log: the objects that a job has changed, with their former and
+//! their current names and versions. It performs no I/O.
+//!
+//! The recorder has the change set of the current epoch. A rollback builds one from all records
+//! since its checkpoint, in which the first claim of each object or name takes precedence.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::ops::{Index, Range};
+use std::path::Component;
+
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use super::record::{Change, ChangeKind, Event, Lease, Record, Sharing};
+use crate::backup::BeforeImage;
+use crate::stat::{Attributes, MILLISECOND, Time, Version};
+use crate::{Creation, FileId, Location, PAGE_BYTES, RangeSet};
+
+/// Maximum time by which the timestamps of a local file system lag behind the clock.
+const TIMESTAMP_LAG: Time = 10 * MILLISECOND;
+/// No path has more components. Renames by other processes can make the known names cyclic.
+pub(crate) const DEPTH_MAX: usize = 2048;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct NodeId(usize);
+
+impl NodeId {
+    /// The job's working directory, and the root of the file system.
+    pub(crate) const WORKING: Self = Self(0);
+    pub(crate) const ROOT: Self = Self(1);
+}
+
+/// A directory and the name of an entry.
+pub(crate) type Place = (NodeId, OsString);
+
+/// The objects that a name refers to.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Binding {
+    /// The object before the job's first change.
+    pub(crate) old: Option<NodeId>,
+    pub(crate) current: Option<NodeId>,
+    /// Whether the job has tried to change the entry.
+    pub(crate) is_changed: bool,
+    /// Whether the result of the latest call is unknown.
+    pub(crate) is_pending: bool,
+}
+
+/// The state of an old object before the job's first change.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub(crate) version: Version,
+    pub(crate) attributes: Attributes,
+    pub(crate) contents: BeforeImage,
+    /// The hashes of a directory's names, and whether they are complete.
+    pub(crate) listing: FxHashSet<u64>,
+    pub(crate) is_listed: bool,
+}
+
+/// The strongest way in which the job has changed the contents of an object.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Access {
+    #[default]
+    None,
+    Appended,
+    Written,
+    Mapped,
+}
+
+/// A file, directory or other object.
+#[derive(Debug, Default)]
+pub(crate) struct Node {
+    /// `None` for a directory that is only known as a part of paths.
+    pub(crate) id: Option<FileId>,
+    pub(crate) kind: u32,
+    /// Set if the object is new.
+    pub(crate) creation: Option<Creation>,
+    pub(crate) claim: Option<Box<Claim>>,
+    /// The name under which an old object was found, and the current names.
+    pub(crate) old_name: Option<Place>,
+    pub(crate) names: Vec<Place>,
+    pub(crate) entries: BTreeMap<OsString, Binding>,
+    /// The latest known version, the change that has followed it, and the end of that change.
+    pub(crate) version: Version,
+    pub(crate) change: Option<Change>,
+    deadline: Option<Time>,
+    pub(crate) access: Access,
+    pub(crate) has_new_attributes: bool,
+    /// The bytes by which the job has extended the file.
+    pub(crate) appended: RangeSet,
+    /// Whether another process has changed the object after its claim or creation.
+    pub(crate) has_foreign_changes: bool,
+    /// Whether another process may have created the object, although it counts as new.
+    pub(crate) is_unattributed: bool,
+    pub(crate) sharing: Sharing,
+}
+
+impl Node {
+    pub(crate) fn is_new(&self) -> bool {
+        self.creation.is_some()
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        self.kind == libc::S_IFDIR
+    }
+
+    /// Returns whether the object is new or claimed, so that it has a version.
+    pub(crate) fn is_tracked(&self) -> bool {
+        self.is_new() || self.claim.is_some()
+    }
+
+    /// Returns whether a rollback can tell any new name in this directory from the old ones.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.is_new() || self.claim.as_ref().is_some_and(|it| it.is_listed)
+    }
+
+    /// Returns whether the job could repeat its changes to this file without a rollback, and
+    /// without harming the data of others, if its repeated appends are dropped.
+    pub(crate) fn can_stay(&self) -> bool {
+        match self.creation {
+            Some(Creation::Open(flags)) if flags & libc::O_EXCL == 0 => {
+                self.access <= Access::Appended && flags & libc::O_TRUNC == 0
+            }
+            Some(_) => false,
+            None => self.access <= Access::Appended,
+        }
+    }
+
+    /// Returns whether the job has only created or truncated this file, as is done with locks.
+    pub(crate) fn is_lock_file(&self) -> bool {
+        let was_empty = match self.creation {
+            Some(Creation::Open(flags)) => flags & libc::O_EXCL == 0,
+            Some(_) => false,
+            None => self.claim.as_ref().is_some_and(|it| it.version.size == 0),
+        };
+        was_empty && self.size() == 0
+    }
+
+    /// Returns the size after the latest completed change.
+    pub(crate) fn size(&self) -> u64 {
+        self.change.as_ref().map_or(self.version.size, |it| it.size)
+    }
+
+    /// Returns whether the running job's own changes account for the version `now`.
+    pub(crate) fn explains(&self, now: Version) -> bool {
+        match &self.change {
+            Some(change) => change.permits(now.size),
+            None => now.has_same_contents(self.version),
+        }
+    }
+
+    fn set_version(&mut self, version: Version) {
+        self.version = version;
+        // Stores continue after a system call.
+        self.change = (self.access == Access::Mapped).then_some(Change {
+            kind: ChangeKind::Map,
+            size: version.size,
+            next_size: version.size,
+        });
+    }
+
+    fn extend_to(&mut self, size: u64) {
+        if self.access == Access::Appended {
+            self.appended.insert(self.size()..size);
+        }
+    }
+
+    fn on_foreign_change(&mut self, version: Version) {
+        self.has_foreign_changes = true;
+        self.appended.remove(version.size..u64::MAX);
+        self.set_version(version);
+    }
+}
+
+impl Change {
+    /// Returns whether the change can leave a file with `size` bytes.
+    pub(crate) fn permits(&self, size: u64) -> bool {
+        // An interrupted write ends at a page boundary.
+        let is_partial = (self.size..self.next_size).contains(&size)
+            && (size.is_multiple_of(PAGE_BYTES) || !matches!(self.kind, ChangeKind::Append(_)));
+        size == self.size || size == self.next_size || is_partial
+    }
+}
+
+/// Who has given an object the version that a rollback finds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Author {
+    Job,
+    /// Probably the job, in the moment of its failure.
+    Unknown,
+    Other,
+}
+
+#[derive(Debug)]
+pub(crate) struct ChangeSet {
+    nodes: Vec<Node>,
+    by_id: FxHashMap<FileId, NodeId>,
+    claimed: Vec<NodeId>,
+    pub(crate) backup_directories: Vec<NodeId>,
+    pub(crate) clocks: BTreeMap<u64, Range<Time>>,
+    pub(crate) lease: Option<Lease>,
+    /// The objects that have changed under the current lease.
+    leased: FxHashSet<NodeId>,
+    /// The periods in which changes may have lost their records.
+    pub(crate) unrecorded: Vec<Range<Time>>,
+    pub(crate) is_forfeited: bool,
+}
+
+impl Default for ChangeSet {
+    fn default() -> Self {
+        let directory = || Node {
+            kind: libc::S_IFDIR,
+            ..Node::default()
+        };
+        Self {
+            nodes: vec![directory(), directory()],
+            by_id: FxHashMap::default(),
+            claimed: Vec::new(),
+            backup_directories: Vec::new(),
+            clocks: BTreeMap::new(),
+            lease: None,
+            leased: FxHashSet::default(),
+            unrecorded: Vec::new(),
+            is_forfeited: false,
+        }
+    }
+}
+
+impl Index<NodeId> for ChangeSet {
+    type Output = Node;
+
+    fn index(&self, node: NodeId) -> &Node {
+        &self.nodes[node.0]
+    }
+}
+
+impl ChangeSet {
+    /// Returns the object `id`. A new one that the job has deleted is not found, because another
+    /// file can reuse its identity.
+    pub(crate) fn find(&self, id: FileId) -> Option<NodeId> {
+        let exists = |it: &NodeId| !self[*it].is_new() || !self[*it].names.is_empty();
+        self.by_id.get(&id).copied().filter(exists)
+    }
+
+    pub(crate) fn get(&self, id: FileId) -> Option<&Node> {
+        Some(&self[self.find(id)?])
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, &Node)> {
+        self.nodes
+            .iter()
+            .enumerate()
+            .map(|(index, node)| (NodeId(index), node))
+    }
+
+    pub(crate) fn claimed(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.claimed.iter().map(|it| (*it, &self[*it]))
+    }
+
+    pub(crate) fn binding(&self, directory: NodeId, name: &OsStr) -> Binding {
+        self[directory]
+            .entries
+            .get(name)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Returns whether the job is changing the entry at `location`.
+    pub(crate) fn is_pending(&self, location: &Location) -> bool {
+        let mut binding = Binding {
+            current: Some(NodeId::WORKING),
+            ..Binding::default()
+        };
+        for component in location.path().components() {
+            match (component, binding.current) {
+                (Component::RootDir, _) => binding.current = Some(NodeId::ROOT),
+                (name, Some(directory)) => binding = self.binding(directory, name.as_os_str()),
+                (_, None) => break,
+            }
+        }
+        binding.is_pending
+    }
+
+    /// Returns the current location of `node`, if it has a name.
+    pub(crate) fn location(&self, node: NodeId) -> Option<Location> {
+        location_by(node, |it| self[it].names.last())
+    }
+
+    /// Returns the location that an old `node` had before the job's changes.
+    pub(crate) fn old_location(&self, node: NodeId) -> Option<Location> {
+        location_by(node, |it| self[it].old_name.as_ref())
+    }
+
+    /// Converts a `period` of the job's clock to the timestamps that files on `device` get in it.
+    fn timestamps(&self, device: u64, period: &Range<Time>) -> Range<Time> {
+        let skew = self.clocks.get(&device).unwrap_or(&(-TIMESTAMP_LAG..0));
+        period.start.saturating_add(skew.start)..period.end.saturating_add(skew.end)
+    }
+
+    /// Returns whether a change with the timestamp `time` may have lost its record.
+    pub(crate) fn may_be_unrecorded(&self, node: &Node, time: Time) -> bool {
+        let device = node.id.unwrap_or_default().device;
+        let contains = |period| self.timestamps(device, period).contains(&time);
+        !node.sharing.is_contended && self.unrecorded.iter().any(contains)
+    }
+
+    /// Returns whether the timestamp `time` may be that of the unfinished change to `node`.
+    pub(crate) fn is_during_change(&self, node: &Node, time: Time) -> bool {
+        let period = 0..node.deadline.unwrap_or(Time::MAX);
+        let end = self
+            .timestamps(node.id.unwrap_or_default().device, &period)
+            .end;
+        node.change.is_some() && (node.version.changed..end).contains(&time)
+    }
+
+    /// Decides who has changed `node` from its recorded version to `now` (invariant 3).
+    pub(crate) fn author(&self, node: &Node, now: Version) -> Author {
+        let recorded = node.version;
+        // A power failure can return a file to an earlier version.
+        let is_earlier = (now.changed, now.size) <= (recorded.changed, recorded.size);
+        if now.has_same_contents(recorded) || is_earlier {
+            return Author::Job;
+        }
+        // The program can set the first time, and `ln` or `chmod` advance the second.
+        let times = [now.modified, now.changed];
+        if let Some(change) = &node.change
+            && (change.permits(now.size) || now.size <= change.size.max(recorded.size))
+            && times.iter().any(|it| self.is_during_change(node, *it))
+        {
+            return match node.sharing {
+                Sharing {
+                    is_contended: true, ..
+                } => Author::Other,
+                Sharing {
+                    is_locked: true, ..
+                } if node.access < Access::Mapped => Author::Unknown,
+                _ => Author::Job,
+            };
+        }
+        match times.iter().any(|it| self.may_be_unrecorded(node, *it)) {
+            true => Author::Unknown,
+            false => Author::Other,
+        }
+    }
+
+    pub(crate) fn apply(&mut self, record: Record) {
+        match record {
+            Record::Found(id, kind, location) => self.on_found(id, kind, location),
+            Record::Created(id, kind, version, creation) => {
+                let creation = Some(creation);
+                let node = self.add(Node {
+                    kind,
+                    creation,
+                    version,
+                    ..Node::default()
+                });
+                self.identify(node, id);
+            }
+            // The job can go on writing a new file after it has deleted the file.
+            Record::Object(id, event) => {
+                if let Some(node) = self.find(id) {
+                    self.on_event(node, event);
+                }
+            }
+            Record::BackupDirectory(location) => {
+                let node = self.directory_at(&location);
+                self.backup_directories.push(node);
+            }
+            Record::Clock(device, skew) => _ = self.clocks.insert(device, skew),
+            Record::Lease(lease) => self.lease = Some(lease),
+            Record::Released(time) => self.on_released(time),
+            Record::Forfeited => self.is_forfeited = true,
+            Record::RolledBack(..) | Record::Note(_) => {}
+        }
+    }
+
+    fn on_released(&mut self, time: Option<Time>) {
+        let Some(lease) = self.lease.take() else {
+            return;
+        };
+        if let (None, Some(since)) = (time, lease.lazy_since) {
+            self.unrecorded.push(since..lease.until);
+        }
+        for node in self.leased.drain() {
+            self.nodes[node.0].deadline = time.or(Some(lease.until));
+        }
+    }
+
+    fn on_found(&mut self, id: FileId, kind: u32, location: Option<Location>) {
+        let place = match location.as_ref().map(|it| (it, it.path().file_name())) {
+            Some((location, Some(name))) => {
+                Some((self.directory_at(&location.sibling("")), name.to_owned()))
+            }
+            Some((top, None)) => {
+                let node = self.directory_at(top);
+                return self.identify(node, id);
+            }
+            None => None,
+        };
+        // The device differs between hosts, and an overlay changes the time of creation.
+        let is_same = |it: &NodeId| {
+            let node = &self[*it];
+            node.kind == kind && node.id.is_none_or(|it| it.inode == id.inode)
+        };
+        let occupant = place
+            .as_ref()
+            .and_then(|it| self.binding(it.0, &it.1).current);
+        let known = self
+            .find(id)
+            .filter(|it| self[*it].kind == kind)
+            .or(occupant.filter(is_same));
+        let node = known.unwrap_or_else(|| {
+            self.add(Node {
+                kind,
+                ..Node::default()
+            })
+        });
+        self.identify(node, id);
+        if let Some(place) = place {
+            self.observe(place, Some(node));
+        }
+    }
+
+    fn on_event(&mut self, id: NodeId, event: Event) {
+        let node = &mut self.nodes[id.0];
+        match event {
+            Event::Claimed(version, _) if node.is_tracked() => {
+                match self.author(&self[id], version) {
+                    Author::Other => self.nodes[id.0].on_foreign_change(version),
+                    Author::Job | Author::Unknown => self.nodes[id.0].set_version(version),
+                }
+            }
+            Event::Claimed(version, attributes) => {
+                self.claimed.push(id);
+                node.version = version;
+                node.claim = Some(Box::new(Claim {
+                    version,
+                    attributes,
+                    contents: BeforeImage::new(version.size),
+                    listing: FxHashSet::default(),
+                    is_listed: false,
+                }));
+            }
+            Event::Saved(extents) => {
+                if let Some(claim) = &mut node.claim {
+                    extents.into_iter().for_each(|it| claim.contents.insert(it));
+                }
+            }
+            Event::Listed(hashes) => {
+                if let Some(claim) = &mut node.claim {
+                    claim.is_listed |= hashes.is_empty();
+                    claim.listing.extend(hashes);
+                }
+            }
+            Event::Binding(name, occupant) => {
+                let occupant = occupant.and_then(|it| self.find(it));
+                let binding = self.observe((id, name), occupant);
+                (binding.is_changed, binding.is_pending) = (true, true);
+                self.on_changing(
+                    id,
+                    Change {
+                        kind: ChangeKind::Write,
+                        size: 0,
+                        next_size: 0,
+                    },
+                );
+            }
+            Event::Bound(name, occupant) => self.on_bound((id, name), occupant),
+            Event::Changing(change) => self.on_changing(id, change),
+            Event::Changed(version) => {
+                node.extend_to(version.size);
+                node.appended.remove(version.size..u64::MAX);
+                node.set_version(version);
+            }
+            Event::Foreign(version) => node.on_foreign_change(version),
+            Event::Sharing(sharing) => node.sharing = sharing,
+            Event::Copied(copy) => self.identify(id, copy),
+            Event::Restoring(name) => node.entries.entry(name).or_default().is_changed = true,
+            Event::Unattributed => node.is_unattributed = true,
+        }
+    }
+
+    fn on_changing(&mut self, id: NodeId, change: Change) {
+        let node = &mut self.nodes[id.0];
+        node.has_new_attributes |= change.kind == ChangeKind::Attributes;
+        node.access = node.access.max(match change.kind {
+            ChangeKind::Attributes | ChangeKind::Undo => Access::None,
+            ChangeKind::Append(_) => Access::Appended,
+            ChangeKind::Write => Access::Written,
+            ChangeKind::Map => Access::Mapped,
+        });
+        node.extend_to(change.size);
+        (node.change, node.deadline) = (Some(change), None);
+        // The recorder's own change set has no leases.
+        if self.lease.is_some() {
+            self.leased.insert(id);
+        }
+    }
+
+    fn on_bound(&mut self, place: Place, occupant: Option<FileId>) {
+        let occupant = occupant.and_then(|it| self.by_id.get(&it).copied());
+        let previous = self.binding(place.0, &place.1).current;
+        if let Some(node) = occupant
+            .filter(|_| occupant != previous)
+            .map(|it| &mut self.nodes[it.0])
+            && !node.names.is_empty()
+            && let Some(creation @ Creation::Open(_)) = &mut node.creation
+        {
+            // Opening the first name again would not find the file.
+            *creation = Creation::Other;
+        }
+        self.bind(place, occupant).is_pending = false;
+    }
+
+    /// Notes that the entry at `place` refers to `occupant` without the job having changed it.
+    fn observe(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
+        let Binding { old, current, .. } = self.binding(place.0, &place.1);
+        // Unless the job has displaced an old object, another process's change is the new baseline.
+        let is_baseline = current != occupant && (old == current || old.is_none());
+        let old_occupant = occupant.filter(|it| !self[*it].is_new());
+        if let Some(node) = old_occupant.filter(|_| is_baseline) {
+            self.nodes[node.0]
+                .old_name
+                .get_or_insert_with(|| place.clone());
+        }
+        let binding = self.bind(place, occupant);
+        if is_baseline {
+            binding.old = occupant;
+        }
+        binding
+    }
+
+    fn bind(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
+        let previous = self.binding(place.0, &place.1).current;
+        if previous != occupant {
+            if let Some(node) = previous {
+                self.nodes[node.0].names.retain(|it| *it != place);
+            }
+            if let Some(node) = occupant {
+                let names = &mut self.nodes[node.0].names;
+                names.reserve_exact(1);
+                names.push(place.clone());
+            }
+        }
+        let binding = self.nodes[place.0.0].entries.entry(place.1).or_default();
+        binding.current = occupant;
+        binding
+    }
+
+    fn directory_at(&mut self, location: &Location) -> NodeId {
+        let mut directory = NodeId::WORKING;
+        for component in location.path().components() {
+            let name = component.as_os_str();
+            directory = match self.binding(directory, name).current {
+                _ if component == Component::RootDir => NodeId::ROOT,
+                Some(known) if self[known].is_directory() => known,
+                _ => {
+                    let node = self.add(Node {
+                        kind: libc::S_IFDIR,
+                        ..Node::default()
+                    });
+                    self.observe((directory, name.to_owned()), Some(node));
+                    node
+                }
+            };
+        }
+        directory
+    }
+
+    fn add(&mut self, node: Node) -> NodeId {
+        self.nodes.push(node);
+        NodeId(self.nodes.len() - 1)
+    }
+
+    fn identify(&mut self, node: NodeId, id: FileId) {
+        self.nodes[node.0].id = Some(id);
+        self.by_id.insert(id, node);
+    }
+}
+
+/// Returns the location of `node`, given the place of each object.
+pub(crate) fn location_by<'a>(
+    mut node: NodeId,
+    place_of: impl Fn(NodeId) -> Option<&'a Place>,
+) -> Option<Location> {
+    let mut names = Vec::new();
+    while node > NodeId::ROOT {
+        let (directory, name) = place_of(node).filter(|_| names.len() < DEPTH_MAX)?;
+        names.push(name.as_os_str());
+        node = *directory;
+    }
+    if node == NodeId::ROOT {
+        names.push("/".as_ref());
+    }
+    Some(Location::new(names.into_iter().rev().collect()))
+}

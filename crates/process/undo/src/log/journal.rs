@@ -1,0 +1,373 @@
+//! Moves records to the [`Host`] with group commit, and maintains the lease (invariants 1, 2, 7).
+//!
+//! A record is first copied to the ring of the [`GrantTable`], where it survives a kill. Threads
+//! that need durable records share one sync.
+
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use plurix_wire::envelope::Format;
+use serde::{Deserialize, Serialize};
+
+use super::record::{Lease, Record};
+use super::table::{GrantTable, Header, RING_BYTES, slot};
+use crate::error::Context as _;
+use crate::mutant::Mutant;
+use crate::stat::{MILLISECOND, SECOND, Time, now};
+use crate::{Error, Host, Result, Root, lock, random, sys};
+
+/// Raise the version when any type in a [`Record`] changes.
+const FORMAT: Format = Format::new("undo record", 7);
+/// A batch ends with the record that reaches this size.
+const BATCH_BYTES: usize = 256 << 10;
+/// Duration of a lazy lease and of an ordinary one, in addition to the time for some syncs.
+const LAZY_TERM: Time = SECOND;
+const TERM: Time = 4 * SECOND;
+/// Maximum time between two calls of [`Journal::heartbeat`] under a lease.
+const HEARTBEAT_TIMEOUT: Time = 400 * MILLISECOND;
+/// Threads use their grants for this many cycles, about 100 ms, after a check of the lease.
+const GRANT_CYCLES: u64 = 250_000_000;
+
+/// An entry of the host's log.
+#[derive(Debug, Serialize, Deserialize)]
+struct Batch {
+    journal: u64,
+    /// Number of bytes of that journal's records, including these.
+    end: u64,
+    records: Bytes,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// The encoded records that the host does not have, in batches.
+    batches: Vec<Vec<u8>>,
+    /// Number of bytes that are appended, that changes wait for, and that are durable.
+    end: u64,
+    required: u64,
+    synced: u64,
+    /// The durations of the last two syncs.
+    sync_times: [Duration; 2],
+    /// The latest lease, and the value of `end` after its record.
+    lease: Option<(Lease, u64)>,
+    /// The latest lease that is durable, unless it has been released.
+    durable_lease: Option<Lease>,
+    failure: Option<String>,
+}
+
+impl Queue {
+    /// Returns the time that a sync takes. A single slow one does not affect it.
+    fn sync_time(&self) -> Duration {
+        self.sync_times[0].min(self.sync_times[1])
+    }
+
+    fn check(&self) -> Result<()> {
+        match &self.failure {
+            Some(text) => Err(Error::WritesLost(text.clone())),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns whether enough of `lease` remains to start a change.
+fn is_current(lease: &Lease) -> bool {
+    now() + LAZY_TERM / 2 < lease.until
+}
+
+/// The end of the undo log, as one execution of the job writes it.
+#[derive(Debug)]
+pub(crate) struct Journal {
+    host: Arc<dyn Host>,
+    pub(crate) table: Arc<GrantTable>,
+    id: u64,
+    queue: Mutex<Queue>,
+    /// The position of the host's next entry. The lock is held while entries are written.
+    position: Mutex<u64>,
+}
+
+impl Journal {
+    /// Starts a journal. If the previous one was killed on this host, completes it first.
+    pub(crate) fn open(root: &Root, host: &Arc<dyn Host>) -> Result<Self> {
+        let position = Self::recover(root, host)?.unwrap_or(root.history.log_end);
+        let table = GrantTable::create(root).context("create the table of write grants")?;
+        let id = random();
+        table.header(Header::Journal).store(id, Release);
+        let (queue, position) = (Mutex::default(), Mutex::new(position));
+        Ok(Self {
+            host: Arc::clone(host),
+            table,
+            id,
+            queue,
+            position,
+        })
+    }
+
+    /// Logs what only the table of the previous journal has. Returns the new end of the log.
+    fn recover(root: &Root, host: &Arc<dyn Host>) -> Result<Option<u64>> {
+        let (Some(table), Some((_, entry))) =
+            (GrantTable::find(root), host.entry_before(u64::MAX)?)
+        else {
+            return Ok(None);
+        };
+        let last: Batch = FORMAT.decode(&entry)?;
+        let id = table.header(Header::Journal).load(Acquire);
+        let Some(tail) = table.read_ring(last.end).filter(|_| id == last.journal) else {
+            return Ok(None);
+        };
+        let queue = Mutex::new(Queue {
+            end: last.end + tail.len() as u64,
+            batches: vec![tail],
+            ..Queue::default()
+        });
+        let journal = Self {
+            host: Arc::clone(host),
+            table,
+            id,
+            queue,
+            position: Mutex::default(),
+        };
+        for slot in (0..slot::COUNT).map(|it| journal.table.slot(it)) {
+            for event in slot.events() {
+                journal.append(&Record::Object(slot.file(), event));
+                journal.commit()?;
+            }
+            slot.set(slot::USE, 0);
+        }
+        let alive_until = journal.table.header(Header::AliveUntil).load(Acquire) as Time;
+        journal.append(&Record::Released(Some(alive_until.min(now()))));
+        journal.sync().map(Some)
+    }
+
+    /// Adds a record, which survives a kill from now on.
+    pub(crate) fn append(&self, record: &Record) {
+        self.append_to(&mut lock(&self.queue), record);
+    }
+
+    fn append_to(&self, queue: &mut Queue, record: &Record) {
+        let batch = queue
+            .batches
+            .pop_if(|it| it.len() < BATCH_BYTES)
+            .unwrap_or_default();
+        let start = batch.len();
+        let batch = postcard::to_extend(record, batch).expect("all records can be encoded");
+        self.table.write_ring(queue.end, &batch[start..]);
+        queue.end += (batch.len() - start) as u64;
+        queue.batches.push(batch);
+        // The ring must retain everything that the host could lose.
+        if queue.end > queue.synced.max(queue.required) + RING_BYTES / 2 {
+            queue.required = queue.end;
+        }
+    }
+
+    /// Makes all further changes wait until the records so far are durable.
+    pub(crate) fn require(&self) {
+        let mut queue = lock(&self.queue);
+        queue.required = queue.end;
+    }
+
+    /// Waits until the [required](Self::require) records are durable.
+    pub(crate) fn commit(&self) -> Result<()> {
+        let queue = lock(&self.queue);
+        queue.check()?;
+        let (required, synced) = (queue.required, queue.synced);
+        drop(queue);
+        if synced < required {
+            self.write(required)?;
+        }
+        Ok(())
+    }
+
+    /// Fails after [`fail`](Self::fail).
+    pub(crate) fn check(&self) -> Result<()> {
+        lock(&self.queue).check()
+    }
+
+    /// Returns whether the next change must wait for a sync.
+    pub(crate) fn must_wait(&self) -> bool {
+        let queue = lock(&self.queue);
+        queue.synced < queue.required
+    }
+
+    /// Waits until the ring has room for a large record.
+    pub(crate) fn make_room(&self) -> Result<()> {
+        let queue = lock(&self.queue);
+        let is_full = queue.end > queue.synced + RING_BYTES / 2;
+        drop(queue);
+        if is_full {
+            self.sync().map(drop)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Makes all records durable, and returns the position that follows them.
+    pub(crate) fn sync(&self) -> Result<u64> {
+        self.write(self.len())
+    }
+
+    /// Passes all records to the host without a sync, and returns the position that follows them.
+    pub(crate) fn flush(&self) -> Result<u64> {
+        self.write(0)
+    }
+
+    /// Passes all records to the host, and ensures that the first `durable_bytes` are durable.
+    fn write(&self, durable_bytes: u64) -> Result<u64> {
+        let mut position = lock(&self.position);
+        let mut queue = lock(&self.queue);
+        queue.check()?;
+        let needs_sync = queue.synced < durable_bytes;
+        if durable_bytes > 0 && !needs_sync {
+            return Ok(*position);
+        }
+        let (mut batches, total) = (std::mem::take(&mut queue.batches), queue.end);
+        drop(queue);
+        if needs_sync && batches.is_empty() {
+            batches.push(Vec::new());
+        }
+        let mut end = total - batches.iter().map(|it| it.len() as u64).sum::<u64>();
+        let start = Instant::now();
+        for records in batches {
+            end += records.len() as u64;
+            let entry = FORMAT.encode(&Batch {
+                journal: self.id,
+                end,
+                records: records.into(),
+            })?;
+            let appended = self.host.append(&entry, needs_sync && end == total);
+            *position = appended.inspect_err(|error| self.fail(error))?;
+        }
+        if needs_sync {
+            let mut queue = lock(&self.queue);
+            (queue.synced, queue.sync_times) = (total, [start.elapsed(), queue.sync_times[0]]);
+            if let Some((lease, _)) = queue.lease.filter(|it| it.1 <= total) {
+                queue.durable_lease = Some(lease);
+            }
+        }
+        Ok(*position)
+    }
+
+    /// Makes all further changes and checkpoints fail (invariant 7).
+    pub(crate) fn fail(&self, error: &Error) {
+        if !Mutant::RetriedSync.is_active() {
+            lock(&self.queue)
+                .failure
+                .get_or_insert_with(|| error.to_string());
+            self.suspend_grants();
+        }
+    }
+
+    /// Returns the size of all records so far, in bytes.
+    pub(crate) fn len(&self) -> u64 {
+        lock(&self.queue).end
+    }
+
+    pub(crate) fn sync_time(&self) -> Duration {
+        lock(&self.queue).sync_time()
+    }
+
+    /// Returns the latest lease, unless it has been released.
+    pub(crate) fn lease(&self) -> Option<Lease> {
+        lock(&self.queue).lease.map(|it| it.0)
+    }
+
+    /// Adds a lease. All changes before `lazy_since` must have their records.
+    pub(crate) fn renew(&self, lazy_since: Option<Time>) {
+        self.renew_in(&mut lock(&self.queue), lazy_since);
+    }
+
+    fn renew_in(&self, queue: &mut Queue, lazy_since: Option<Time>) {
+        let term = if lazy_since.is_some() {
+            LAZY_TERM
+        } else {
+            TERM
+        };
+        let until = now() + term + 4 * queue.sync_times[0].as_nanos() as Time;
+        let announced = lazy_since.filter(|_| !Mutant::UnannouncedLaziness.is_active());
+        self.append_to(
+            queue,
+            &Record::Lease(Lease {
+                lazy_since: announced,
+                until,
+            }),
+        );
+        queue.lease = Some((Lease { lazy_since, until }, queue.end));
+    }
+
+    /// Waits until a change may start: its required records and a current lease are durable, and
+    /// the job has not moved to another host.
+    pub(crate) fn admit(&self) -> Result<()> {
+        loop {
+            self.commit()?;
+            self.host.check_lease()?;
+            let mut queue = lock(&self.queue);
+            let latest = queue.lease.map(|it| it.0);
+            let lazy_since = latest.and_then(|it| it.lazy_since);
+            if let Some(lease) = queue.durable_lease.filter(is_current) {
+                self.heartbeat(0);
+                if lease.lazy_since.and(lazy_since).is_some() {
+                    self.table
+                        .header(Header::Expiry)
+                        .store(sys::cycles() + GRANT_CYCLES, Release);
+                }
+                return Ok(());
+            }
+            if !latest.as_ref().is_some_and(is_current) {
+                self.renew_in(&mut queue, lazy_since);
+            }
+            queue.required = queue.end;
+        }
+    }
+
+    /// Notes that the job is running, and that the next call may be late by `delay`.
+    pub(crate) fn heartbeat(&self, delay: Time) {
+        let until = now() + HEARTBEAT_TIMEOUT + delay;
+        self.table
+            .header(Header::AliveUntil)
+            .store(until as u64, Release);
+    }
+
+    /// Keeps threads from starting granted writes until the next call of [`admit`](Self::admit).
+    pub(crate) fn suspend_grants(&self) {
+        self.table
+            .header(Header::Expiry)
+            .swap(0, std::sync::atomic::Ordering::SeqCst);
+    }
+
+    /// Ends the lease. No change may be in progress or lack its record.
+    pub(crate) fn release(&self) {
+        let mut queue = lock(&self.queue);
+        self.suspend_grants();
+        queue.durable_lease = None;
+        if queue.lease.take().is_some() {
+            self.append_to(&mut queue, &Record::Released(Some(now())));
+        }
+    }
+}
+
+/// Returns the last entry of the log before a position, as [`Host::entry_before`] does.
+pub(crate) type EntryBefore<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
+
+/// Passes the records at `positions` to `visit`, each with the position of its entry.
+pub(crate) fn read(
+    entry_before: &mut EntryBefore<'_>,
+    positions: std::ops::Range<u64>,
+    mut visit: impl FnMut(u64, Record),
+) -> Result<()> {
+    let (mut entries, mut end) = (Vec::new(), positions.end);
+    while let Some(entry) = entry_before(end)?.filter(|it| it.0 >= positions.start) {
+        end = entry.0;
+        entries.push(entry);
+    }
+    for (position, entry) in entries.into_iter().rev() {
+        let batch: Batch = FORMAT.decode(&entry)?;
+        let mut bytes = &batch.records[..];
+        while !bytes.is_empty() {
+            let decoded = postcard::take_from_bytes(bytes).map_err(std::io::Error::other);
+            let (record, rest) = decoded.context("read the undo log")?;
+            visit(position, record);
+            bytes = rest;
+        }
+    }
+    Ok(())
+}

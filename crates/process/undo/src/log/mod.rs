@@ -1,0 +1,7 @@
+//! The undo log: its [records](record), their way to the host ([`journal`], [`table`]), and the
+//! state that they describe ([`change_set`]).
+
+pub(crate) mod change_set;
+pub(crate) mod journal;
+pub(crate) mod record;
+pub(crate) mod table;

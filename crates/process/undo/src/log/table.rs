@@ -1,0 +1,370 @@
+//! The memory that the recorder shares with the program's threads, and with its own successor.
+//!
+//! It is a file in `/dev/shm`, so a rollback on the same host still finds it after all processes
+//! have been killed. The program maps only the first two parts.
+//!
+//! ```text
+//!   │ header │ a hash table of grants │ a ring with the latest records of the journal │
+//! ```
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{
+    FallocateFlags, MemfdFlags, OFlags, fallocate, major, makedev, memfd_create, minor,
+};
+
+use super::record::{Change, ChangeKind, Event};
+use crate::access::{Inode, create_private};
+use crate::location::has_name_prefix;
+use crate::stat::{Time, Version};
+use crate::{BACKUP_PREFIX, FileId, Root, SharedWords};
+
+const DIRECTORY: &str = "/dev/shm";
+/// Age at which the table of a job that no longer runs on this host is deleted.
+const RETENTION: Duration = Duration::from_hours(24);
+pub(super) const RING_BYTES: u64 = 1 << 20;
+/// The value of a lock that this process holds.
+const RECORDER: u64 = u64::MAX;
+
+/// The words of the header.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Header {
+    /// The value of the time-stamp counter until which the grants can be used.
+    Expiry = 0,
+    /// Identifies the journal. The remaining words are in another cache line, since they change.
+    Journal = 8,
+    /// Number of bytes that have been added to the ring.
+    RingEnd,
+    /// The time by which the recorder will have updated this word, unless it has been killed.
+    AliveUntil,
+}
+
+/// The layout of a grant, which lets threads write a file without a request. Indexes and sizes are
+/// in 64-bit words.
+pub mod slot {
+    /// Index of the first slot. Word 0 is the time-stamp counter at which all grants expire.
+    pub const START: usize = 512;
+    /// A file's first slot is this many high bits of the product of its inode number and [`HASH`].
+    pub const HASH_BITS: u32 = 14;
+    /// The multiplier of Fibonacci hashing.
+    pub const HASH: u64 = 0x9e37_79b9_7f4a_7c15;
+    /// Number of consecutive slots that a file can use.
+    pub const PROBES: usize = 8;
+    /// Number of slots.
+    pub const COUNT: usize = (1 << HASH_BITS) + PROBES;
+    /// Size of a slot.
+    pub const WORDS: usize = 20;
+
+    /// Zero, or a value that identifies the thread that is writing. It protects the other words.
+    pub const LOCK: usize = 0;
+    /// Number of low bits of [`LOCK`] that hold the id of the thread's process.
+    pub const PID_BITS: u32 = 22;
+    /// The two words of [`FileId::key`](crate::FileId::key). The first is zero in a free slot.
+    pub const KEY: usize = 1;
+    /// A combination of [`IS_ENABLED`] and the following flags.
+    pub const FLAGS: usize = 3;
+    /// Set to [`USED`] before each change.
+    pub const USE: usize = 4;
+    /// The size after the latest completed write. A file with another size has no grant.
+    pub const SIZE: usize = 5;
+    /// The size after the write that may be in progress.
+    pub const NEXT_SIZE: usize = 6;
+    /// Zero, or the modification time that the file must have, in nanoseconds.
+    pub const MODIFIED: usize = 7;
+    /// Zero, or the end of an append that another process's append has overtaken.
+    pub const DISPLACED_END: usize = 8;
+    /// The start and the end of a range that contains all writes.
+    pub const WRITTEN: usize = 9;
+    /// The file's time of creation.
+    pub(crate) const BIRTH: usize = 11;
+    /// The remaining words are the starts and ends of the ranges that may be written.
+    pub const RANGES: usize = 12;
+
+    /// The grant may be used.
+    pub const IS_ENABLED: u64 = 1;
+    /// The file's mode, owner and times may be changed too.
+    pub const IS_NEW: u64 = 2;
+    /// Writes may start elsewhere than at the end of the file.
+    pub const MAY_SEEK: u64 = 4;
+    /// Each write stores [`MODIFIED`], because the size does not reveal other writers.
+    pub const IS_TIMED: u64 = 8;
+    /// The file is not rolled back, so it may have any size.
+    pub const IS_UNTRACKED: u64 = 16;
+    /// The descriptor must have this flag, which is `O_APPEND`.
+    pub const APPENDS: u64 = 0x400;
+
+    /// The value of [`USE`] after a change.
+    pub const USED: u64 = 1;
+    /// The value of [`USE`] if the latest change precedes the latest flush.
+    pub(crate) const SEEN: u64 = 2;
+}
+
+impl FileId {
+    /// Returns the inode number and the device as `statx(2)` stores them.
+    #[must_use]
+    pub fn key(self) -> [u64; 2] {
+        let device = u64::from(minor(self.device)) << 32 | u64::from(major(self.device));
+        [self.inode, device]
+    }
+}
+
+/// The writes that the program's threads may make without a request. See [`slot`] for the layout.
+#[derive(Debug)]
+pub struct GrantTable {
+    /// The file to map.
+    pub file: File,
+    words: SharedWords,
+    /// One bit for each slot that may have a grant.
+    occupied: Vec<AtomicU64>,
+}
+
+impl GrantTable {
+    /// Size of the part that the program maps, in bytes.
+    pub const BYTES: u64 =
+        (8 * (slot::START + slot::COUNT * slot::WORDS) as u64).next_multiple_of(4096);
+
+    fn path(root: &Root) -> Option<PathBuf> {
+        let name = root.history.hidden_name("table.grants");
+        (root.history.job != 0).then(|| Path::new(DIRECTORY).join(name))
+    }
+
+    fn map(file: File) -> io::Result<Arc<Self>> {
+        let words = SharedWords::map(&file, (Self::BYTES + RING_BYTES) as usize / 8)?;
+        let occupied = (0..slot::COUNT.div_ceil(64))
+            .map(|_| AtomicU64::new(0))
+            .collect();
+        Ok(Arc::new(Self {
+            file,
+            words,
+            occupied,
+        }))
+    }
+
+    /// Replaces the job's table with an empty one. It has no name if `/dev/shm` is unusable.
+    pub(super) fn create(root: &Root) -> io::Result<Arc<Self>> {
+        let allocate = |file: File| {
+            fallocate(&file, FallocateFlags::empty(), 0, Self::BYTES + RING_BYTES)?;
+            file.try_lock()?;
+            Self::map(file)
+        };
+        Self::remove(root);
+        remove_abandoned();
+        match Self::path(root).map(|it| allocate(create_private(&it)?)) {
+            Some(Ok(table)) => Ok(table),
+            _ => allocate(memfd_create("plurix-grants", MemfdFlags::CLOEXEC)?.into()),
+        }
+    }
+
+    /// Opens the table that an earlier execution has left on this host.
+    pub(super) fn find(root: &Root) -> Option<Arc<Self>> {
+        Self::map(open_own(&Self::path(root)?)?).ok()
+    }
+
+    pub(crate) fn remove(root: &Root) {
+        // The job may not have run on this host.
+        let _ = Self::path(root).map(fs::remove_file);
+    }
+
+    /// Releases the lock at `offset` bytes if it has the value of `owner`, a thread that will not
+    /// continue its call.
+    pub fn release(&self, offset: u64, owner: u64) {
+        if let Some(lock) = self
+            .words
+            .get(offset as usize / 8)
+            .filter(|_| offset < Self::BYTES)
+        {
+            let _ = lock.compare_exchange(owner, 0, Release, Relaxed);
+        }
+    }
+
+    /// Releases all locks of process `pid`, whose threads have ended.
+    pub fn release_all(&self, pid: i32) {
+        let is_abandoned = |it| it != RECORDER && it % (1 << slot::PID_BITS) == pid as u64;
+        for grant in self.occupied() {
+            let lock = grant.word(slot::LOCK);
+            let _ = lock.fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
+        }
+    }
+
+    pub(crate) fn header(&self, word: Header) -> &AtomicU64 {
+        &self.words[word as usize]
+    }
+
+    pub(crate) fn slot(&self, index: usize) -> Slot<'_> {
+        Slot(&self.words[slot::START + index * slot::WORDS..][..slot::WORDS])
+    }
+
+    pub(crate) fn mark_occupied(&self, index: usize) {
+        self.occupied[index / 64].fetch_or(1 << (index % 64), Release);
+    }
+
+    pub(crate) fn clear_occupied(&self) {
+        self.occupied.iter().for_each(|it| it.store(0, Release));
+    }
+
+    /// Iterates over the slots that may have a grant.
+    pub(crate) fn occupied(&self) -> impl Iterator<Item = Slot<'_>> {
+        let words = self
+            .occupied
+            .iter()
+            .map(|it| it.load(Acquire))
+            .enumerate()
+            .filter(|it| it.1 != 0);
+        let indexes = words.flat_map(|(word, bits)| {
+            (0..64)
+                .filter(move |it| bits >> it & 1 == 1)
+                .map(move |it| 64 * word + it)
+        });
+        indexes.map(|it| self.slot(it))
+    }
+
+    /// Returns the indexes of the slots that file `id` can use.
+    pub(crate) fn candidates(id: FileId) -> Range<usize> {
+        let first = (id.inode.wrapping_mul(slot::HASH) >> (64 - slot::HASH_BITS)) as usize;
+        first..first + slot::PROBES
+    }
+
+    fn ring_word(&self, offset: u64) -> &AtomicU64 {
+        &self.words[(Self::BYTES + offset % RING_BYTES) as usize / 8]
+    }
+
+    /// Adds `bytes` at `offset`, which is the end of the ring.
+    pub(super) fn write_ring(&self, mut offset: u64, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let (word, start) = (self.ring_word(offset), offset as usize % 8);
+            let (part, rest) = bytes.split_at(bytes.len().min(8 - start));
+            let mut value = word.load(Relaxed).to_le_bytes();
+            value[start..][..part.len()].copy_from_slice(part);
+            word.store(u64::from_le_bytes(value), Relaxed);
+            (offset, bytes) = (offset + part.len() as u64, rest);
+        }
+        self.header(Header::RingEnd).store(offset, Release);
+    }
+
+    /// Returns the bytes from `offset` to the end of the ring, unless some may be overwritten.
+    pub(super) fn read_ring(&self, offset: u64) -> Option<Vec<u8>> {
+        let end = self.header(Header::RingEnd).load(Acquire);
+        let byte = |at| self.ring_word(at).load(Relaxed).to_le_bytes()[at as usize % 8];
+        // An incomplete record may follow the end.
+        (end.checked_sub(offset)? <= RING_BYTES * 7 / 8).then(|| (offset..end).map(byte).collect())
+    }
+}
+
+fn open_own(path: &Path) -> Option<File> {
+    let inode = Inode::at(path).ok()??;
+    let is_own = inode.metadata.uid() == rustix::process::geteuid().as_raw();
+    (is_own && inode.metadata.is_file()).then(|| inode.open(OFlags::RDWR).ok())?
+}
+
+fn remove_abandoned() {
+    let entries = fs::read_dir(DIRECTORY).into_iter().flatten().flatten();
+    for path in entries.map(|it| it.path()) {
+        if has_name_prefix(&path, BACKUP_PREFIX)
+            && path.extension().is_some_and(|it| it == "grants")
+            && let Ok(time) = path.metadata().and_then(|it| it.modified())
+            && time.elapsed().is_ok_and(|it| it > RETENTION)
+            && open_own(&path).is_some_and(|it| it.try_lock().is_ok())
+        {
+            // Another job may have been faster.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+/// The words of one grant.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Slot<'a>(&'a [AtomicU64]);
+
+impl<'a> Slot<'a> {
+    pub(crate) fn word(self, index: usize) -> &'a AtomicU64 {
+        &self.0[index]
+    }
+
+    pub(crate) fn get(self, index: usize) -> u64 {
+        self.0[index].load(Acquire)
+    }
+
+    pub(crate) fn set(self, index: usize, value: u64) {
+        self.0[index].store(value, Release);
+    }
+
+    /// Waits up to `timeout` for the lock.
+    pub(crate) fn lock(self, timeout: Duration) -> Option<SlotGuard<'a>> {
+        let mut start = None;
+        while self
+            .word(slot::LOCK)
+            .compare_exchange(0, RECORDER, Acquire, Relaxed)
+            .is_err()
+        {
+            if start.get_or_insert_with(Instant::now).elapsed() >= timeout {
+                return None;
+            }
+            std::thread::yield_now();
+        }
+        Some(SlotGuard(self))
+    }
+
+    pub(crate) fn file(self) -> FileId {
+        let device = self.get(slot::KEY + 1);
+        let device = makedev(device as u32, (device >> 32) as u32);
+        FileId::from_words([device, self.get(slot::KEY), self.get(slot::BIRTH)])
+    }
+
+    /// Returns the progress of the granted writes. A thread may be writing.
+    pub(crate) fn change(self) -> Change {
+        let kind = match self.get(slot::FLAGS) & slot::APPENDS {
+            _ if self.get(slot::WRITTEN + 1) == 0 => ChangeKind::Attributes,
+            0 => ChangeKind::Write,
+            _ => ChangeKind::Append(Vec::new()),
+        };
+        Change {
+            kind,
+            size: self.get(slot::SIZE),
+            next_size: self.get(slot::NEXT_SIZE),
+        }
+    }
+
+    /// Describes all granted writes. No thread may be writing.
+    pub(crate) fn events(self) -> Vec<Event> {
+        if self.get(slot::USE) == 0 || self.get(slot::FLAGS) & slot::IS_UNTRACKED != 0 {
+            return Vec::new();
+        }
+        let (change, modified) = (self.change(), self.get(slot::MODIFIED) as Time);
+        let version = |size| Version {
+            size,
+            modified,
+            changed: modified,
+        };
+        let mut events = vec![Event::Changing(change.clone())];
+        if let end @ 1.. = self.get(slot::DISPLACED_END) {
+            let length = change.next_size.saturating_sub(change.size);
+            events.push(Event::Foreign(version(end.saturating_sub(length))));
+            events.push(Event::Changing(Change {
+                size: end,
+                next_size: end,
+                ..change
+            }));
+        } else if modified != 0 {
+            events.push(Event::Changed(version(change.size)));
+        }
+        events
+    }
+}
+
+/// A slot that this process has locked.
+#[derive(Debug)]
+pub(crate) struct SlotGuard<'a>(pub(crate) Slot<'a>);
+
+impl Drop for SlotGuard<'_> {
+    fn drop(&mut self) {
+        self.0.set(slot::LOCK, 0);
+    }
+}

@@ -1,0 +1,110 @@
+//! The user's decisions about files that other processes change too.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::mutant::Mutant;
+use crate::{Error, Location, Root};
+
+/// Maximum number of files that a message names.
+const NAMED_MAX: usize = 10;
+
+/// What a rollback does with a file that another process has changed or is using.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnConflict {
+    /// Fail before any file is changed.
+    #[default]
+    Stop,
+    /// Leave the file as it is. The program repeats its changes.
+    Keep,
+    /// Preserve the file as `NAME.conflict-ID`, and roll it back.
+    RollBack,
+}
+
+/// How a job treats the files that it shares with other processes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    /// Paths whose changes are neither recorded nor undone. Each is canonical, or relative to the
+    /// job's working directory. It includes everything below it, and the journals of a database.
+    pub shared: Vec<OsString>,
+    /// The reaction to conflicts in all other files.
+    pub on_conflict: OnConflict,
+    /// The absolute path of the job's `--dir`, if it has one.
+    pub job_directory: Option<OsString>,
+}
+
+impl Policy {
+    /// Returns the error for `conflicts`, each of which names a file and its problem.
+    pub(crate) fn refusal(&self, conflicts: &[String]) -> Error {
+        let command = match self.job_directory.as_ref().map(|it| it.to_string_lossy()) {
+            Some(path)
+                if path.contains(|it: char| !it.is_alphanumeric() && !"/._-".contains(it)) =>
+            {
+                format!("plurix resume '{}'", path.replace('\'', r"'\''"))
+            }
+            Some(path) => format!("plurix resume {path}"),
+            None => "plurix run ...".to_owned(),
+        };
+        Error::Incompatible(format!(
+            "cannot return the job's files to its checkpoint: {}; no file was changed; remove the \
+             cause and run `{command}`, or leave these files as they are and let the program \
+             repeat its changes with `{command} --on-conflict keep`, or set copies aside and roll \
+             them back with `{command} --on-conflict roll-back`; add `--shared PATH` to exempt a \
+             path from all rollbacks",
+            summarize(conflicts)
+        ))
+    }
+}
+
+/// Joins the first of `items`, and counts the others.
+pub(crate) fn summarize(items: &[String]) -> String {
+    match items.split_at_checked(NAMED_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{}; and {} more", first.join("; "), rest.len()),
+        _ => items.join("; "),
+    }
+}
+
+/// The [shared](Policy::shared) paths of a job.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SharedPaths {
+    root: PathBuf,
+    paths: Vec<PathBuf>,
+}
+
+impl SharedPaths {
+    pub(crate) fn new(root: &Root, paths: &[OsString]) -> Self {
+        let root = root.path().unwrap_or_default();
+        let paths = paths.iter().map(|it| root.join(it)).collect();
+        Self { root, paths }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.paths.is_empty()
+    }
+
+    pub(crate) fn insert(&mut self, file: &Location) {
+        self.paths.push(self.root.join(file.path()));
+    }
+
+    pub(crate) fn contains(&self, file: &Location) -> bool {
+        if self.paths.is_empty() || Mutant::IgnoredExemption.is_active() {
+            return false;
+        }
+        let file = self.root.join(file.path());
+        let covers = |path: &PathBuf| file.starts_with(path) || is_journal_of(&file, path);
+        self.paths.iter().any(covers)
+    }
+}
+
+/// Returns whether `file` belongs to the SQLite, DuckDB or LMDB `database`. Rolling back only one
+/// of the two would corrupt the database.
+fn is_journal_of(file: &Path, database: &Path) -> bool {
+    let [file, database] = [file, database].map(|it| it.as_os_str().as_bytes());
+    matches!(
+        file.strip_prefix(database),
+        Some(b"-journal" | b"-wal" | b"-shm" | b".wal" | b"-lock")
+    )
+}

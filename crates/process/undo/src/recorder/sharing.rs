@@ -1,0 +1,241 @@
+//! Notices other users of the job's files while the job runs.
+//!
+//! Once another process has built on a change, that change cannot be undone (the *output commit
+//! problem*). A lock announces such processes, so the changes under a lock ask for a checkpoint.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use rustc_hash::FxHashMap;
+
+use super::contents::Target;
+use super::{Recorder, State};
+use crate::log::change_set::{Access, ChangeSet, NodeId};
+use crate::log::record::{Event, Record, Sharing};
+use crate::stat::Version;
+use crate::{Caller, FileId, Lock, Stat, policy};
+
+/// An object is no longer contended after this many changes without one of another process.
+const SOLE_CHANGES_MIN: u32 = 128;
+/// Maximum number of objects that are remembered beyond their epoch.
+const REMEMBERED_MAX: usize = 1024;
+/// Number of files that one search for conflicts examines.
+const EXAMINED_FILES: usize = 64;
+/// A locked file that has not changed for this time is between two transactions.
+const QUIET_AFTER: Duration = Duration::from_millis(150);
+
+/// What is known about other processes.
+#[derive(Debug, Default)]
+pub(crate) struct Neighbors {
+    /// The contended objects, with the number of the job's changes since that of another process.
+    contended: FxHashMap<FileId, u32>,
+    /// The files that the job has written under a lock.
+    locked: FxHashMap<FileId, Locked>,
+    /// The files of this epoch that a rollback would refuse.
+    conflicts: BTreeSet<NodeId>,
+    /// The index of the next node to examine.
+    cursor: usize,
+}
+
+#[derive(Debug)]
+struct Locked {
+    lock: Lock,
+    /// The latest version that the job is known to have given the file, and when it became known.
+    version: Version,
+    seen_at: Instant,
+}
+
+impl Neighbors {
+    pub(crate) fn mark_contended(&mut self, id: FileId) {
+        self.contended.insert(id, 0);
+    }
+
+    /// Returns whether the job has written file `id` under a lock.
+    pub(crate) fn uses_locks(&self, id: FileId) -> bool {
+        self.locked.contains_key(&id)
+    }
+
+    pub(crate) fn is_contended(&self, id: FileId) -> bool {
+        self.contended.contains_key(&id)
+    }
+
+    /// Returns whether the job has written any file under a range lock.
+    pub(crate) fn has_databases(&self) -> bool {
+        self.locked.values().any(|it| it.lock == Lock::Range)
+    }
+
+    pub(super) fn end_epoch(&mut self, changes: &ChangeSet) {
+        if self.locked.len() + self.contended.len() > REMEMBERED_MAX {
+            self.locked.retain(|id, _| changes.get(*id).is_some());
+            self.contended.retain(|id, _| changes.get(*id).is_some());
+        }
+        for (id, locked) in &mut self.locked {
+            if let Some(node) = changes.get(*id).filter(|it| it.is_tracked()) {
+                locked.version = node.version;
+            }
+        }
+        self.conflicts.clear();
+    }
+}
+
+impl Recorder {
+    /// Returns whether `node` has a shared path (invariant 6).
+    pub(super) fn is_exempt(&self, node: NodeId) -> bool {
+        !self.shared_paths.is_empty()
+            && self
+                .state()
+                .changes
+                .location(node)
+                .is_some_and(|it| self.shared_paths.contains(&it))
+    }
+
+    fn record_sharing(&self, state: &mut State, id: FileId) {
+        let sharing = Sharing {
+            is_locked: state.neighbors.uses_locks(id),
+            is_contended: state.neighbors.is_contended(id),
+        };
+        if state
+            .changes
+            .get(id)
+            .is_some_and(|it| it.sharing != sharing)
+        {
+            self.record(state, Record::Object(id, Event::Sharing(sharing)));
+            self.journal.require();
+        }
+    }
+
+    pub(super) fn on_claimed(&self, state: &mut State, stat: &Stat) {
+        let locked = state.neighbors.locked.get(&stat.id);
+        if locked.is_some_and(|it| !it.version.has_same_contents(stat.version)) {
+            state.neighbors.mark_contended(stat.id);
+        }
+        self.record_sharing(state, stat.id);
+    }
+
+    pub(super) fn on_foreign_change(&self, state: &mut State, id: FileId) {
+        let Some(node) = state.changes.find(id) else {
+            return;
+        };
+        state.neighbors.mark_contended(id);
+        self.record_sharing(state, id);
+        if !state.changes[node].is_directory() {
+            state.neighbors.conflicts.insert(node);
+        }
+    }
+
+    pub(super) fn on_own_change(&self, state: &mut State, id: FileId) {
+        if let Some(count) = state.neighbors.contended.get_mut(&id) {
+            *count += 1;
+            if *count > SOLE_CHANGES_MIN {
+                state.neighbors.contended.remove(&id);
+                self.record_sharing(state, id);
+            }
+        }
+    }
+
+    /// Returns the lock under which the job overwrites `target`.
+    pub(super) fn note_lock(&self, caller: &mut dyn Caller, target: &Target<'_>) -> Option<Lock> {
+        let Stat { id, version, .. } = target.stat;
+        let known = self.state().neighbors.locked.get(&id).map(|it| it.lock);
+        let lock = known.or_else(|| caller.lock())?;
+        let state = &mut *self.state();
+        state.neighbors.locked.insert(
+            id,
+            Locked {
+                lock,
+                version,
+                seen_at: Instant::now(),
+            },
+        );
+        self.record_sharing(state, id);
+        Some(lock)
+    }
+
+    /// Returns whether the job has committed a transaction that other processes may build on, and
+    /// that only a checkpoint can make permanent.
+    pub fn has_published_changes(&self) -> bool {
+        let State {
+            changes, neighbors, ..
+        } = &mut *self.state();
+        let mut has_published = false;
+        for (id, locked) in neighbors
+            .locked
+            .iter_mut()
+            .filter(|it| it.1.lock == Lock::Range)
+        {
+            let Some(node) = changes.get(*id).filter(|it| it.access == Access::Written) else {
+                continue;
+            };
+            if node.change.is_some() {
+                locked.seen_at = Instant::now();
+            }
+            has_published |= node.sharing.is_contended || locked.seen_at.elapsed() >= QUIET_AFTER;
+        }
+        has_published
+    }
+
+    /// Examines some more of the files that the job has written. Returns the names of all that are
+    /// known to prevent a rollback, because another process has changed or removed them.
+    pub fn find_conflicts(&self) -> Option<String> {
+        let mut state = self.state();
+        let State {
+            changes, neighbors, ..
+        } = &mut *state;
+        let first = if neighbors.cursor < changes.iter().len() {
+            neighbors.cursor
+        } else {
+            0
+        };
+        neighbors.cursor = first + EXAMINED_FILES;
+        // A job that is creating files should not compete with this for its file server.
+        let is_busy = self.is_lazy();
+        let written = changes
+            .iter()
+            .skip(first)
+            .take(EXAMINED_FILES)
+            .filter(|(_, it)| {
+                it.kind == libc::S_IFREG
+                    && it.access > Access::None
+                    && it.change.is_none()
+                    && !(is_busy && it.is_new())
+            });
+        let files = Vec::from_iter(written.filter_map(|it| it.1.id));
+        drop(state);
+        files.into_iter().for_each(|it| _ = self.examine(it));
+
+        let state = self.state();
+        let conflicts = state.neighbors.conflicts.iter().filter(|it| {
+            let node = &state.changes[**it];
+            !(node.has_foreign_changes && (node.can_stay() || node.is_lock_file()))
+        });
+        let locations = Vec::from_iter(conflicts.filter_map(|it| state.changes.location(*it)));
+        drop(state);
+        let names = Vec::from_iter(locations.iter().map(|it| self.root.describe(it)));
+        (!names.is_empty()).then(|| policy::summarize(&names))
+    }
+
+    fn examine(&self, id: FileId) -> Option<()> {
+        let _collecting = crate::lock(&self.collecting);
+        let _reservation = self.try_reserve(id)?;
+        let _slot = self.revoke(id).ok()?;
+        let node = self.state().changes.find(id)?;
+        let location = self.state().changes.location(node)?;
+        match self
+            .root
+            .stat(&location)
+            .ok()?
+            .filter(|it| it.id.inode == id.inode)
+        {
+            Some(stat) => self.verify(&stat),
+            None => {
+                let state = &mut *self.state();
+                let is_unmoved =
+                    state.activity.requests == 0 && state.changes.location(node) == Some(location);
+                if is_unmoved && !state.changes[node].is_new() {
+                    state.neighbors.conflicts.insert(node);
+                }
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,324 @@
+//! Keeps the backups and the log from using the space that the program needs (invariant 9).
+//!
+//! If the backups on a disk exceed its free space, or a call fails with `ENOSPC` or `EDQUOT`, all
+//! changes to files wait for an early checkpoint, which releases the backups. The call is then
+//! repeated. If no checkpoint is possible, or if the log of one epoch exceeds its budget, the epoch
+//! is *forfeited*: the program continues, but cannot roll back until its next checkpoint.
+//!
+//! A file server reports an exceeded quota only when the data is flushed, which is too late to
+//! repeat the call. If that happens to a grant, the execution fails. The next one is *cautious*: it
+//! flushes each write while backups exist.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use rustix::fs::fstatvfs;
+
+use super::Recorder;
+use super::contents::Target;
+use crate::error::Context as _;
+use crate::log::record::{Note, Record};
+use crate::nfs::FileSystem;
+use crate::{Error, Files, GrantTable, Operation, Outcome, Result, Write};
+
+/// Maximum size of the records of one epoch. A checkpoint is attempted much earlier.
+const LOG_BYTES_MAX: u64 = 1 << 30;
+/// Maximum number of objects that a forfeited epoch remembers.
+const FORFEITED_NODES_MAX: usize = 100_000;
+/// Number of written bytes between two checks of the free space.
+const CHECK_BYTES: u64 = 1 << 20;
+/// The least number of bytes that a call counts as.
+const CALL_BYTES: u64 = 4 << 10;
+/// A disk with backups and less free space than this gets no grants.
+const ROOM_BYTES: u64 = 1 << 30;
+/// Backups are forfeited only if they have this size or number. Otherwise, they are unlikely to be
+/// the reason why the disk is full.
+const FORFEIT_BYTES_MIN: u64 = 1 << 20;
+const FORFEIT_COUNT_MIN: u64 = 16;
+/// Time after a lack of space during which a failure of the program is attributed to it.
+const SHORTAGE_PERIOD: Duration = Duration::from_secs(60);
+/// Time that a file system gets to free the space of deleted backups.
+const RELEASE_DELAY: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(crate) struct Space {
+    /// While changes wait for a checkpoint, the number of backup directories when it was requested.
+    reclaiming: Option<usize>,
+    /// Whether a call has failed, and waits for that checkpoint.
+    is_starved: bool,
+    released_at: Option<Instant>,
+    unchecked_bytes: u64,
+    /// Whether a request for a checkpoint has failed in this epoch.
+    is_declined: bool,
+    pub(crate) is_cautious: bool,
+    /// The devices that had backups and little free space at the latest check.
+    tight_devices: BTreeSet<u64>,
+    /// The length of the journal at the start of the epoch.
+    epoch_start: u64,
+}
+
+impl Space {
+    pub(super) fn on_written(&mut self, bytes: u64) {
+        self.unchecked_bytes = self.unchecked_bytes.saturating_add(bytes);
+    }
+
+    pub(super) fn end_epoch(&mut self, journal_bytes: u64) {
+        (self.is_declined, self.epoch_start) = (false, journal_bytes);
+    }
+
+    fn has_released_within(&self, period: Duration) -> bool {
+        self.released_at.is_some_and(|it| it.elapsed() < period)
+    }
+}
+
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&error.kind())
+}
+
+fn is_full_result(result: i64) -> bool {
+    [libc::ENOSPC, libc::EDQUOT]
+        .map(i64::from)
+        .contains(&-result)
+}
+
+/// Returns whether the disk of `file` can spare `bytes` for a backup.
+pub(super) fn can_spare(file: &File, bytes: u64) -> bool {
+    !fstatvfs(file).is_ok_and(|it| {
+        it.f_blocks > 0 && it.f_bavail.saturating_mul(it.f_frsize) < bytes + bytes / 8
+    })
+}
+
+impl Recorder {
+    /// Returns whether `operation` must wait for a checkpoint that frees space.
+    pub(super) fn must_wait_for_space(&self, operation: &Operation) -> bool {
+        let wanted = match operation {
+            Operation::Write(write) => write.length,
+            // A store to a mapping cannot be repeated.
+            Operation::Map(file) => file.metadata().map_or(0, |it| it.len()),
+            _ => 0,
+        };
+        let mut state = self.state();
+        let space = &mut state.space;
+        space.on_written(CALL_BYTES);
+        if space.reclaiming.is_some()
+            || space.is_declined
+            || space.unchecked_bytes.saturating_add(wanted) < CHECK_BYTES
+        {
+            return space.reclaiming.is_some();
+        }
+        space.unchecked_bytes = 0;
+        drop(state);
+        let is_short = self.is_short_of_space(wanted);
+        if is_short {
+            self.begin_reclaim();
+        }
+        is_short
+    }
+
+    /// Returns whether the backups on some disk would exceed its free space or inodes after the
+    /// program has written `wanted` bytes.
+    fn is_short_of_space(&self, wanted: u64) -> bool {
+        let (directories, mut disks) = (self.backups.all(), BTreeMap::new());
+        for it in &directories {
+            let (_, bytes, inodes) = disks.entry(it.device).or_insert((&it.handle, 0, 0));
+            *bytes += it.bytes.load(Relaxed);
+            *inodes += it.count.load(Relaxed);
+        }
+        let (mut is_short, mut tight_devices) = (false, BTreeSet::new());
+        for (device, (handle, bytes, inodes)) in disks {
+            let Ok(disk) = fstatvfs(handle) else { continue };
+            let free = disk
+                .f_bavail
+                .saturating_mul(disk.f_frsize)
+                .saturating_sub(wanted);
+            is_short |=
+                (disk.f_blocks > 0 && free < bytes) || (disk.f_files > 0 && disk.f_favail < inodes);
+            if disk.f_blocks > 0 && free < ROOM_BYTES {
+                tight_devices.insert(device);
+            }
+        }
+        self.state().space.tight_devices = tight_devices;
+        is_short
+    }
+
+    pub(super) fn has_backups_on(&self, device: u64) -> bool {
+        self.backups.all().iter().any(|it| it.device == device)
+    }
+
+    /// Returns whether writes to `device` need requests, because backups could make them fail.
+    pub(super) fn must_watch_writes(&self, device: u64, file_system: FileSystem) -> bool {
+        let space = &self.state().space;
+        let is_cautious = space.is_cautious && file_system == FileSystem::Caching;
+        (is_cautious || space.tight_devices.contains(&device)) && self.has_backups_on(device)
+    }
+
+    /// Returns whether releasing backups could help a call that has failed for lack of space.
+    fn can_reclaim(&self) -> bool {
+        let (mut bytes, mut count) = (0, 0);
+        for directory in self.backups.all() {
+            bytes += directory.bytes.load(Relaxed);
+            count += directory.count.load(Relaxed);
+        }
+        let is_large = count >= FORFEIT_COUNT_MIN || bytes >= FORFEIT_BYTES_MIN;
+        bytes + count > 0 && (is_large || !self.state().space.is_declined)
+    }
+
+    /// Returns whether a call that has failed for lack of space should be repeated.
+    pub(super) fn can_free_space(&self) -> bool {
+        self.can_reclaim() || self.state().space.has_released_within(RELEASE_DELAY)
+    }
+
+    /// Returns the outcome of a call that the thread has made, or an error if it must be repeated.
+    pub(super) fn check_space(&self, result: Option<i64>) -> Result<Outcome> {
+        match result.is_some_and(is_full_result) && self.can_free_space() {
+            true => Err(ErrorKind::StorageFull).context("change a file"),
+            false => Ok(Outcome::Proceed),
+        }
+    }
+
+    /// Fails if backups may have cut a write with `result` short, or made a file server reject it.
+    pub(super) fn check_write(
+        &self,
+        target: &Target<'_>,
+        write: &Write,
+        result: i64,
+    ) -> io::Result<()> {
+        let length = write.length as i64;
+        let may_fail_later = target.file_system == FileSystem::Caching;
+        if (result == length && !may_fail_later) || !self.can_free_space() {
+            return Ok(());
+        }
+        // A write is also short if a part of its buffer is inaccessible.
+        let is_readable = || {
+            write
+                .emulate(|it| Ok(Ok(it.len())))
+                .is_ok_and(|it| it == length)
+        };
+        if is_full_result(result)
+            || (!write.is_transfer && (0..length).contains(&result) && is_readable())
+        {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        match may_fail_later {
+            // Closing the duplicated descriptor would flush the write too, but drop the error.
+            true => write.file.sync_data(),
+            false => Ok(()),
+        }
+    }
+
+    /// Flushes a file on a server, which has been open since before the granted writes.
+    pub(super) fn confirm_writes(&self, file: &File) -> Result<()> {
+        let Err(error) = file.sync_data() else {
+            return Ok(());
+        };
+        self.journal.append(&Record::Note(Note::WritesLost));
+        self.journal.sync()?;
+        // The table describes writes that the files lack, as after the loss of the host.
+        GrantTable::remove(&self.root);
+        self.host.warn(format!(
+            "a file server has rejected the program's writes: {error}; rolling back to repeat \
+             them more slowly, because the old contents of files may have used up the space"
+        ));
+        let error = Error::WritesLost(format!(
+            "cannot write the program's files to their server: {error}"
+        ));
+        self.journal.fail(&error);
+        Err(error)
+    }
+
+    /// Prepares the repetition of a call that has failed for lack of space.
+    pub(super) fn wait_for_space(&self) {
+        if self.can_reclaim() {
+            self.state().space.is_starved = true;
+            self.begin_reclaim();
+        } else {
+            std::thread::sleep(RETRY_PAUSE);
+        }
+    }
+
+    fn begin_reclaim(&self) {
+        let space = &mut self.state().space;
+        (space.reclaiming, space.is_cautious) = (Some(self.backups.all().len()), true);
+        self.host.request_space();
+    }
+
+    /// Lets changes to files continue after [`request_space`](crate::Host::request_space).
+    /// `has_checkpoint` is `false` if no checkpoint was possible.
+    pub fn end_reclaim(&self, has_checkpoint: bool) -> Result<()> {
+        let mut state = self.state();
+        let has_released = state.space.reclaiming > Some(self.backups.all().len());
+        let is_starved = std::mem::take(&mut state.space.is_starved);
+        state.space.is_declined = !has_checkpoint;
+        drop(state);
+        if !has_checkpoint && !has_released && is_starved && self.can_reclaim() {
+            self.forfeit()?;
+        }
+        let space = &mut self.state().space;
+        (space.reclaiming, space.released_at) = (None, Some(Instant::now()));
+        Ok(())
+    }
+
+    /// Returns whether backups have recently competed with the program for disk space, and a
+    /// rollback is possible.
+    #[must_use]
+    pub fn was_short_of_space(&self) -> bool {
+        let state = self.state();
+        !state.changes.is_forfeited && state.space.has_released_within(SHORTAGE_PERIOD)
+    }
+
+    /// Bounds the log and the change set of an epoch that no checkpoint ends.
+    pub(super) fn enforce_budget(&self) -> Result<()> {
+        let _collecting = crate::lock(&self.collecting);
+        let mut state = self.state();
+        if state.changes.is_forfeited
+            && state.activity.requests == 0
+            && state.changes.iter().len() > FORFEITED_NODES_MAX
+        {
+            let changes = std::mem::take(&mut state.changes);
+            state.neighbors.end_epoch(&changes);
+            state.changes.is_forfeited = true;
+        }
+        let is_exceeded = self.journal.len() > state.space.epoch_start + LOG_BYTES_MAX;
+        drop(state);
+        if is_exceeded { self.forfeit() } else { Ok(()) }
+    }
+
+    /// Forfeits the epoch, and ends it as soon as possible.
+    pub(super) fn forfeit_until_checkpoint(&self) -> Result<()> {
+        self.forfeit()?;
+        self.begin_reclaim();
+        Ok(())
+    }
+
+    /// Deletes all backups, and makes a rollback to an existing checkpoint fail.
+    pub fn forfeit(&self) -> Result<()> {
+        let mut state = self.state();
+        if state.changes.is_forfeited {
+            return Ok(());
+        }
+        self.record(&mut state, Record::Forfeited);
+        self.journal.require();
+        drop(state);
+        self.journal.commit()?;
+        let text = "there is no space to record how to undo the program's changes, so the job cannot \
+                    recover from a failure until its next checkpoint; provide more disk space, or \
+                    remove what prevents checkpoints";
+        self.host.warn(text.to_owned());
+        Files::delete_backups(self.take_backups(u64::MAX));
+        Ok(())
+    }
+
+    /// Returns the backups that only records before `position` refer to. Pass them to
+    /// [`Files::delete_backups`] before those records are removed.
+    pub fn take_backups(&self, position: u64) -> Vec<std::path::PathBuf> {
+        let directories = self.backups.take(position);
+        directories
+            .iter()
+            .filter_map(|it| crate::procfs::path_of(&it.handle).read_link().ok())
+            .collect()
+    }
+}
