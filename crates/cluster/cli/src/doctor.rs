@@ -1,7 +1,5 @@
 //! `plurix doctor`: checks whether hosts can run jobs.
 
-use std::path::PathBuf;
-
 use clap::Args;
 use plurix_launcher::doctor::{HostReport, Status, check, probe};
 use plurix_launcher::hosts::Hosts;
@@ -18,13 +16,10 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Check these hosts, over SSH [default: the nodes of the Slurm allocation, or else only this
-    /// machine].
+    /// Check these hosts, or those in @FILE, over SSH [default: the nodes of the Slurm allocation,
+    /// or else only this machine].
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     hosts: Vec<String>,
-    /// Read the hosts from this file: one `HOST` or `HOST slots=N` per line.
-    #[arg(long, value_name = "FILE", conflicts_with = "hosts")]
-    hostfile: Option<PathBuf>,
     /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
     #[arg(long, value_name = "COMMAND")]
     ssh: Option<String>,
@@ -47,8 +42,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if options.probe {
         return output::print_result(true, &probe(), |_| {});
     }
-    let hostfile = options.hostfile.as_deref();
-    let listed = Hosts::listed(&options.hosts, hostfile, options.ssh.clone())?;
+
+    let listed = Hosts::listed(&options.hosts, options.ssh.clone())?;
     let hosts = check(listed)?;
     let checks = hosts.iter().flat_map(|it| &it.checks);
     let failed = checks.filter(|it| it.status == Status::Failed).count();

@@ -1,6 +1,6 @@
-//! The `--log` options, which write `tracing` spans and events to standard error.
+//! The `--log` option, which writes `tracing` spans and events to standard error.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::FmtSpan;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -13,20 +13,15 @@ use crate::output;
 #[command(next_help_heading = "Logging")]
 pub(crate) struct LogArgs {
     /// Log to standard error. FILTER is a level (error, warn, info, debug, trace) or a list with
-    /// per-module levels, such as warn,plurix::session=debug.
+    /// per-module levels, such as warn,plurix::session=debug. Append `,json` for JSON lines.
     #[arg(long, global = true, value_name = "FILTER", env = "PLURIX_LOG")]
-    #[arg(value_parser = parse_filter)]
-    log: Option<Targets>,
-    /// Format of log lines.
-    #[arg(long, global = true, value_name = "FORMAT", env = "PLURIX_LOG_FORMAT")]
-    #[arg(value_enum, default_value_t = Format::Pretty)]
-    log_format: Format,
+    #[arg(value_parser = parse_log)]
+    log: Option<(Targets, Format)>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Format {
     /// Human-readable text.
-    #[default]
     Pretty,
     /// One JSON object per line.
     Json,
@@ -37,22 +32,21 @@ impl LogArgs {
     pub(crate) fn from_environment() -> Self {
         let filter = std::env::var("PLURIX_LOG").ok();
         Self {
-            log: filter.and_then(|it| parse_filter(&it).ok()),
-            ..Self::default()
+            log: filter.and_then(|it| parse_log(&it).ok()),
         }
     }
 
     pub(crate) fn init(&self) {
         // Without `--log`, show only the warnings that say what a process is waiting for.
         let default = Targets::new().with_target("plurix::progress", LevelFilter::WARN);
-        let filter = self.log.clone().unwrap_or(default);
+        let (filter, format) = self.log.clone().unwrap_or((default, Format::Pretty));
         let layer = tracing_subscriber::fmt::layer()
             .with_writer(|| output::StderrWriter)
             .with_ansi(false)
             // Ignore write errors: stderr may be closed.
             .log_internal_errors(false)
             .with_span_events(FmtSpan::CLOSE);
-        let layer = match self.log_format {
+        let layer = match format {
             Format::Pretty => layer.boxed(),
             Format::Json => layer.json().boxed(),
         };
@@ -60,6 +54,13 @@ impl LogArgs {
             .with(layer.with_filter(filter))
             .init();
     }
+}
+
+fn parse_log(text: &str) -> Result<(Targets, Format), &'static str> {
+    Ok(match text.strip_suffix(",json") {
+        Some(filter) => (parse_filter(filter)?, Format::Json),
+        None => (parse_filter(text)?, Format::Pretty),
+    })
 }
 
 /// Parses a list of levels and `MODULE=LEVEL` pairs. [`Targets`] alone would take a misspelled

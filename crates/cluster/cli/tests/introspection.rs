@@ -191,9 +191,8 @@ fn starting_page_server_is_live_and_exits_on_sigterm() {
 
 #[test]
 fn run_forwards_member_logs_to_stderr() {
-    let logged = output(
-        "demo bank --stations 1 --clients 2 --transfers 50 --json --log debug --log-format json",
-    );
+    let logged =
+        output("demo bank --stations 1 --clients 2 --transfers 50 --json --log debug,json");
     assert!(logged.status.success(), "{logged:?}");
     let summary: Value = serde_json::from_slice(&logged.stdout).unwrap();
     assert_eq!(summary["facts"]["transfers"], 100, "{summary}");

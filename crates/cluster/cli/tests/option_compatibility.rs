@@ -81,7 +81,7 @@ demo jacobi --hosts a,b,c --checkpoint none: --checkpoint
 demo jacobi --hosts a,b,c --shard-servers 1: --page-servers (3)
 demo jacobi --shard-servers 1: --hosts
 demo jacobi --hosts a,,b: invalid host
-demo jacobi --hostfile /no/such/file: /no/such/file
+demo jacobi --hosts @/no/such/file: /no/such/file
 demo jacobi --ssh rsh: --hosts";
 
 #[test]

@@ -21,7 +21,7 @@ const OPTIONS: [(&str, &str); 6] = [
         "Common options",
         "dir requeue hosts stations checkpoint-interval",
     ),
-    ("Cluster", "hostfile ssh page-servers failure-timeout"),
+    ("Cluster", "ssh page-servers failure-timeout"),
     (
         "Checkpoints",
         "checkpoint-overhead backup-to require-checkpoints",

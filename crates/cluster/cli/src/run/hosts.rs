@@ -14,9 +14,9 @@ pub(super) fn resolve(options: &mut Options) -> anyhow::Result<Option<Hosts>> {
         return Ok(None);
     }
     let given = &options.hosts;
-    let hostfile = given.hostfile.as_deref();
-    let Some(hosts) = Hosts::listed(&given.hosts, hostfile, given.ssh.clone())? else {
-        let text = "--shard-servers needs --hosts, --hostfile or --emulate-network";
+
+    let Some(hosts) = Hosts::listed(&given.hosts, given.ssh.clone())? else {
+        let text = "--shard-servers needs --hosts or --emulate-network";
         ensure!(given.shard_servers.is_none(), UsageError::new(text));
         return Ok(None);
     };

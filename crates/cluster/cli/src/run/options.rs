@@ -103,19 +103,16 @@ pub(crate) struct Options {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Several hosts")]
 pub(super) struct HostOptions {
-    /// Run on these hosts, over SSH. A host that is listed twice gets two stations [default: the
-    /// nodes of the Slurm allocation, or else only this machine].
+    /// Run on these hosts, or on those in @FILE, over SSH. A host that is listed twice gets two
+    /// stations [default: the nodes of the Slurm allocation, or else only this machine].
     #[arg(long, global = true, value_name = "HOST,...", value_delimiter = ',')]
     pub(super) hosts: Vec<String>,
-    /// Read the hosts from this file: one `HOST` or `HOST slots=N` per line.
-    #[arg(long, global = true, value_name = "FILE", conflicts_with = "hosts")]
-    pub(super) hostfile: Option<PathBuf>,
     /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
     #[arg(long, global = true, value_name = "COMMAND")]
     pub(super) ssh: Option<String>,
     /// Run the page server and each station in a network namespace of its own, with this bandwidth
     /// per link, such as 100mbit or 10gbit. With the suffix -shared, all hosts share one link.
-    #[arg(long, global = true, value_name = "RATE", conflicts_with_all = ["hosts", "hostfile", "ssh"])]
+    #[arg(long, global = true, value_name = "RATE", conflicts_with_all = ["hosts",  "ssh"])]
     pub(super) emulate_network: Option<plurix_netns::Link>,
     /// Number of hosts that store the shards of team checkpoints. Those beyond --page-servers run a
     /// store-only page server [default: all hosts].

@@ -25,18 +25,17 @@ impl Hosts {
         self.shell == Shell::Slurm
     }
 
-    /// Returns the hosts that `--hosts`, `--hostfile` or the Slurm allocation lists, if any.
-    pub fn listed(
-        hosts: &[String],
-        hostfile: Option<&Path>,
-        ssh: Option<String>,
-    ) -> Result<Option<Self>> {
-        let (listed, shell) = if let Some(file) = hostfile {
-            (read_hostfile(file)?, Shell::Ssh(ssh))
+    /// Returns the hosts that `--hosts` or the Slurm allocation lists, if any. `@FILE` stands for
+    /// the hosts in that file.
+    pub fn listed(hosts: &[String], ssh: Option<String>) -> Result<Option<Self>> {
+        let (listed, shell) = if let [only] = hosts
+            && let Some(file) = only.strip_prefix('@')
+        {
+            (read_hostfile(file.as_ref())?, Shell::Ssh(ssh))
         } else if !hosts.is_empty() {
             (hosts.to_vec(), Shell::Ssh(ssh))
         } else if ssh.is_some() {
-            return Err(Error::Usage("--ssh needs --hosts or --hostfile".to_owned()));
+            return Err(Error::Usage("--ssh needs --hosts".to_owned()));
         } else if let Some(nodes) = slurm_nodes()? {
             (nodes, Shell::Slurm)
         } else {
@@ -92,7 +91,7 @@ pub fn default_page_servers(hosts: usize) -> u32 {
 fn read_hostfile(file: &Path) -> Result<Vec<String>> {
     let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
     let hosts = text.and_then(|text| parse_hostfile(&text));
-    hosts.map_err(|reason| Error::Usage(format!("--hostfile {}: {reason}", file.display())))
+    hosts.map_err(|reason| Error::Usage(format!("--hosts @{}: {reason}", file.display())))
 }
 
 fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
