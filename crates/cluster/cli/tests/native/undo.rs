@@ -214,7 +214,8 @@ fn slow_backups_do_not_exhaust_space_or_inodes() {
     const FILL: &str = "for i in $(seq 0 19); do fallocate -l 1M in$i; done;";
     let sandbox = Sandbox::with_program("undo.c", "");
     let native = sandbox.native(&format!("{FILL} ../undo convert"));
-    for limit in ["size=23000k", "nr_inodes=23"] {
+    // A backup needs its directory and a hard link, which tmpfs counts as an inode too.
+    for limit in ["size=23000k", "nr_inodes=25"] {
         for (option, is_protected) in [("", true), ("--server-option checkpoint=none", false)] {
             let script = format!("mount -t tmpfs -o {limit} tmpfs $0");
             let Some(_disk) = Mount::new(&sandbox, "job", &script) else {

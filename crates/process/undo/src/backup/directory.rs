@@ -121,6 +121,8 @@ pub(crate) struct Backups {
     directories: Mutex<Vec<Arc<BackupDirectory>>>,
     /// The position at which the epoch has started. The lock is held while a directory is created.
     epoch: Mutex<u64>,
+    /// The directories that were due for deletion. On NFS, one remains while it has an open file.
+    expired: Mutex<Vec<PathBuf>>,
 }
 
 impl Backups {
@@ -167,11 +169,18 @@ impl Backups {
             .map(|it| it.path())
     }
 
-    /// Removes the directories of the epochs before `position` from the list.
-    pub(crate) fn take(&self, position: u64) -> Vec<Arc<BackupDirectory>> {
-        lock(&self.directories)
-            .extract_if(.., |it| it.position < position)
-            .collect()
+    /// Lets the directories of the epochs before `position` expire. Returns all expired ones.
+    pub(crate) fn take(&self, position: u64) -> Vec<PathBuf> {
+        let taken =
+            Vec::from_iter(lock(&self.directories).extract_if(.., |it| it.position < position));
+        let mut expired = lock(&self.expired);
+        expired.retain(|it| it.exists());
+        expired.extend(
+            taken
+                .iter()
+                .flat_map(|it| procfs::path_of(&it.handle).read_link()),
+        );
+        expired.clone()
     }
 
     /// Calls `store` with this epoch's directories on `device` until it does not fail with `EXDEV`.

@@ -119,9 +119,9 @@ impl Recovery {
             && results
                 .any(|it| it.path().is_relative() && !snapshot.catalog.places.is_temporary(&it))
         {
-            let text = "this host does not see the directory in which the job has written files; if it \
-                 was moved, resume the job from its new location, and otherwise put it on a file \
-                 system that all hosts share";
+            let text = "this host does not see the directory in which the job has written files; \
+                        if it was moved, resume the job from its new location, and otherwise put \
+                        it on a file system that all hosts share";
             return Err(Error::Incompatible(text.to_owned()));
         }
         recovery.forget_staged(root);
@@ -159,6 +159,10 @@ impl Recovery {
         plan: &Plan,
         file: &Location,
     ) -> Option<Present<'a>> {
+        // An object cannot return to a directory that was lost with its scratch space.
+        if self.is_moved(file) && file.ancestors().any(|it| scan.follow(&it).1.is_none()) {
+            return None;
+        }
         let (node, location) = scan.follow(file);
         let location =
             location.or_else(|| (node.is_some() && !self.is_moved(file)).then(|| file.clone()))?;
@@ -245,8 +249,15 @@ impl Recovery {
                     || entry.access & libc::S_IWUSR != 0
                     || scan.follow(file).0.is_some();
                 match is_written && !self.catalog.backed_up.contains(&entry.status.id.inode) {
-                    true => conflicts.push(format!("{}: it is missing, and writes to a copy would not reach its other hard links", name())),
-                    false => host.warn(format!("{} is missing, and loses its other hard links", name())),
+                    true => conflicts.push(format!(
+                        "{}: it is missing, and writes to a copy would not reach its other hard \
+                         links",
+                        name()
+                    )),
+                    false => host.warn(format!(
+                        "{} is missing, and loses its other hard links",
+                        name()
+                    )),
                 }
             }
             match verdict {
@@ -268,7 +279,11 @@ impl Recovery {
                 .and_modify(|it| it.checksums.invalidate(&(0..u64::MAX).into()));
         }
         if !warnings.is_empty() {
-            host.warn(format!("files of the job were modified or removed after the checkpoint, and stay as they are: {}", summarize(&warnings)));
+            host.warn(format!(
+                "files of the job were modified or removed after the checkpoint, and stay as \
+                 they are: {}",
+                summarize(&warnings)
+            ));
         }
         if self.has_lost_marker {
             host.warn(format!(
@@ -350,7 +365,8 @@ impl Recovery {
             }
             _ if entry.is_locked && (has_grown || likeness > Likeness::SamplesEqual) => {
                 Verdict::Refuse(
-                    "it has changed although the program held a lock on it, so continuing can corrupt it",
+                    "it has changed although the program held a lock on it, so continuing can \
+                     corrupt it",
                 )
             }
             _ if has_shrunk => Verdict::Refuse("it has shrunk since the checkpoint"),

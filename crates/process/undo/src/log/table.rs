@@ -151,7 +151,11 @@ impl GrantTable {
     /// Replaces the job's table with an empty one. It has no name if `/dev/shm` is unusable.
     pub(super) fn create(root: &Root) -> io::Result<Arc<Self>> {
         let allocate = |file: File| {
-            fallocate(&file, FallocateFlags::empty(), 0, Self::BYTES + RING_BYTES)?;
+            // A store to a hole in a full file system would raise SIGBUS.
+            let bytes = Self::BYTES + RING_BYTES;
+            if fallocate(&file, FallocateFlags::empty(), 0, bytes).is_err() {
+                io::copy(&mut io::Read::take(io::repeat(0), bytes), &mut &file)?;
+            }
             file.try_lock()?;
             Self::map(file)
         };

@@ -110,7 +110,10 @@ impl Drop for Reservation<'_> {
 /// Returns whether an open file with this `location` is one that the program has deleted.
 fn is_deleted(location: &Location) -> bool {
     let name = location.path().file_name().unwrap_or_default();
-    match location.is_hidden() {
+    match name
+        .as_encoded_bytes()
+        .starts_with(crate::BACKUP_PREFIX.as_bytes())
+    {
         true => {
             BackupName::decode(name).is_some() || crate::strip_deleted(location.path()).is_some()
         }
@@ -295,8 +298,11 @@ impl Recorder {
             && !std::mem::replace(&mut self.state().has_warned_of_container, true)
         {
             let path = crate::procfs::path_of(file).read_link().unwrap_or_default();
-            self.warn(format!("changes to {} cannot be rolled back, because only a container of the job has mounted \
-                 its file system", path.display()));
+            self.warn(format!(
+                "changes to {} cannot be rolled back, because only a container of the job has \
+                 mounted its file system",
+                path.display()
+            ));
         }
         location
     }

@@ -304,9 +304,9 @@ impl Recorder {
         self.journal.require();
         drop(state);
         self.journal.commit()?;
-        let text = "there is no space to record how to undo the program's changes, so the job cannot \
-                    recover from a failure until its next checkpoint; provide more disk space, or \
-                    remove what prevents checkpoints";
+        let text = "there is no space to record how to undo the program's changes, so the job \
+                    cannot recover from a failure until its next checkpoint; provide more disk \
+                    space, or remove what prevents checkpoints";
         self.host.warn(text.to_owned());
         Files::delete_backups(self.take_backups(u64::MAX));
         Ok(())
@@ -315,10 +315,6 @@ impl Recorder {
     /// Returns the backups that only records before `position` refer to. Pass them to
     /// [`Files::delete_backups`] before those records are removed.
     pub fn take_backups(&self, position: u64) -> Vec<std::path::PathBuf> {
-        let directories = self.backups.take(position);
-        directories
-            .iter()
-            .filter_map(|it| crate::procfs::path_of(&it.handle).read_link().ok())
-            .collect()
+        self.backups.take(position)
     }
 }

@@ -226,7 +226,11 @@ impl Planner<'_> {
                 "another process has it open"
             }
         };
-        if self.conflict(name, problem) {
+        // The user knows the file by its present name, and the inventory by its old one.
+        let is_overridden =
+            self.conflict(if location.is_hidden() { name } else { location }, problem);
+        self.plan.conflicting.insert(name.clone());
+        if is_overridden {
             self.plan.overridden.insert(id);
         } else {
             self.exempt.insert(location);

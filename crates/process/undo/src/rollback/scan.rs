@@ -107,7 +107,13 @@ impl Scan {
             }
         }
         for (inode, location) in &snapshot.hidden {
-            nfs::delete_silly_renamed(&root.resolve(&location.sibling("")), |it| it == *inode);
+            let directory = location.sibling("");
+            let path = root.resolve(&directory);
+            nfs::delete_silly_renamed(&path, |it| it == *inode);
+            if directory.is_hidden() {
+                // The open file may have kept an expired backup directory from being deleted.
+                let _ = crate::backup::keeping_time(&path, || fs::remove_dir(&path));
+            }
         }
         for (node, found) in scan.found.iter().rev().filter(|it| it.1.is_copy) {
             let id = scan.changes[*node].id.unwrap_or_default();
@@ -353,7 +359,11 @@ impl Scan {
             let node = &self.changes[*it];
             let is_untouched = !binding.is_changed && (node.is_directory() || !node.is_tracked());
             let has_version = node.is_tracked() && node.version.has_same_contents(stat.version);
-            node.kind == stat.kind() && (is_copied || is_untouched || has_version)
+            // The time of a write that a kill has interrupted is known only approximately.
+            let is_later_copy = stat.version.size == node.size()
+                && self.changes.is_during_change(node, stat.version.modified)
+                && !self.changes.is_during_change(node, stat.version.changed);
+            node.kind == stat.kind() && (is_copied || is_untouched || has_version || is_later_copy)
         })
     }
 

@@ -16,8 +16,6 @@ use std::panic::catch_unwind;
 use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
-use proptest::strategy::ValueTree as _;
-use proptest::test_runner::TestRunner;
 
 use super::calls::{Call, Name, call, name};
 use super::disk::{FAILS_NEXT_SYNC, Volatile};
@@ -397,21 +395,66 @@ fn rare_sequences_are_rolled_back() {
 
 #[test]
 fn the_oracles_detect_a_violation_of_each_invariant() {
+    use Event::{BecomeLazy, DeleteBackups, FailedCommit, WriteShared};
     use Mutant::*;
-    for mutant in [
-        UnsyncedBeforeImage,
-        UnannouncedLaziness,
-        UncheckedVersion,
-        NoSalvage,
-        LateConflict,
-        UnrecordedRollback,
-        IgnoredExemption,
-        RetriedSync,
-        OwnRights,
-        UnprotectedBackups,
+    let call = |call| Event::Call(call, Rights::Same);
+    let [a, b] = ["a", "b"].map(|it| call(Call::Open(it, 0)));
+    let [write, other] = [0, 15].map(|it| call(Call::Write(Some(it), 5, 7)));
+    let extend = call(Call::Write(Some(30), 5, 7));
+    let foreign = Event::Foreign(Foreign::Overwrite, "a");
+    let forbidden = Event::Call(Call::Unlink("a"), Rights::ReadOnly);
+    let crashes = [None, Some(0)].map(|lost| Crash { after: None, lost });
+    for (mutant, events) in [
+        (
+            UnsyncedBeforeImage,
+            vec![
+                BecomeLazy,
+                a,
+                write,
+                call(Call::Open("d/a", 0)),
+                write,
+                call(Call::Write(Some(190_000), 5, 7)),
+            ],
+        ),
+        (
+            UnannouncedLaziness,
+            vec![
+                BecomeLazy,
+                a,
+                write,
+                extend,
+                extend,
+                call(Call::Mkdir("c")),
+                call(Call::Mkdir("c/a")),
+            ],
+        ),
+        (UncheckedVersion, vec![a, write, foreign, other]),
+        (
+            NoSalvage,
+            vec![BecomeLazy, a, write, Event::Foreign(Foreign::Append, "a")],
+        ),
+        (LateConflict, vec![a, write, b, write, foreign]),
+        (UnrecordedRollback, vec![a, write, b, write]),
+        (IgnoredExemption, vec![WriteShared]),
+        (RetriedSync, vec![a, write, FailedCommit]),
+        (OwnRights, vec![forbidden]),
+        (
+            UnprotectedBackups,
+            vec![call(Call::Unlink("a")), DeleteBackups],
+        ),
     ] {
-        let (strategy, mut runner) = (scenario(), TestRunner::deterministic());
-        let mut scenarios = (0..5000).map(|_| strategy.new_tree(&mut runner).unwrap().current());
+        let is_shared = events.iter().any(|it| matches!(it, Event::Foreign(..)));
+        let interruptions = (0..20).map(|it| Crash {
+            after: Some(it),
+            lost: None,
+        });
+        let mut scenarios = interruptions.flat_map(|later| {
+            crashes.map(|crash| Scenario {
+                size: 200_000,
+                resolution: is_shared.then_some(OnConflict::Keep),
+                executions: vec![(events.clone(), crash, vec![later])],
+            })
+        });
         ACTIVE.set(Some(mutant));
         let failing = scenarios.find(|it| catch_unwind(|| check(it)).is_err());
         ACTIVE.set(None);
