@@ -7,6 +7,7 @@ use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use plurix_sys::DeferredFree;
 use rustix::fs::OFlags;
@@ -26,6 +27,8 @@ use crate::{
 
 /// The blocks of a backup of at least this size are freed in the background.
 const LARGE_BYTES: u64 = 1 << 20;
+/// Time that an NFS client gets to remove the deleted files that the program has just closed.
+const SILLY_DELETE_DELAY: Duration = Duration::from_millis(500);
 /// Number of a directory's backups that are checked for that size.
 const SIZED_BACKUPS_MAX: usize = 256;
 /// A collection with more elements is not freed while the program is paused.
@@ -313,7 +316,20 @@ impl Files {
         Self::remove_hidden(&self.root, self.recorder.take_backups(u64::MAX));
     }
 
-    fn remove_hidden(root: &Root, backups: Vec<PathBuf>) {
+    fn remove_hidden(root: &Root, mut backups: Vec<PathBuf>) {
+        let top = root.resolve(&Location::default());
+        if !crate::nfs::is_local(&top) {
+            // An earlier execution could not delete a backup directory while it had an open file.
+            let prefix = root.history.hidden_name("");
+            let paths = fs::read_dir(top)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|it| it.path());
+            backups.extend(
+                paths.filter(|it| crate::location::has_name_prefix(it, &prefix) && it.is_dir()),
+            );
+        }
         Marker::remove(root);
         GrantTable::remove(root);
         let entries = backups
@@ -325,7 +341,12 @@ impl Files {
                 .is_ok_and(|it| it.blocks() * 512 >= LARGE_BYTES)
         });
         let _deferred = DeferredFree::new(large.map(|it| it.path()));
-        Self::delete_backups(backups);
+        Self::delete_backups(backups.clone());
+        backups.retain(|it| it.exists());
+        if !backups.is_empty() {
+            std::thread::sleep(SILLY_DELETE_DELAY);
+            Self::delete_backups(backups);
+        }
         remove_mounted_directories(root);
     }
 }

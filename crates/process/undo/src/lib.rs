@@ -70,7 +70,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use error::{Error, Result};
 pub use files::{Files, Snapshot};
 pub use host::Host;
-pub use inventory::{History, InodeNumbers, Inventory, SharedInventory, is_on_file_server};
+pub use inventory::{
+    History, InodeNumbers, Inventory, SharedInventory, Transaction, is_on_file_server,
+};
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
 pub use log::table::{GrantTable, slot};
 pub use operation::{Caller, Creation, Entry, Lock, Operation, Outcome, Write};

@@ -92,6 +92,23 @@ fn changes_to_a_shared_path_are_repeated() {
         .assert_prints("own:1\ncache/log:2\n");
 }
 
+#[test]
+fn no_option_resumes_a_transaction_that_another_writer_has_overtaken() {
+    if !plurix_skip::require_program("/usr/bin/python3", &["-c", "import fcntl"]) {
+        return;
+    }
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start("echo old >db; $PLURIX run --dir ../heap --on-conflict keep /usr/bin/python3 -c '
+import fcntl, os, signal
+fcntl.lockf(os.open(\"db\", os.O_RDWR), fcntl.LOCK_EX); os.write(2, b\"locked\\n\"); signal.pause()'");
+    run.wait_for_log("locked");
+    sandbox.native("$PLURIX stop ../heap").assert_fails(0, "");
+    run.finish();
+    sandbox
+        .run("echo newer >db; $PLURIX resume ../heap --shared db")
+        .assert_fails(1, "cannot resume the program's transaction");
+}
+
 fn array_survives(tasks: u32, kills: u32, options: &str) {
     if !plurix_skip::require_program("/usr/bin/python3", &["-c", "import sqlite3"]) {
         return;

@@ -149,7 +149,7 @@ impl IoThreads {
 
 /// The body of an I/O thread.
 fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
-    while let Some(Command::Serve(work)) = commands.recv().ok() {
+    while let Ok(Command::Serve(work)) = commands.recv() {
         let mut execute = || {
             reply(Reply::Execute);
             match commands.recv().ok()? {

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use plurix_undo::Transaction;
 use rustix::event::poll;
 
 use super::{Host, Process, ignore_gone, vdso_exit};
@@ -72,17 +73,22 @@ impl Process {
     fn leave_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
         let start = Instant::now();
         while !self.may_distribute
-            && let Some(is_shared) = self
+            && let Some(transaction) = self
                 .files
                 .find_transaction(self.ids().into_iter().flat_map(procfs::descriptors))
-            && start.elapsed()
-                < if is_shared {
-                    SHARED_TRANSACTION_TIMEOUT
-                } else {
-                    TRANSACTION_TIMEOUT
-                }
         {
+            let is_overdue = start.elapsed()
+                >= match transaction {
+                    Transaction::Private => TRANSACTION_TIMEOUT,
+                    _ => SHARED_TRANSACTION_TIMEOUT,
+                };
+            if is_overdue && transaction != Transaction::SharedWrite {
+                break;
+            }
             self.resume()?;
+            if is_overdue {
+                return unsupported("has a write lock on a file that other processes use");
+            }
             self.run_while(host, Duration::from_millis(1) + start.elapsed() / 8, |_| {
                 true
             })?;

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use rustc_hash::FxHashMap;
 
-use super::{CLOSED_FILES_MAX, Entry, Inventory, Places, Role, Status, Usage, Written, places};
+use super::{
+    CLOSED_FILES_MAX, Entry, Inventory, Places, RangeLock, Role, Status, Usage, Written, places,
+};
 use crate::pages::whole_pages;
 use crate::{FileId, Files, Location, Lock, RangeSet, Stat, is_unlinked};
 
@@ -87,39 +89,64 @@ pub(super) struct Used {
     access: u32,
     role: Role,
     uses_locks: bool,
-    is_locked: bool,
+    lock: RangeLock,
 }
 
-/// Returns whether a range lock is held through the descriptor at `link` in `/proc/PID/fd`.
-fn is_locked(link: &Path) -> bool {
-    let info = link
+/// Returns the lock that is held through a `descriptor` in `/proc/PID/fd`.
+fn held_lock(descriptor: &fs::DirEntry) -> RangeLock {
+    const READ_WRITE: u32 = libc::S_IRUSR | libc::S_IWUSR;
+    if !descriptor
+        .metadata()
+        .is_ok_and(|it| it.mode() & READ_WRITE == READ_WRITE)
+    {
+        return RangeLock::None;
+    }
+    let info = descriptor
+        .path()
         .with_file_name("../fdinfo")
-        .join(link.file_name().unwrap_or_default());
-    fs::read_to_string(info).is_ok_and(|it| Lock::parse(&it) == Some(Lock::Range))
+        .join(descriptor.file_name());
+    let info = fs::read_to_string(info).unwrap_or_default();
+    let ranges = info
+        .lines()
+        .filter(|it| Lock::parse(it) == Some(Lock::Range));
+    let locks = ranges.map(|it| match it.contains("WRITE") {
+        true => RangeLock::Write,
+        false => RangeLock::Read,
+    });
+    locks.max().unwrap_or_default()
+}
+
+/// An open transaction on a database. Other processes could invalidate a checkpoint that has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transaction {
+    /// No other process is known to use the database.
+    Private,
+    /// The program has a read lock on a database that other processes use.
+    SharedRead,
+    /// The program has a write lock on a database that other processes use.
+    SharedWrite,
 }
 
 impl Files {
-    /// Returns whether one of the paused program's `descriptors` is in a transaction on a database,
-    /// and if so, whether other processes are known to use that. They could invalidate a checkpoint
-    /// that is taken now.
+    /// Returns the most critical transaction among the paused program's `descriptors`.
     pub fn find_transaction(
         &self,
         descriptors: impl Iterator<Item = fs::DirEntry>,
-    ) -> Option<bool> {
-        let recorder = &self.recorder;
-        if !recorder.state().neighbors.has_databases() && recorder.shared_paths.is_empty() {
-            return None;
-        }
-        let examine = |link: PathBuf| {
-            let id = FileId::of(&fs::metadata(&link).ok()?);
-            let is_exempt = recorder
-                .shared_paths
-                .contains(&self.root.locate(&fs::read_link(&link).ok()?));
-            let neighbors = &recorder.state().neighbors;
-            let is_database = is_exempt || neighbors.uses_locks(id);
-            (is_database && is_locked(&link)).then(|| is_exempt || neighbors.is_contended(id))
+    ) -> Option<Transaction> {
+        let examine = |descriptor: fs::DirEntry| {
+            let lock = Some(held_lock(&descriptor)).filter(|it| *it > RangeLock::None)?;
+            let link = descriptor.path();
+            let id = FileId::of(&fs::metadata(&link).ok().filter(|it| it.len() > 0)?);
+            let location = self.root.locate(&fs::read_link(&link).ok()?);
+            let is_shared = self.recorder.shared_paths.contains(&location)
+                || self.recorder.state().neighbors.is_contended(id);
+            Some(match lock {
+                _ if !is_shared => Transaction::Private,
+                RangeLock::Write => Transaction::SharedWrite,
+                _ => Transaction::SharedRead,
+            })
         };
-        descriptors.filter_map(|it| examine(it.path())).max()
+        descriptors.filter_map(examine).max()
     }
 
     /// Updates the inventory while the program is paused. `descriptors` and `directories` are
@@ -143,7 +170,7 @@ impl Files {
             let it = used.entry(file).or_default();
             it.usage = Usage::Open;
             it.access |= metadata.mode() & (libc::S_IRUSR | libc::S_IWUSR);
-            it.is_locked |= it.access == libc::S_IRUSR | libc::S_IWUSR && is_locked(&link.path());
+            it.lock = it.lock.max(held_lock(&link));
         }
         let mapped = mapped.map(|it| (it, Usage::Open, libc::S_IRUSR));
         for (file, usage, access) in
@@ -201,7 +228,7 @@ impl Inventory {
         }
         let everything = RangeSet::from(0..u64::MAX);
         for entry in self.catalog.entries.values_mut() {
-            (entry.access, entry.is_locked) = (0, false);
+            (entry.access, entry.lock) = (0, RangeLock::None);
             let was_mapped = std::mem::take(&mut entry.usage) == Usage::MappedForWriting;
             let dirty = changes
                 .written
@@ -216,8 +243,7 @@ impl Inventory {
         }
         for (file, used) in used {
             let entry = self.catalog.entries.entry(file).or_default();
-            (entry.usage, entry.access, entry.is_locked) =
-                (used.usage, used.access, used.is_locked);
+            (entry.usage, entry.access, entry.lock) = (used.usage, used.access, used.lock);
             entry.role = entry.role.max(used.role);
             entry.uses_locks |= used.uses_locks;
             entry.is_touched |= entry.status == Status::default();

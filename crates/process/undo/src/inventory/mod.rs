@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{FileId, Host, Location, RangeSet, Root};
 pub(super) use changes::Changes;
+pub use changes::Transaction;
 use checksums::{Checksums, Written};
 pub use marker::History;
 pub(super) use marker::Marker;
@@ -47,6 +48,15 @@ const SURVEY_BYTES_MAX: u64 = 512 << 20;
 const PAUSE_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of closed files outside scratch space. The oldest are forgotten.
 const CLOSED_FILES_MAX: usize = 1000;
+
+/// The strongest lock of `fcntl(2)` that a program holds on a file which it can read and write.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum RangeLock {
+    #[default]
+    None,
+    Read,
+    Write,
+}
 
 /// The metadata of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,9 +120,9 @@ struct Entry {
     usage: Usage,
     /// `S_IRUSR` and `S_IWUSR`, if a descriptor or mapping permits reading and writing.
     access: u32,
-    /// Whether the program writes the file under locks, and whether it holds one at present.
+    /// Whether the program writes the file under locks, and the one that it holds at present.
     uses_locks: bool,
-    is_locked: bool,
+    lock: RangeLock,
     is_scratch: bool,
     /// Whether the file is [staged], and the program has not changed it.
     is_staged: bool,

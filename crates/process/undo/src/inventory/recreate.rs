@@ -354,7 +354,11 @@ impl Recovery {
     pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
         let root = &files.root;
         for (file, entry) in &mut self.catalog.entries {
-            entry.status.id = Status::at(&root.resolve(file)).unwrap_or_default().id;
+            let now = Status::at(&root.resolve(file)).unwrap_or_default();
+            if entry.uses_locks && now.modified != entry.status.modified {
+                files.recorder.state().neighbors.mark_contended(now.id);
+            }
+            entry.status.id = now.id;
             (entry.stored, entry.is_touched) = (None, true);
         }
         if policy.on_conflict != OnConflict::Stop {

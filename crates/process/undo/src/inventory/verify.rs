@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::checksums::Likeness;
-use super::{Catalog, Entry, Marker, Role, Status, Usage, is_own, open, read_padded};
+use super::{Catalog, Entry, Marker, RangeLock, Role, Status, Usage, is_own, open, read_padded};
 use crate::error::{Context as _, Error, Result};
 use crate::log::change_set::{Claim, NodeId};
 use crate::log::record::Note;
@@ -234,7 +234,7 @@ impl Recovery {
             let verdict = match &present {
                 Some(_)
                     if entry.is_only_staged()
-                        || plan.conflicting.contains(file) && !entry.is_locked =>
+                        || plan.conflicting.contains(file) && entry.lock == RangeLock::None =>
                 {
                     continue;
                 }
@@ -266,6 +266,15 @@ impl Recovery {
                 Verdict::Substitute => _ = self.substituted.insert(file.clone()),
                 Verdict::Refuse(_) if present.is_none() && entry.usage > Usage::Closed => {
                     return Err(root.unavailable(file, "it does not exist"));
+                }
+                // No option overrides this, because the program would write outdated pages.
+                Verdict::Refuse(_) if entry.lock == RangeLock::Write => {
+                    return Err(Error::Incompatible(format!(
+                        "cannot resume the program's transaction on {}, because that would destroy \
+                         the later changes of another process; put the file back as it was, or \
+                         start over with a new --dir",
+                        name()
+                    )));
                 }
                 Verdict::Refuse(reason) => conflicts.push(format!("{}: {reason}", name())),
                 Verdict::Warn => warnings.push(name()),
@@ -310,7 +319,7 @@ impl Recovery {
         let (is_same, is_newer) = (now.id.is_same_inode(then.id), now.modified != then.modified);
         let is_shared = context.shared_paths.contains(file);
         // A program reads such a file again when it takes its next lock.
-        if !entry.is_locked && (is_shared || entry.uses_locks && is_same) {
+        if entry.lock == RangeLock::None && (is_shared || entry.uses_locks && is_same) {
             return Ok(Verdict::Keep);
         }
         let was_copied = !is_newer || (file.path().is_relative() && !root.has_original_inodes);
@@ -363,7 +372,9 @@ impl Recovery {
             _ if can_substitute && (likeness != Likeness::Equal || has_grown) => {
                 Verdict::Substitute
             }
-            _ if entry.is_locked && (has_grown || likeness > Likeness::SamplesEqual) => {
+            _ if entry.lock > RangeLock::None
+                && (has_grown || likeness > Likeness::SamplesEqual) =>
+            {
                 Verdict::Refuse(
                     "it has changed although the program held a lock on it, so continuing can \
                      corrupt it",

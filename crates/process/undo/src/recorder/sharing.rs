@@ -59,11 +59,6 @@ impl Neighbors {
         self.contended.contains_key(&id)
     }
 
-    /// Returns whether the job has written any file under a range lock.
-    pub(crate) fn has_databases(&self) -> bool {
-        self.locked.values().any(|it| it.lock == Lock::Range)
-    }
-
     pub(super) fn end_epoch(&mut self, changes: &ChangeSet) {
         if self.locked.len() + self.contended.len() > REMEMBERED_MAX {
             self.locked.retain(|id, _| changes.get(*id).is_some());
