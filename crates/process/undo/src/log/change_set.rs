@@ -83,6 +83,8 @@ pub(crate) struct Node {
     pub(crate) version: Version,
     pub(crate) change: Option<Change>,
     deadline: Option<Time>,
+    /// Whether the version after the unfinished change may have been lost with the host.
+    is_result_lost: bool,
     pub(crate) access: Access,
     pub(crate) has_new_attributes: bool,
     /// The bytes by which the job has extended the file.
@@ -333,6 +335,7 @@ impl ChangeSet {
                 Sharing {
                     is_locked: true, ..
                 } if node.access < Access::Mapped => Author::Unknown,
+                _ if node.is_result_lost && node.access < Access::Mapped => Author::Unknown,
                 _ => Author::Job,
             };
         }
@@ -382,6 +385,7 @@ impl ChangeSet {
         }
         for node in self.leased.drain() {
             self.nodes[node.0].deadline = time.or(Some(lease.until));
+            self.nodes[node.0].is_result_lost |= time.is_none();
         }
     }
 
