@@ -3,7 +3,8 @@
 //! If all users of a journal share a directory, large entries are *spooled*: they are written to
 //! segment files there, and the heap has only their offsets and checksums.
 //!
-//! **Invariant**: the bytes of an entry are at least as durable as the entry.
+//! **Invariant**: the bytes of an entry are at least as durable as the entry, unless their source
+//! can [supply them again](Journal::repair).
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -258,6 +259,27 @@ impl Journal {
         }
         let spool = self.spool(tx, false)?;
         spool.read(entry).map_err(|it| tx.abort(it))
+    }
+
+    /// Returns the length of the entry at `position`, if there is one.
+    pub fn length_at(&self, tx: &Transaction<'_>, position: u64) -> Result<Option<u64>> {
+        Ok(self.entries.get(tx, position)?.map(|it| it.length.into()))
+    }
+
+    /// Spools the entry at `position` again if a power failure has damaged it, and if `bytes` have
+    /// its checksum.
+    pub fn repair(&self, tx: &Transaction<'_>, position: u64, bytes: &[u8]) -> Result<()> {
+        let entry = self.entries.get(tx, position)?;
+        let Some(entry) = entry.filter(|it| it.bytes.is_null()) else {
+            return Ok(());
+        };
+        let mut spool = self.spool(tx, false)?;
+        if spool.read(*entry).is_ok() || crc32fast::hash(bytes) != entry.crc {
+            return Ok(());
+        }
+        spool.used.end = entry.offset;
+        let (path, written) = (spool.segment(entry.offset), spool.write(bytes, &mut BTreeMap::new()));
+        written.map_err(|it| tx.abort(JobError::Spool(path, it.to_string())))
     }
 
     /// Removes the entry at `position`, if there is one.

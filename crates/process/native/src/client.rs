@@ -225,8 +225,12 @@ impl Input {
         }
         while self.position < end {
             if self.unsent.is_empty() {
-                let limit = (end - self.position).min(ENTRY_BYTES as u64);
+                let (journal, position) = (state.input, self.position);
+                let length = station.transaction(|tx| journal.length_at(tx, position))?;
+                let next = if position < journal.start { journal.start } else { end };
+                let limit = length.unwrap_or((next - position).min(ENTRY_BYTES as u64));
                 stream.take(limit).read_to_end(&mut self.unsent)?;
+                station.transaction(|tx| journal.repair(tx, position, &self.unsent))?;
             }
             let count = self.unsent.len().min((end - self.position) as usize);
             if count == 0 {
@@ -279,7 +283,8 @@ impl Input {
             if self.unsent.is_empty() && !has_ended {
                 return Ok(());
             }
-            let is_durable = state.is_resumable != 0;
+            // A job is resumed with the same stream, which repairs what a power failure has lost.
+            let is_durable = state.is_resumable != 0 && self.kind != InputKind::Stream;
             let spool = station.transaction(|tx| state.input.spool(tx, is_durable));
             let staged = spool?.stage([&self.unsent[..]]).remove(0);
             let (mut crc, length) = (self.crc.clone(), self.unsent.len() as u64);

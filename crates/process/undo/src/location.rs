@@ -48,8 +48,13 @@ impl Location {
 
     /// Returns whether this is `directory` or below it. No absolute location is below the root.
     pub(super) fn is_within(&self, directory: &Self) -> bool {
-        let (path, directory) = (self.path(), directory.path());
-        path.starts_with(directory) && path.has_root() == directory.has_root()
+        // Comparing components would be a noticeable part of creating a file.
+        let (path, directory) = (self.0.as_bytes(), directory.0.as_bytes());
+        match path.strip_prefix(directory.strip_suffix(b"/").unwrap_or(directory)) {
+            Some(_) if directory.is_empty() => !path.starts_with(b"/"),
+            Some([]) => !path.is_empty(),
+            rest => rest.is_some_and(|it| it.starts_with(b"/")),
+        }
     }
 
     /// Returns the range of the locations below this directory.
@@ -66,9 +71,8 @@ impl Location {
 
     /// Returns whether this is one of the files that Plurix hides from the job, or is inside one.
     pub(super) fn is_hidden(&self) -> bool {
-        self.path()
-            .iter()
-            .any(|it| it.as_bytes().starts_with(BACKUP_PREFIX.as_bytes()))
+        let mut names = self.0.as_bytes().split(|it| *it == b'/');
+        names.any(|it| it.starts_with(BACKUP_PREFIX.as_bytes()))
     }
 
     /// Updates the location after `from` has been renamed to `to`.

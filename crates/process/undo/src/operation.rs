@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Result;
+use crate::{Result, Stat};
 
 /// A write is emulated in parts of this size.
 const PART_BYTES: u64 = 16 << 20;
@@ -42,7 +43,9 @@ pub enum Operation {
 #[derive(Debug)]
 pub struct Entry {
     /// A descriptor of the directory.
-    pub directory: File,
+    pub directory: Arc<File>,
+    /// The metadata of the directory when the path was resolved.
+    pub stat: Stat,
     /// One component of a path, other than `.` and `..`.
     pub name: OsString,
 }

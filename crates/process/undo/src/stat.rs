@@ -58,7 +58,7 @@ pub struct Stat {
 
 impl Stat {
     /// Examines an open file. This makes an NFS client write its modified pages.
-    pub(crate) fn of(file: impl AsFd) -> io::Result<Self> {
+    pub fn of(file: impl AsFd) -> io::Result<Self> {
         Ok(Self::read(
             file,
             "".as_ref(),
@@ -80,7 +80,7 @@ impl Stat {
 
     /// Examines `path` in `directory` without following a final symbolic link. Returns `None` if it
     /// does not exist.
-    pub(crate) fn at(directory: impl AsFd, path: impl AsRef<Path>) -> io::Result<Option<Self>> {
+    pub fn at(directory: impl AsFd, path: impl AsRef<Path>) -> io::Result<Option<Self>> {
         let flags = AtFlags::SYMLINK_NOFOLLOW;
         match Self::read(directory, path.as_ref(), flags, StatxFlags::BASIC_STATS) {
             Err(Errno::NOENT | Errno::NOTDIR | Errno::STALE) => Ok(None),

@@ -11,7 +11,7 @@ use plurix_undo::{Creation, Entry, Operation, Stat, Write};
 use rustix::fs::{Access, OFlags};
 use zerocopy::IntoBytes as _;
 
-use super::resolve::{Resolved, Resolver};
+use super::resolve::{DirectoryCache, Resolved, Resolver};
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::{self, ptrace::Syscall};
@@ -45,28 +45,35 @@ impl PathArgument {
         Self { follows, ..self }
     }
 
-    fn resolver(self, tracee: Tracee) -> Resolver {
-        let mut resolver = Resolver::new(tracee.tid, self.directory);
+    fn resolver(self, tracee: Tracee, cache: Option<&mut DirectoryCache>) -> Resolver<'_> {
+        let mut resolver = Resolver::new(tracee.tid, self.directory, cache);
         resolver.is_confined = self.is_confined;
         resolver
     }
+}
 
-    fn entry(self, tracee: Tracee) -> io::Result<Entry> {
-        self.resolver(tracee)
-            .entry(&tracee.read_path(self.address)?)
+/// Resolves the path arguments of one call.
+struct Paths<'a> {
+    tracee: Tracee,
+    cache: Option<&'a mut DirectoryCache>,
+}
+
+impl Paths<'_> {
+    fn entry(&mut self, argument: PathArgument) -> io::Result<Entry> {
+        let mut resolver = argument.resolver(self.tracee, self.cache.as_deref_mut());
+        resolver.entry(&self.tracee.read_path(argument.address)?)
     }
 
-    fn resolve(self, tracee: Tracee) -> io::Result<Resolved> {
-        match self.address {
-            0 => self.resolver(tracee).start().map(Resolved::Existing),
-            address => self
-                .resolver(tracee)
-                .resolve(&tracee.read_path(address)?, self.follows),
+    fn resolve(&mut self, argument: PathArgument) -> io::Result<Resolved> {
+        let mut resolver = argument.resolver(self.tracee, self.cache.as_deref_mut());
+        match argument.address {
+            0 => resolver.start().map(Resolved::Existing),
+            address => resolver.resolve(&self.tracee.read_path(address)?, argument.follows),
         }
     }
 
-    fn file(self, tracee: Tracee) -> io::Result<File> {
-        match self.resolve(tracee)? {
+    fn file(&mut self, argument: PathArgument) -> io::Result<File> {
+        match self.resolve(argument)? {
             Resolved::Existing(file) => Ok(file),
             Resolved::Absent(_) => Err(io::ErrorKind::NotFound.into()),
         }
@@ -163,6 +170,17 @@ impl Request {
         }
     }
 
+    /// Returns the request that an `open` call amounts to if its name does not exist. Recording
+    /// that for an existing name has the outcome [`Retry`](plurix_undo::Outcome::Retry).
+    pub(crate) fn as_creation(&self) -> Option<Self> {
+        match *self {
+            Self::Open(path, flags) if flags & O_CREAT != 0 => {
+                Some(Self::Create(path, Creation::Open(flags)))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the path that the call creates, truncates or deletes.
     pub(crate) fn destination(&self) -> Option<PathArgument> {
         match self {
@@ -175,8 +193,12 @@ impl Request {
     }
 
     /// Looks up the files. Returns `None` if the call changes none, or is bound to fail.
-    pub(crate) fn resolve(&self, tracee: Tracee) -> Result<Option<Operation>> {
-        match self.look_up(tracee) {
+    pub(crate) fn resolve(
+        &self,
+        tracee: Tracee,
+        cache: Option<&mut DirectoryCache>,
+    ) -> Result<Option<Operation>> {
+        match self.look_up(Paths { tracee, cache }) {
             // The program's own lookup may succeed.
             Err(error) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE | ENOMEM)) => {
                 Err(error).context("look up a file of the program")
@@ -185,34 +207,35 @@ impl Request {
         }
     }
 
-    fn look_up(&self, tracee: Tracee) -> io::Result<Option<Operation>> {
+    fn look_up(&self, mut paths: Paths<'_>) -> io::Result<Option<Operation>> {
+        let tracee = paths.tracee;
         let open = |number| {
             open_if_writable(tracee, number)
                 .filter(|it| it.1.is_file())
                 .map(|it| it.0)
         };
         Ok(Some(match *self {
-            Self::Open(path, flags) => match path.resolve(tracee)? {
+            Self::Open(path, flags) => match paths.resolve(path)? {
                 Resolved::Absent(entry) if flags & O_CREAT != 0 => {
                     Operation::Create(entry, Creation::Open(flags))
                 }
                 Resolved::Existing(file) if flags & O_TRUNC != 0 => return truncation(file, 0),
                 _ => return Ok(None),
             },
-            Self::Truncate(path, size) => return truncation(path.file(tracee)?, size),
+            Self::Truncate(path, size) => return truncation(paths.file(path)?, size),
             Self::Resize(number, size) => {
                 return Ok(open(number).map(|it| Operation::Resize(it, size)));
             }
             Self::Allocate(number, ref range, mode) => {
                 return Ok(open(number).map(|it| Operation::Allocate(it, range.clone(), mode)));
             }
-            Self::SetAttributes(path) => Operation::SetAttributes(path.file(tracee)?),
-            Self::Create(path, creation) => Operation::Create(path.entry(tracee)?, creation),
-            Self::Link(from, to) => Operation::Link(from.file(tracee)?, to.entry(tracee)?),
-            Self::Unlink(path) => Operation::Unlink(path.entry(tracee)?),
-            Self::RemoveDirectory(path) => Operation::RemoveDirectory(path.entry(tracee)?),
+            Self::SetAttributes(path) => Operation::SetAttributes(paths.file(path)?),
+            Self::Create(path, creation) => Operation::Create(paths.entry(path)?, creation),
+            Self::Link(from, to) => Operation::Link(paths.file(from)?, paths.entry(to)?),
+            Self::Unlink(path) => Operation::Unlink(paths.entry(path)?),
+            Self::RemoveDirectory(path) => Operation::RemoveDirectory(paths.entry(path)?),
             Self::Rename(from, to, flags) => {
-                Operation::Rename(from.entry(tracee)?, to.entry(tracee)?, flags)
+                Operation::Rename(paths.entry(from)?, paths.entry(to)?, flags)
             }
         }))
     }

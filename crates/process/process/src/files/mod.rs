@@ -36,6 +36,7 @@ pub(crate) use decode::{Request, decode_write, open_if_writable, translate};
 pub(crate) use descriptions::MappedDescriptions;
 pub(crate) use listings::SavedListing;
 pub(crate) use lookups::{check_paths, path_calls};
+pub(crate) use resolve::DirectoryCache;
 
 /// The state of the program's file system calls, apart from the undo log.
 #[derive(Debug, Default)]

@@ -1,14 +1,16 @@
 //! Resolves paths as the kernel does for a traced thread: in its root, with its mounts, and with
 //! its own `/proc/self`.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use libc::{AT_FDCWD, S_IFLNK, c_int};
-use plurix_undo::{Entry, Stat};
+use plurix_undo::{Entry, FileId, Stat};
 use rustix::fs::{
     AtFlags, FileType, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, openat, openat2,
     readlinkat, statat,
@@ -16,9 +18,12 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use crate::sys::{self, Pid};
+use crate::tracer::Tracee;
 
 /// Maximum number of symbolic links in one lookup.
 const LINKS_MAX: u32 = 40;
+/// Maximum number of directories in a [`DirectoryCache`].
+const CACHED_MAX: u64 = 512;
 const PROC_ROOT_INODE: u64 = 1;
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
@@ -35,9 +40,53 @@ enum Target {
     Object(File),
 }
 
+/// The directories in which one thread has recently changed entries. Checking that a path still
+/// leads to one of them takes a single system call.
+#[derive(Debug)]
+pub(crate) struct DirectoryCache {
+    pub(crate) tracee: Tracee,
+    /// The thread's directory in `/proc`.
+    task: File,
+    /// Each directory has the path that has led to it without a symbolic link.
+    directories: BTreeMap<FileId, (PathBuf, Arc<File>)>,
+    capacity: usize,
+}
+
+impl DirectoryCache {
+    pub(crate) fn new(tracee: Tracee) -> io::Result<Self> {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        Ok(Self {
+            tracee,
+            task: sys::open(format!("/proc/{}/task/{}", tracee.pid, tracee.tid), HANDLE)?,
+            directories: BTreeMap::new(),
+            capacity: limit.map_or(CACHED_MAX, |it| CACHED_MAX.min(it / 8)) as usize,
+        })
+    }
+
+    fn find(&self, start: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
+        let mut link = match start {
+            _ if path.has_root() => "root/".into(),
+            AT_FDCWD => "cwd/".into(),
+            number => std::ffi::OsString::from(format!("fd/{number}/")),
+        };
+        link.extend([path.as_os_str(), ".".as_ref()]);
+        let stat = Stat::at(&self.task, link).ok()??;
+        let (known, directory) = self.directories.get(&stat.id)?;
+        (known.as_os_str() == path).then(|| (Arc::clone(directory), stat))
+    }
+
+    fn insert(&mut self, id: FileId, path: &Path, directory: &Arc<File>) {
+        if self.directories.len() >= self.capacity {
+            self.directories.clear();
+        }
+        self.directories.insert(id, (path.to_owned(), Arc::clone(directory)));
+    }
+}
+
 /// One lookup.
-pub(super) struct Resolver {
+pub(super) struct Resolver<'a> {
     tid: Pid,
+    cache: Option<&'a mut DirectoryCache>,
     /// The descriptor of the directory at which a relative path starts, or `AT_FDCWD`.
     start: c_int,
     /// Whether that directory is also the root, as with `RESOLVE_IN_ROOT`.
@@ -73,10 +122,11 @@ fn is_ordinary(name: &OsStr) -> bool {
     !matches!(name.as_bytes(), b"" | b"." | b"..")
 }
 
-impl Resolver {
-    pub(super) fn new(tid: Pid, start: c_int) -> Self {
+impl<'a> Resolver<'a> {
+    pub(super) fn new(tid: Pid, start: c_int, cache: Option<&'a mut DirectoryCache>) -> Self {
         Self {
             tid,
+            cache,
             start,
             is_confined: false,
             links: 0,
@@ -104,7 +154,7 @@ impl Resolver {
         if !is_ordinary(name) {
             return Err(Errno::INVAL.into());
         }
-        let directory = self.walk(None, parent)?;
+        let (directory, stat) = self.directory(parent)?;
         let is_other =
             |it: rustix::fs::Stat| FileType::from_raw_mode(it.st_mode) != FileType::Directory;
         if has_trailing_slash(path)
@@ -114,8 +164,23 @@ impl Resolver {
         }
         Ok(Entry {
             directory,
+            stat,
             name: name.to_owned(),
         })
+    }
+
+    /// Opens and examines the directory at `path`, which is empty or ends with a slash.
+    fn directory(&mut self, path: &Path) -> io::Result<(Arc<File>, Stat)> {
+        if let Some(found) = self.cache.as_ref().and_then(|it| it.find(self.start, path)) {
+            return Ok(found);
+        }
+        let directory = Arc::new(self.walk(None, path)?);
+        let stat = Stat::of(&directory)?;
+        // A link can lead through `/proc/self`, which means something else in this process.
+        if let Some(cache) = self.cache.as_mut().filter(|_| self.links == 0) {
+            cache.insert(stat.id, path, &directory);
+        }
+        Ok((directory, stat))
     }
 
     /// Returns the object at `path`, or else the entry that `open(2)` would create.
@@ -133,10 +198,14 @@ impl Resolver {
         if !is_ordinary(name) || has_trailing_slash(path) {
             return self.walk(start, path).map(Resolved::Existing);
         }
-        let directory = self.walk(start, parent)?;
+        let directory = match start {
+            None if self.cache.is_some() => self.directory(parent)?.0,
+            start => Arc::new(self.walk(start, parent)?),
+        };
         let file = match openat(&directory, name, HANDLE | OFlags::NOFOLLOW, 0.into()) {
             Err(Errno::NOENT) => {
                 return Ok(Resolved::Absent(Entry {
+                    stat: Stat::of(&directory)?,
                     directory,
                     name: name.to_owned(),
                 }));
@@ -148,7 +217,7 @@ impl Resolver {
         }
         match self.read_link(&directory, name)? {
             Target::Object(file) => Ok(Resolved::Existing(file)),
-            Target::Path(path) => self.resolve_from(Some(directory), &path, true),
+            Target::Path(path) => self.resolve_from(Some(directory.try_clone()?), &path, true),
         }
     }
 

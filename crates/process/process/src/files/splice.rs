@@ -88,10 +88,6 @@ impl Splice {
         Ok(None)
     }
 
-    pub(crate) fn has_file_as_target(&self) -> bool {
-        plurix_undo::Stat::identify(&self.target).is_ok_and(|it| it.is_file())
-    }
-
     /// Returns whether the source has ended.
     pub(crate) fn is_empty(&self) -> bool {
         self.length == 0

@@ -24,6 +24,8 @@ pub(crate) const DONE: u64 = 2496;
 /// Distance below the stack pointer of the call's result, which is saved at [`DONE`]. The number of
 /// bytes to write follows it.
 pub(crate) const RESULT: u64 = FRAME + 16;
+/// Distance below the stack pointer of the address of the thread's lock, from [`SAVED`] on.
+pub(crate) const LOCK: u64 = RESULT + 24;
 /// Offset of a byte that is 1 if the process has mapped [`GRANTS`] and [`OUTPUT`].
 pub(crate) const STATE: u64 = BYTES as u64 - 1;
 /// Offset of the 32-bit id of the process, which saves a system call. It is zero if it is unknown.
@@ -41,6 +43,8 @@ std::arch::global_asm!(
     pid = const PID,
     pid_bits = const slot::PID_BITS,
     result = const RESULT,
+    lock = const LOCK,
+    hints = const GRANTS + 8 * slot::HINTS as u64,
     done = const DONE,
     lock_tries = const LOCK_TRIES,
     grants = const GRANTS,
@@ -65,6 +69,7 @@ std::arch::global_asm!(
     may_seek = const slot::MAY_SEEK,
     is_timed = const slot::IS_TIMED,
     is_untracked = const slot::IS_UNTRACKED,
+    is_output = const slot::IS_OUTPUT,
     appends = const slot::APPENDS,
     mailbox = const OUTPUT + mailbox::OFFSET,
     reply_cycles = const REPLY_CYCLES,
@@ -81,6 +86,7 @@ std::arch::global_asm!(
     streams = const 8 * buffer::STREAMS,
     end = const 8 * buffer::END,
     limit = const 8 * buffer::LIMIT,
+    stx_mask = const offset_of!(linux_raw_sys::general::statx, stx_mask),
     stx_mode = const offset_of!(linux_raw_sys::general::statx, stx_mode),
     stx_mtime = const offset_of!(linux_raw_sys::general::statx, stx_mtime),
     stx_ino = const offset_of!(linux_raw_sys::general::statx, stx_ino),

@@ -25,6 +25,7 @@
 .equ .LLINK, 86
 .equ .LLINKAT, 265
 .equ .LCOPY_FILE_RANGE, 326
+.equ .LSTATX_MTIME, 0x40
 
 # The variables, as distances below the stack pointer.
 .equ .Lnumber, {frame}
@@ -40,7 +41,10 @@
 .equ .Lresult, {result}
 .equ .Lvector, {result} + 8
 .equ .Lvector_end, {result} + 16
-.equ .Lstatus, {result} + 288
+.equ .Llock, {lock}                             # r9, which a call needs for its sixth argument
+.equ .Ltarget, {lock} + 8                       # the descriptor that the call changes
+.equ .Lstart, {lock} + 16                       # the offset of a write
+.equ .Lstatus, {lock} + 16 + 256
 
 .macro plurix_restore_arguments
     mov rdi, [rsp - .Lfile]
@@ -76,6 +80,7 @@
 .macro plurix_lock
     plurix_find_owner
     mov r9, r8
+    mov [rsp - .Llock], r8
     mov edi, {lock_tries}
 2:  xor eax, eax
     lock cmpxchg [r8], rdx
@@ -89,12 +94,12 @@
 .endm
 
 # Examines the descriptor. Unlike fstat, this does not flush a file to an NFS server, and makes its
-# timestamps finer only if they are among the fields.
-.macro plurix_stat fields=0, failure=.Lrefuse
-    mov rdi, [rsp - .Lfile]
+# timestamps finer only if r10 has STATX_MTIME.
+.macro plurix_stat failure
+    mov rdi, [rsp - .Ltarget]
     lea rsi, [rip + .Lempty_path]
     mov edx, 0x5000                             # AT_EMPTY_PATH and AT_STATX_DONT_SYNC
-    mov r10d, 0x301 | \fields                   # STATX_TYPE, INO and SIZE
+    or r10d, 0x301                              # STATX_TYPE, INO and SIZE
     lea r8, [rsp - .Lstatus]
     mov eax, .LSTATX
     syscall
@@ -102,16 +107,22 @@
     jnz \failure
 .endm
 
-# Examines the descriptor, and sets rax to its modification time in nanoseconds.
-.macro plurix_find_time failure
-    plurix_stat 0x40, \failure                  # STATX_MTIME
+# Sets rax to the modification time in nanoseconds.
+.macro plurix_load_time
     imul rax, qword ptr [rsp - .Lstatus + {stx_mtime}], 1000000000
     mov ecx, [rsp - .Lstatus + {stx_mtime} + 8]
     add rax, rcx
 .endm
 
+# Sets rdx to the address of the descriptor's hint.
+.macro plurix_find_hint
+    movzx eax, byte ptr [rsp - .Ltarget]
+    movabs rdx, {hints}
+    add rdx, rax
+.endm
+
 .macro plurix_find_offset
-    mov rdi, [rsp - .Lfile]
+    mov rdi, [rsp - .Ltarget]
     xor esi, esi
     mov edx, 1                                  # SEEK_CUR
     mov eax, .LLSEEK
@@ -130,7 +141,7 @@
 
 # Jumps to target if the call in rax, which is not openat, is one for the mailbox.
 .macro plurix_select_posted target
-    .irp call, .LUNLINK, .LUNLINKAT, .LRENAME, .LRENAMEAT, .LRENAMEAT2, .LLINK, .LLINKAT, .LCOPY_FILE_RANGE
+    .irp call, .LUNLINK, .LUNLINKAT, .LRENAME, .LRENAMEAT, .LRENAMEAT2, .LLINK, .LLINKAT
     cmp rax, offset \call
     je \target
     .endr
@@ -167,7 +178,7 @@ plurix_process_handler:
     je .Lsave
     cmp byte ptr [rip + .Lstate], 1
     jne .Lignore
-.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LFCHMOD, .LFCHOWN, .LFSETXATTR
+.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LCOPY_FILE_RANGE, .LFCHMOD, .LFCHOWN, .LFSETXATTR
     cmp rax, offset \call
     je .Lsave
 .endr
@@ -182,7 +193,7 @@ plurix_process_handler:
     jz .Lsave
 .Lignore:
     jmp rcx
-    .org plurix_process_handler + {saved} - 76, 0xcc
+    .org plurix_process_handler + {saved} - 88, 0xcc
 .Lsave:
     mov [rsp - .Lnumber], rax
     mov [rsp - .Lsite], rcx
@@ -193,15 +204,24 @@ plurix_process_handler:
     mov [rsp - .Lfifth], r8
     mov [rsp - .Lsixth], r9
     mov qword ptr [rsp - .Lowner], 0
+    mov qword ptr [rsp - .Llock], 0
     .org plurix_process_handler + {saved}, 0x90
     xor r9d, r9d
     mov [rsp - .Llength], r9
-cmp rax, offset .LREADLINK
+    cmp rax, offset .LREADLINK
     je .Lread_link
     cmp rax, offset .LOPENAT
     je .Lpost
     plurix_select_posted .Lpost
-    plurix_stat
+    cmp rax, offset .LCOPY_FILE_RANGE
+    cmove rdi, rdx
+    mov [rsp - .Ltarget], rdi
+    plurix_find_hint
+    movzx r10d, byte ptr [rdx]
+    and r10d, .LSTATX_MTIME
+    plurix_stat .Lrefuse
+    cmp dword ptr [rsp - .Lnumber], .LCOPY_FILE_RANGE
+    je .Lcopy
     cmp dword ptr [rsp - .Lnumber], .LWRITEV
     ja .Lfind_grant
 
@@ -307,6 +327,17 @@ cmp rax, offset .LREADLINK
     xor r9d, r9d
     jmp .Lexecute
 
+    # A copy to the file offset counts as a write of as many bytes as the kernel may copy.
+.Lcopy:
+    cmp qword ptr [rsp - .Lfourth], 0
+    jne .Lrefuse
+    mov eax, 0x7ffff000                         # MAX_RW_COUNT
+    cmp rax, [rsp - .Lfifth]
+    cmova rax, [rsp - .Lfifth]
+    mov [rsp - .Llength], rax
+    test rax, rax
+    jz .Lrefuse
+
     # See the table of grants in the undo log.
 .Lfind_grant:
     movabs rax, {hash}
@@ -333,37 +364,47 @@ cmp rax, offset .LREADLINK
     cmp rax, [rdx]
     jae .Lrefuse
 
+    # A descriptor's next call probably has the same grant, and can then get the time at no cost.
+    plurix_find_hint
+    test byte ptr [r9 + {flags}], {is_timed}
+    setnz al
+    shl al, 6                                   # STATX_MTIME
+    cmp al, [rdx]
+    je 2f
+    mov [rdx], al
+
     # Check that no other process has changed the file. Another thread may have, before the lock.
-    test byte ptr [r9 + {flags}], {is_untracked}
+2:  test byte ptr [r9 + {flags}], {is_untracked}
     jnz .Lcheck_call
-    cmp qword ptr [r9 + {modified}], 0
-    jne 2f
+    xor r8d, r8d
+.Lcheck_version:
     mov rax, [rsp - .Lstatus + {stx_size}]
     cmp rax, [r9 + {size}]
+    jne 2f
+    cmp qword ptr [r9 + {modified}], 0
     je .Lcheck_call
-    plurix_stat
-    jmp 3f
-2:  plurix_find_time .Lrefuse
+    test byte ptr [rsp - .Lstatus + {stx_mask}], .LSTATX_MTIME
+    jz 2f
+    plurix_load_time
     cmp rax, [r9 + {modified}]
-    jne .Lrefuse
-3:  mov rax, [rsp - .Lstatus + {stx_size}]
-    cmp rax, [r9 + {size}]
-    jne .Lrefuse
+    je .Lcheck_call
+2:  test r8, r8                                 # The next statx sets this register.
+    jnz .Lrefuse
+    mov r10d, .LSTATX_MTIME
+    plurix_stat .Lrefuse
+    jmp .Lcheck_version
+
 .Lcheck_call:
-    cmp dword ptr [rsp - .Lnumber], .LWRITEV
-    jbe 2f
+    cmp qword ptr [rsp - .Llength], 0
+    jne 2f
     test byte ptr [r9 + {flags}], {is_new}
     jz .Lrefuse
     jmp .Lbegin
 
     # Find the start of the write in r8. At the end of the file, O_APPEND makes no difference.
 2:  test dword ptr [r9 + {flags}], {appends}
-    jz 2f
-    cmp dword ptr [rsp - .Lnumber], .LPWRITE
-    je .Lrefuse
-    mov r8, [rsp - .Lstatus + {stx_size}]
-    jmp 3f
-2:  mov r8, [rsp - .Lfourth]
+    jnz .Lappend
+    mov r8, [rsp - .Lfourth]
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
     je 2f
     plurix_find_offset
@@ -371,7 +412,24 @@ cmp rax, offset .LREADLINK
     je .Lfind_range
     test byte ptr [r9 + {flags}], {may_seek}
     jz .Lrefuse
-3:  mov rdi, [rsp - .Lfile]
+    # Programs do not combine pwrite with O_APPEND. If one did, the next call would report a
+    # change by another process, and no old byte would be lost.
+    cmp dword ptr [rsp - .Lnumber], .LPWRITE
+    je .Lfind_range
+    jmp .Lcheck_flags
+.Lappend:
+    cmp dword ptr [rsp - .Lnumber], .LPWRITE
+    je .Lrefuse
+    cmp dword ptr [rsp - .Lnumber], .LCOPY_FILE_RANGE
+    je .Lrefuse
+    test byte ptr [r9 + {flags}], {is_output}
+    jz 2f
+    plurix_find_offset
+    cmp r8, [rsp - .Lstatus + {stx_size}]
+    je .Lfind_range
+2:  mov r8, [rsp - .Lstatus + {stx_size}]
+.Lcheck_flags:
+    mov rdi, [rsp - .Ltarget]
     mov esi, 3                                  # F_GETFL
     mov eax, .LFCNTL
     syscall
@@ -384,6 +442,7 @@ cmp rax, offset .LREADLINK
     mov rax, r8
     test rax, rax
     js .Lrefuse
+    mov [rsp - .Lstart], rax
     add r8, [rsp - .Llength]
     mov edx, {ranges} - 16
 3:  add edx, 16
@@ -413,7 +472,9 @@ cmp rax, offset .LREADLINK
     mov qword ptr [r9 + {modified}], 0
 .Lexecute:
     plurix_restore_arguments
+    mov [rsp - .Llock], r9
     mov r8, [rsp - .Lfifth]
+    mov r9, [rsp - .Lsixth]
     mov rax, [rsp - .Lnumber]
     jmp .Lcall
 
@@ -434,6 +495,7 @@ cmp rax, offset .LREADLINK
     .org plurix_process_handler + {done}, 0xcc
 .Ldone:
     mov [rsp - .Lresult], rax
+    mov r9, [rsp - .Llock]
     movabs r8, {grants}                         # The other shared memory precedes the grants.
     cmp r9, r8
     jae .Lupdate_grant
@@ -453,11 +515,23 @@ cmp rax, offset .LREADLINK
     je .Lrefuse
     jmp .Lreturn
 .Lupdate_grant:
-    cmp rax, [rsp - .Llength]
+    cmp dword ptr [rsp - .Lnumber], .LCOPY_FILE_RANGE
+    jne 2f
+    mov r8, [rsp - .Lstart]                     # A copy ends with its source.
+    add r8, rax
+    test rax, rax
+    cmovle r8, [rsp - .Lstatus + {stx_size}]
+    cmp r8, [rsp - .Lstatus + {stx_size}]
+    cmovb r8, [rsp - .Lstatus + {stx_size}]
+    mov [r9 + {next_size}], r8
+    test rax, rax
+    js .Lstop
+    jmp 3f
+2:  cmp rax, [rsp - .Llength]
     jne .Lstop
     test rax, rax
     jz .Lnote_time
-    mov r8, [r9 + {next_size}]
+3:  mov r8, [r9 + {next_size}]
     test dword ptr [r9 + {flags}], {appends}
     jz 2f
     plurix_find_offset
@@ -469,7 +543,9 @@ cmp rax, offset .LREADLINK
 .Lnote_time:
     test byte ptr [r9 + {flags}], {is_timed}
     jz .Lreturn
-    plurix_find_time .Lreturn
+    mov r10d, .LSTATX_MTIME
+    plurix_stat .Lreturn
+    plurix_load_time
     mov [r9 + {modified}], rax
 .Lreturn:
     plurix_restore_arguments

@@ -71,7 +71,7 @@ impl Process {
         }
         let has_unmapped_groups = self.namespaces.is_unprivileged;
         self.record(tracee, &call, move |recorder, thread| {
-            let Some(operation) = request.resolve(tracee)? else {
+            let Some(operation) = request.resolve(tracee, None)? else {
                 return Ok(Outcome::Proceed);
             };
             if let (Operation::SetAttributes(file), Some(owner)) =

@@ -22,6 +22,10 @@ use crate::log::record::Record;
 use crate::stat::set_times;
 use crate::{BACKUP_PREFIX, FileId, Location, Result, Root, Stat, lock, procfs, random};
 
+/// Deletions mostly wait for a disk or a server, so several threads take batches of them.
+const DELETING_THREADS_MAX: usize = 4;
+const DELETED_PER_BATCH: usize = 256;
+
 /// The name of a deleted object's backup. It identifies the object and its former entry, so a
 /// deletion needs no durable record.
 #[derive(Debug, PartialEq, Eq)]
@@ -287,22 +291,28 @@ fn delete_entries(path: &Path, prefix: &str) {
     );
     // This order is that of the blocks on disk.
     entries.sort_by_key(std::os::unix::fs::DirEntryExt::ino);
-    for entry in entries {
-        let name = entry.file_name();
-        if name.as_bytes().starts_with(prefix.as_bytes())
-            && unlinkat(&directory, &name, AtFlags::empty()).is_err()
-        {
-            // Another process may have created files in a directory that the job has deleted.
-            let is_deleted_directory = BackupName::decode(&name).is_some();
-            delete_entries(
-                &entry.path(),
-                if is_deleted_directory {
-                    BACKUP_PREFIX
-                } else {
-                    ""
-                },
-            );
-            let _ = unlinkat(&directory, &name, AtFlags::REMOVEDIR);
+    entries.retain(|it| it.file_name().as_bytes().starts_with(prefix.as_bytes()));
+    let batches = Mutex::new(entries.chunks(DELETED_PER_BATCH));
+    let next = || lock(&batches).next();
+    let delete_all = || {
+        let entries = std::iter::from_fn(next).flatten();
+        entries.for_each(|it| delete_entry(&directory, it));
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..DELETING_THREADS_MAX.min(entries.len() / DELETED_PER_BATCH) {
+            // The other threads do the work of one that cannot be started.
+            let _ = std::thread::Builder::new().spawn_scoped(scope, delete_all);
         }
+        delete_all();
+    });
+}
+
+fn delete_entry(directory: &File, entry: &fs::DirEntry) {
+    let name = entry.file_name();
+    if unlinkat(directory, &name, AtFlags::empty()).is_err() {
+        // Another process may have created files in a directory that the job has deleted.
+        let prefix = BackupName::decode(&name).map_or("", |_| BACKUP_PREFIX);
+        delete_entries(&entry.path(), prefix);
+        let _ = unlinkat(directory, &name, AtFlags::REMOVEDIR);
     }
 }

@@ -78,7 +78,7 @@ pub(crate) struct Node {
     /// The name under which an old object was found, and the current names.
     pub(crate) old_name: Option<Place>,
     pub(crate) names: Vec<Place>,
-    pub(crate) entries: BTreeMap<OsString, Binding>,
+    pub(crate) entries: FxHashMap<OsString, Binding>,
     /// The latest known version, the change that has followed it, and the end of that change.
     pub(crate) version: Version,
     pub(crate) change: Option<Change>,

@@ -52,6 +52,8 @@ pub(crate) enum Header {
 pub mod slot {
     /// Index of the first slot. Word 0 is the time-stamp counter at which all grants expire.
     pub const START: usize = 512;
+    /// Index of 256 bytes in which threads predict [`IS_TIMED`] for each descriptor number.
+    pub const HINTS: usize = 64;
     /// A file's first slot is this many high bits of the product of its inode number and [`HASH`].
     pub const HASH_BITS: u32 = 14;
     /// The multiplier of Fibonacci hashing.
@@ -98,6 +100,8 @@ pub mod slot {
     pub const IS_TIMED: u64 = 8;
     /// The file is not rolled back, so it may have any size.
     pub const IS_UNTRACKED: u64 = 16;
+    /// The file is on a standard stream, so any write at its end satisfies [`APPENDS`].
+    pub const IS_OUTPUT: u64 = 32;
     /// The descriptor must have this flag, which is `O_APPEND`.
     pub const APPENDS: u64 = 0x400;
 

@@ -67,13 +67,18 @@ impl Recorder {
             return Ok(());
         };
         let (grant, [inode, device]) = (guard.0, stat.id.key());
+        // The size reveals any change to an empty file.
+        let modified = match stat.version.size {
+            0 => 0,
+            _ => stat.version.modified as u64,
+        };
         for (word, value) in [
             (slot::KEY, inode),
             (slot::KEY + 1, device),
             (slot::BIRTH, stat.id.to_words()[2]),
             (slot::SIZE, stat.version.size),
             (slot::NEXT_SIZE, stat.version.size),
-            (slot::MODIFIED, stat.version.modified as u64),
+            (slot::MODIFIED, modified),
             (slot::DISPLACED_END, 0),
             (slot::WRITTEN, u64::MAX),
             (slot::WRITTEN + 1, 0),
@@ -124,7 +129,9 @@ impl Recorder {
         for event in grant.events() {
             self.record_event(id, event);
         }
-        let written = grant.get(slot::WRITTEN)..grant.get(slot::WRITTEN + 1);
+        // A copy announces more bytes than it writes.
+        let end = grant.get(slot::WRITTEN + 1).min(grant.get(slot::NEXT_SIZE));
+        let written = grant.get(slot::WRITTEN)..end;
         let mut state = self.state();
         for range in ranges(grant).map(|it| it.start.max(written.start)..it.end.min(written.end)) {
             if !range.is_empty() {

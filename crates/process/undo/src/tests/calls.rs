@@ -79,7 +79,8 @@ fn pattern(length: u64, first: u8) -> Vec<u8> {
 fn entry(path: &Path) -> Option<Entry> {
     let directory = access::open(path.parent()?, OFlags::PATH | OFlags::DIRECTORY).ok()?;
     Some(Entry {
-        directory,
+        stat: crate::Stat::of(&directory).ok()?,
+        directory: directory.into(),
         name: path.file_name()?.to_owned(),
     })
 }

@@ -25,9 +25,8 @@ use std::time::{Duration, Instant};
 use plurix_undo::{Recorder, SharedWords};
 use zerocopy::FromZeros as _;
 
-use crate::error::Result;
-use crate::files::splice::Splice;
-use crate::files::{Operation, Outcome, Request, Thread};
+use crate::error::{Error, Result};
+use crate::files::{DirectoryCache, Outcome, Request, Thread};
 use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{TIME_SLICE, Tracee};
@@ -73,22 +72,14 @@ const IDLE_AFTER: Duration = Duration::from_millis(1);
 /// much, it closes the mailbox for [`BACKOFF`].
 const PREEMPTED_MAX: Duration = Duration::from_millis(20);
 const BACKOFF: Duration = Duration::from_millis(200);
-/// Maximum size of a copy that the server makes. The tracer may have to wait for it.
-const COPY_BYTES_MAX: u64 = 1 << 20;
-
-/// The result of the current call, as far as only one side knows it.
-#[derive(Debug, Default)]
-struct Results {
-    /// The server has made the call itself.
-    served: Option<i64>,
-    /// The thread has abandoned the call. It is `None` if the thread has died.
-    abandoned: Option<i64>,
-}
+/// Number of times that the server reads the state before it yields, which takes a system call.
+const POLLS: u32 = 128;
 
 #[derive(Debug)]
 struct Shared {
     words: SharedWords,
-    results: Mutex<Results>,
+    /// The result of a call that its thread has abandoned, or `None` if the thread has died.
+    abandoned_result: Mutex<Option<i64>>,
     is_disabled: AtomicBool,
     recorder: Arc<Recorder>,
 }
@@ -107,8 +98,9 @@ impl Mailbox {
         let words = SharedWords::map(file, (OFFSET + BYTES) as usize / 8)?;
         let shared = Arc::new(Shared {
             words,
-            results: Mutex::default(),
-            is_disabled: false.into(),
+            abandoned_result: Mutex::default(),
+            // The server and the thread would take turns at polling.
+            is_disabled: (rustix::thread::sched_getaffinity(None)?.count() < 2).into(),
             recorder,
         });
         shared.word(word::LOCK).store(CLOSED, SeqCst);
@@ -129,7 +121,7 @@ impl Mailbox {
         };
         self.streak = (tid, count, Instant::now());
         match &self.server {
-            _ if count < STREAK_MIN => {}
+            _ if count < STREAK_MIN || self.shared.is_disabled.load(SeqCst) => {}
             Some(server) => server.unpark(),
             None => {
                 let (shared, builder) = (Arc::clone(&self.shared), std::thread::Builder::new());
@@ -152,19 +144,14 @@ impl Mailbox {
     }
 
     /// Ends the current call if `is_owner` accepts the value of its lock. `result` is that of the
-    /// thread. Returns the result with which the server has made the call instead, if it has.
-    pub(super) fn abandon(
-        &self,
-        is_owner: impl Fn(u64) -> bool,
-        result: Option<i64>,
-    ) -> Option<i64> {
+    /// thread, or `None` if the thread has died.
+    pub(super) fn abandon(&self, is_owner: impl Fn(u64) -> bool, result: Option<i64>) {
         let lock = self.shared.word(word::LOCK);
-        Some(lock.load(SeqCst)).filter(|it| (1..ABANDONED).contains(it) && is_owner(*it))?;
-        let mut results = self.shared.results();
-        let is_current = self.shared.word(word::STATE).load(SeqCst) >= state::SERVING;
-        results.abandoned = result;
-        lock.store(ABANDONED, SeqCst);
-        results.served.filter(|_| is_current)
+        let owner = lock.load(SeqCst);
+        if (1..ABANDONED).contains(&owner) && is_owner(owner) {
+            *self.shared.abandoned_result() = result;
+            lock.store(ABANDONED, SeqCst);
+        }
     }
 }
 
@@ -173,8 +160,8 @@ impl Shared {
         &self.words[OFFSET as usize / 8 + index]
     }
 
-    fn results(&self) -> MutexGuard<'_, Results> {
-        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    fn abandoned_result(&self) -> MutexGuard<'_, Option<i64>> {
+        self.abandoned_result.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_abandoned(&self) -> bool {
@@ -198,15 +185,15 @@ impl Shared {
     /// Serves calls, and closes the mailbox once polling it is no longer worthwhile.
     fn serve_until_idle(&self, preempted: &mut Duration) {
         let (lock, state) = (self.word(word::LOCK), self.word(word::STATE));
-        let (mut served_at, mut polled_at, mut known) = (Instant::now(), Instant::now(), None);
+        let (mut served_at, mut polled_at, mut cache) = (Instant::now(), Instant::now(), None);
         loop {
+            let is_posted = self.poll(state::POSTED);
             if self.is_abandoned() {
                 state.store(state::IDLE, SeqCst);
                 lock.store(0, SeqCst);
-            } else if state.load(SeqCst) == state::POSTED {
-                self.results().served = None;
+            } else if is_posted {
                 state.store(state::SERVING, SeqCst);
-                self.reply(self.serve(&mut known));
+                self.reply(self.serve(&mut cache));
                 served_at = Instant::now();
             }
             let must_close = served_at.elapsed() > IDLE_AFTER
@@ -214,6 +201,9 @@ impl Shared {
                 || self.is_disabled.load(SeqCst);
             if must_close && lock.compare_exchange(0, CLOSED, SeqCst, SeqCst).is_ok() {
                 return;
+            }
+            if is_posted && !must_close {
+                continue;
             }
             let yielded_at = Instant::now();
             std::thread::yield_now();
@@ -232,8 +222,16 @@ impl Shared {
         }
     }
 
-    /// Records the posted call, and returns the final state. `known` is the latest valid thread.
-    fn serve(&self, known: &mut Option<Tracee>) -> u64 {
+    /// Returns whether the state is `expected`, or becomes so within a few microseconds.
+    fn poll(&self, expected: u64) -> bool {
+        (0..POLLS).any(|_| {
+            std::hint::spin_loop();
+            self.word(word::STATE).load(SeqCst) == expected
+        })
+    }
+
+    /// Records the posted call, and returns the final state. `cache` is that of the latest thread.
+    fn serve(&self, cache: &mut Option<DirectoryCache>) -> u64 {
         let [pid, tid, number, arguments @ ..]: [u64; 9] =
             std::array::from_fn(|it| self.word(word::CALL + it).load(SeqCst));
         let (tracee, mut call) = (
@@ -244,14 +242,14 @@ impl Shared {
             Syscall::new_zeroed(),
         );
         (call.number, call.arguments) = (number as i64, arguments);
-        // A thread in another PID namespace knows itself by another id.
-        let is_valid = *known == Some(tracee)
-            || std::fs::exists(format!("/proc/{pid}/task/{tid}")).unwrap_or(false);
-        if !is_valid || self.is_disabled.load(SeqCst) {
-            return state::REFUSE;
+        if cache.as_ref().is_none_or(|it| it.tracee != tracee) {
+            // This fails for a thread in another PID namespace, which knows itself by another id.
+            *cache = DirectoryCache::new(tracee).ok();
         }
-        *known = Some(tracee);
-        let failure = match catch_unwind(AssertUnwindSafe(|| self.record(tracee, &call))) {
+        let Some(cache) = cache.as_mut().filter(|_| !self.is_disabled.load(SeqCst)) else {
+            return state::REFUSE;
+        };
+        let failure = match catch_unwind(AssertUnwindSafe(|| self.record(cache, &call))) {
             Ok(Ok(Outcome::Proceed)) if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
                 return state::RETURN;
             }
@@ -269,74 +267,44 @@ impl Shared {
         state::REFUSE
     }
 
-    fn record(&self, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
-        // An abandoned call is repeated, so the recorder must not make it in the thread's place.
-        let perform = |operation: &Operation, execute: &mut dyn FnMut() -> Option<i64>| {
-            let (descriptor, same_rights) =
-                (call.arguments[2] as i32, Arc::new(OnceLock::from(false)));
+    fn record(&self, cache: &mut DirectoryCache, call: &Syscall) -> Result<Outcome> {
+        let tracee = cache.tracee;
+        let request = match Request::decode(tracee, call) {
+            // Only the companion can back up a directory with its inode.
+            None | Some(Request::RemoveDirectory(_)) => return Ok(Outcome::Retry),
+            Some(request) => request,
+        };
+        let mut perform = |request: &Request| {
+            let Some(operation) = request.resolve(tracee, Some(&mut *cache))? else {
+                return Ok(None);
+            };
             let mut thread = Thread {
                 tid: tracee.tid,
-                descriptor,
+                descriptor: -1,
                 is_alone: false,
-                same_rights,
-                execute,
+                // An abandoned call is repeated, so the recorder must not make it for the thread.
+                same_rights: Arc::new(OnceLock::from(false)),
+                execute: &mut || self.execute(),
             };
-            Ok(self.recorder.perform(&mut thread, operation)?)
+            Ok::<_, Error>(Some(self.recorder.perform(&mut thread, &operation)?))
         };
-        if call.number != libc::SYS_copy_file_range {
-            return match Request::decode(tracee, call) {
-                // Only the companion can back up a directory with its inode.
-                None | Some(Request::RemoveDirectory(_)) => Ok(Outcome::Retry),
-                Some(request) => request.resolve(tracee)?.map_or(Ok(Outcome::Proceed), |it| {
-                    perform(&it, &mut || self.execute())
-                }),
-            };
+        // Most files of a busy thread are new, and the recorder looks up the name anyway.
+        if let Some(creation) = request.as_creation()
+            && let Some(outcome) = perform(&creation)?
+            && (outcome != Outcome::Retry || self.word(word::STATE).load(SeqCst) != state::SERVING)
+        {
+            return Ok(outcome);
         }
-        let prepare = || {
-            let mut splice =
-                crate::tracer::HAS_PIDFD_GETFD.then(|| Splice::decode(tracee, call))??;
-            (splice.has_file_as_target() && matches!(splice.limit(false), Ok(None)))
-                .then_some(splice)
-        };
-        let Some(mut splice) = prepare() else {
-            return Ok(Outcome::Retry);
-        };
-        if splice.is_empty() {
-            return Ok(Outcome::Return(0));
-        }
-        let Some(write) = splice
-            .as_write()
-            .ok()
-            .filter(|it| it.length <= COPY_BYTES_MAX)
-        else {
-            return Ok(Outcome::Retry);
-        };
-        let outcome = perform(&Operation::Write(write), &mut || {
-            let mut results = self.results();
-            results.served = if self.is_abandoned() {
-                None
-            } else {
-                splice.execute().ok().map(|it| it as i64)
-            };
-            results.served
-        });
-        // A failed copy is repeated, which reports its error.
-        outcome.map(|it| {
-            if self.results().served.is_some() {
-                it
-            } else {
-                Outcome::Retry
-            }
-        })
+        Ok(perform(&request)?.unwrap_or(Outcome::Proceed))
     }
 
     /// Lets the thread make its call, and waits for the result.
     fn execute(&self) -> Option<i64> {
         self.reply(state::EXECUTE);
         let start = Instant::now();
-        while self.word(word::STATE).load(SeqCst) != state::EXECUTED {
+        while !self.poll(state::EXECUTED) {
             match start.elapsed() {
-                _ if self.is_abandoned() => return self.results().abandoned,
+                _ if self.is_abandoned() => return *self.abandoned_result(),
                 waited if waited < IDLE_AFTER => std::thread::yield_now(),
                 waited => std::thread::sleep(IDLE_AFTER.min(waited / 8)),
             }

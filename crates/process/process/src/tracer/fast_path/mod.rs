@@ -90,9 +90,10 @@ fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::R
         }
         return Ok(stop);
     }
-    let (mut result, [lock, _], r) = (registers.rax, registers.r9_r8, &mut registers);
-    let mut owner = 0;
+    let (mut result, r) = (registers.rax, &mut registers);
+    let (mut owner, mut lock) = (0, 0);
     if offset >= handler::SAVED {
+        lock = tracee.read(r.rsp - handler::LOCK)?;
         let [number, saved @ .., r8, r9, last]: [u64; 9] = tracee.read(r.rsp - handler::FRAME)?;
         (r.rax, r.r9_r8, owner) = (number as i64, [r9, r8], last);
         [r.rcx, r.rdi, r.rsi, r.rdx, r.r10] = saved;
@@ -105,17 +106,16 @@ fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::R
         }
         // The repeated call stops, which lets the companion free the space of backups, or deal with
         // an unmapped group.
+        let is_short = (1..length).contains(&result) && r.rax != SYS_copy_file_range;
         let is_withdrawn = (GRANTS..GRANTS + GrantTable::BYTES).contains(&lock)
             && ([ENOSPC, EDQUOT].map(i64::from).contains(&-result)
                 || (r.rax == SYS_fchown && result < 0)
-                || ((1..length).contains(&result) && withdraw(tracee, r, lock, result).is_some()));
+                || (is_short && withdraw(tracee, r, lock, result).is_some()));
         is_done = !is_withdrawn;
     }
-    let own_result = if is_done { result } else { -i64::from(EINTR) };
-    if let Some(served) =
-        shared.and_then(|it| it.mailbox.abandon(|it| it == owner, Some(own_result)))
-    {
-        (result, is_done) = (served, true);
+    if let Some(shared) = shared {
+        let result = if is_done { result } else { -i64::from(EINTR) };
+        shared.mailbox.abandon(|it| it == owner, Some(result));
     }
     if is_done {
         // If the call was interrupted, the kernel restarts it at the original instruction.

@@ -19,17 +19,19 @@ impl Recorder {
         entry: &Entry,
         creation: Creation,
     ) -> Result<Outcome> {
-        let _reservation = self.reserve_directories(entry, entry)?;
-        let Some(name) = self.name(caller, entry)? else {
-            return Ok(Outcome::Proceed);
+        let _reservation = self.reserve_directories(entry, entry);
+        // The path of an existing entry must be resolved again, since the call may truncate a file.
+        let opens_existing = matches!(creation, Creation::Open(flags) if flags & O_EXCL == 0);
+        let name = self.name(caller, entry)?;
+        let Some(name) = name.filter(|it| !self.shared_paths.contains(&it.location)) else {
+            return Ok(match Stat::at(&entry.directory, &entry.name) {
+                Ok(Some(_)) if opens_existing => Outcome::Retry,
+                _ => Outcome::Proceed,
+            });
         };
-        if self.shared_paths.contains(&name.location) {
-            return Ok(Outcome::Proceed);
-        }
         if let Some(occupant) = name.occupant {
             return Ok(match creation {
-                // The entry has appeared since the path was resolved.
-                Creation::Open(flags) if flags & O_EXCL == 0 => Outcome::Retry,
+                _ if opens_existing => Outcome::Retry,
                 Creation::Directory
                     if occupant.is_directory()
                         && self.state().retained_directories.remove(&name.location) =>
@@ -108,7 +110,7 @@ impl Recorder {
             state.links.extend(location.map(|it| (stat.id.inode, it)));
             return Ok(outcome);
         };
-        let _reservation = self.reserve_directories(entry, entry)?;
+        let _reservation = self.reserve_directories(entry, entry);
         let Some(name) = self.name(caller, entry)?.filter(|it| it.occupant.is_none()) else {
             return Ok(Outcome::Proceed);
         };

@@ -19,7 +19,7 @@ impl Recorder {
         caller: &mut dyn Caller,
         entry: &Entry,
     ) -> Result<Outcome> {
-        let _reservation = self.reserve_directories(entry, entry)?;
+        let _reservation = self.reserve_directories(entry, entry);
         match self.name(caller, entry)? {
             Some(name) if name.occupant.is_some_and(|it| !it.is_directory()) => {
                 self.delete(caller, &name)
@@ -33,7 +33,7 @@ impl Recorder {
         caller: &mut dyn Caller,
         entry: &Entry,
     ) -> Result<Outcome> {
-        let _reservation = self.reserve_directories(entry, entry)?;
+        let _reservation = self.reserve_directories(entry, entry);
         match self.name(caller, entry)? {
             Some(name) if name.occupant.is_some_and(|it| it.is_directory()) => {
                 self.delete(caller, &name)

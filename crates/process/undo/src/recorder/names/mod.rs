@@ -16,9 +16,8 @@ use std::os::unix::ffi::OsStrExt;
 use libc::S_IFDIR;
 use rustix::fs::{OFlags, openat};
 
-use super::{INSPECT, Recorder, Reservation};
-use crate::error::Context as _;
-use crate::log::change_set::NodeId;
+use super::{Recorder, Reservation};
+use crate::log::change_set::{Node, NodeId};
 use crate::log::record::{Event, Record, hash_name};
 use crate::{BACKUP_PREFIX, Caller, Entry, Error, FileId, Location, Result, Stat, procfs};
 
@@ -71,18 +70,24 @@ impl Name<'_> {
 }
 
 impl Recorder {
-    fn reserve_directories(&self, first: &Entry, second: &Entry) -> Result<Reservation<'_>> {
-        let id = Stat::identify(&first.directory).context(INSPECT)?.id;
-        Ok(match std::ptr::eq(first, second) {
-            true => self.reserve([id; 2]),
-            false => self.reserve([id, Stat::identify(&second.directory).context(INSPECT)?.id]),
-        })
+    fn reserve_directories(&self, first: &Entry, second: &Entry) -> Reservation<'_> {
+        self.reserve([first.stat.id, second.stat.id])
+    }
+
+    /// Returns the present metadata of the reserved directory of `entry`.
+    fn examine_directory(&self, entry: &Entry) -> io::Result<Stat> {
+        // Another thread may have changed the directory before the reservation.
+        let is_current = |it: &Node| it.is_tracked() && it.version == entry.stat.version;
+        if self.state().changes.get(entry.stat.id).is_some_and(is_current) {
+            return Ok(entry.stat);
+        }
+        Stat::of(&entry.directory)
     }
 
     /// Examines `entry`. Returns `None` if it is not rolled back, or if any call for it must fail.
     fn name<'a>(&self, caller: &mut dyn Caller, entry: &'a Entry) -> Result<Option<Name<'a>>> {
         let (Ok(directory), Ok(occupant)) = (
-            Stat::of(&entry.directory),
+            self.examine_directory(entry),
             Stat::at(&entry.directory, &entry.name),
         ) else {
             return Ok(None);
@@ -181,12 +186,20 @@ impl Recorder {
 
     /// Records what `name` refers to after the job's call.
     fn confirm_binding(&self, name: &Name<'_>, occupant: Option<FileId>) {
-        self.record_event(
-            name.directory.id,
-            Event::Bound(name.entry.name.clone(), occupant),
-        );
-        if let Ok(directory) = Stat::of(&name.entry.directory) {
-            self.confirm(name.directory.id, name.directory.version, directory.version);
+        self.confirm_bindings(&[(name, occupant)]);
+    }
+
+    /// Like [`confirm_binding`](Self::confirm_binding), and examines each directory only once.
+    fn confirm_bindings(&self, bindings: &[(&Name<'_>, Option<FileId>)]) {
+        for (name, occupant) in bindings {
+            let event = Event::Bound(name.entry.name.clone(), *occupant);
+            self.record_event(name.directory.id, event);
+        }
+        for same in bindings.chunk_by(|one, next| one.0.node == next.0.node) {
+            let name = same[0].0;
+            if let Ok(directory) = Stat::of(&name.entry.directory) {
+                self.confirm(name.directory.id, name.directory.version, directory.version);
+            }
         }
     }
 

@@ -19,7 +19,7 @@ impl Recorder {
         to: &Entry,
         flags: c_uint,
     ) -> Result<Outcome> {
-        let _reservation = self.reserve_directories(from, to)?;
+        let _reservation = self.reserve_directories(from, to);
         let (Some(from), Some(to)) = (self.name(caller, from)?, self.name(caller, to)?) else {
             return Ok(Outcome::Proceed);
         };
@@ -65,12 +65,11 @@ impl Recorder {
         let _paths = changes_paths.then(|| self.paths.write());
         let result = self.replace(caller, &to, backup);
         if !result.as_ref().is_ok_and(|it| to.was_changed(*it)) {
-            self.confirm_binding(&to, to.occupant_id());
-            self.confirm_binding(&from, Some(moved.id));
+            self.confirm_bindings(&[(&to, to.occupant_id()), (&from, Some(moved.id))]);
             return self.check_space(result?);
         }
-        self.confirm_binding(&to, Some(moved.id));
-        self.confirm_binding(&from, to.occupant_id().filter(|_| is_exchange));
+        let exchanged = to.occupant_id().filter(|_| is_exchange);
+        self.confirm_bindings(&[(&to, Some(moved.id)), (&from, exchanged)]);
         victim.inspect(|it| self.on_deleted(&to, it));
         match to.occupant.filter(|_| is_exchange) {
             Some(partner) => {
