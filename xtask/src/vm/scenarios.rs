@@ -20,7 +20,7 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 17] = [
+pub(super) const ALL: [(&str, Scenario); 18] = [
     ("smoke", smoke),
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
@@ -35,6 +35,7 @@ pub(super) const ALL: [(&str, Scenario); 17] = [
     ("nfs-4.2", |it| nfs_rollback(it, "4.2")),
     ("nfs-takeover", nfs_takeover),
     ("nfs-full", nfs_full),
+    ("nfs-requests", nfs_requests),
     ("ptrace-scope", ptrace_scope),
     ("no-namespaces", no_namespaces),
     ("docker", docker),
@@ -144,6 +145,28 @@ fn nfs_full(cluster: &Cluster) -> Result<()> {
     wait_until("the exit", || client.holds("touch stop; test -s exit"))?;
     let compare = format!("grep -x 0 exit && seq -f %063.0f $(<count) | cmp - {NFS}/new");
     client.run(&format!("cat log; {compare}")).map(drop)
+}
+
+/// Creating, renaming and deleting files takes at most 2.5 times the native number of requests.
+fn nfs_requests(cluster: &Cluster) -> Result<()> {
+    const PROGRAM: &str = r#"perl -e 'for (1..1000) { open F, ">$_.new"; print F $_; close F }
+        rename "$_.new", $_ for 1..1000; unlink 1..1000'"#;
+    let [server, client] = cluster.boot([SKYLAKE, HASWELL])?;
+    share(&server, &[&client], "4.2")?;
+    let count = |prefix: &str| -> Result<f64> {
+        let total = "$(awk '/^rpc/ { print $2 }' /proc/net/rpc/nfs)";
+        let requests = client.run(&format!(
+            "cd $(mktemp -d -p {NFS}); before={total}; {prefix} {PROGRAM}; echo $(({total} - before))"
+        ))?;
+        Ok(requests.parse()?)
+    };
+    let native = count("")?;
+    for parent in [HOME, NFS] {
+        let ratio = count(&format!("{} --dir {parent}/job", client.plurix_run()))? / native;
+        println!("with --dir in {parent}: {ratio:.2} times the {native} native requests");
+        ensure!(ratio <= 2.5, "too many requests");
+    }
+    Ok(())
 }
 
 /// Under each of Yama's restrictions, `plurix doctor` predicts whether a job works.

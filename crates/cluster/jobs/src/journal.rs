@@ -278,7 +278,10 @@ impl Journal {
             return Ok(());
         }
         spool.used.end = entry.offset;
-        let (path, written) = (spool.segment(entry.offset), spool.write(bytes, &mut BTreeMap::new()));
+        let (path, written) = (
+            spool.segment(entry.offset),
+            spool.write(bytes, &mut BTreeMap::new()),
+        );
         written.map_err(|it| tx.abort(JobError::Spool(path, it.to_string())))
     }
 

@@ -77,7 +77,7 @@ pub struct NativeState {
     pub failed_execution: u64,
     /// The inode number of the job's directory when the user last resumed the job, or zero.
     pub directory_inode: u64,
-    /// The encoded rules for files that other processes change too, or null for the defaults.
+    /// The encoded rules for shared files and output files, or null for the defaults.
     pub file_policy: Ptr<[u8]>,
     /// The current path of the directory in which the job was started.
     directory: Ptr<[u8]>,
@@ -96,6 +96,13 @@ pub struct Program {
     pub arguments: Vec<OsString>,
     /// The environment variables, as `NAME=value`.
     pub environment: Vec<OsString>,
+}
+
+/// Returns the paths in the job directory `dir` of the copies of the files on standard output and
+/// standard error. Each is a symbolic link to its file until the job ends.
+#[must_use]
+pub fn output_copies(dir: &Path) -> [PathBuf; 2] {
+    ["stdout", "stderr"].map(|it| dir.join("output.spool").join(it))
 }
 
 fn state_root(number: u64) -> String {

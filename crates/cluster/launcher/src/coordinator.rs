@@ -92,11 +92,17 @@ impl Coordinator {
         let mut is_resuming = has_run && !self.has_joined;
         self.has_joined = true;
         self.app.setup(&mut station)?;
-        let placement = self.release_stations(&mut station)?.unwrap_or_default();
+        let placement = self.apply_options(&mut station)?.unwrap_or_default();
         if is_resuming {
             self.print(&format!(
                 "resuming the job{placement}; use a new --dir to start over"
             ));
+        }
+        // The message above may go to a file that the stations are about to roll back.
+        if let Some(Resumption { id, .. }) = self.resumption
+            && !resume_gate::is_open(&mut station, id)?
+        {
+            resume_gate::open(&mut station, id)?;
         }
         self.send(CoordinatorEvent::SetUp(station.snapshot().0));
         let (start, mut changed_at, mut reported) = (Instant::now(), Instant::now(), None);
@@ -149,9 +155,9 @@ impl Coordinator {
         Err(AppError::Input(text.to_owned()))
     }
 
-    /// Applies this command's options to the run and opens the [`resume_gate`], if the stations are
-    /// waiting there. Returns a description of the workers' new placement, if the run has workers.
-    fn release_stations(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
+    /// Applies this command's options to the run, if the stations are waiting at the
+    /// [`resume_gate`]. Returns a description of the workers' new placement, if the run has workers.
+    fn apply_options(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
         let Some(Resumption { id, stations }) = self.resumption else {
             return Ok(None);
         };
@@ -159,7 +165,6 @@ impl Coordinator {
             return Ok(None);
         }
         let workers = self.app.resume(station, stations)?;
-        resume_gate::open(station, id)?;
         let count =
             |count: u64, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         Ok(workers.filter(|it| *it > 1).map(|workers| {

@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use plurix::Station;
-use plurix::envelope::Format;
 use plurix_jobs::native::NativeState;
-use plurix_process::{Files, History, Policy, Root};
+use plurix_process::{Files, History, Root};
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_getfl};
@@ -23,7 +22,6 @@ const STORED_BYTES_MAX: u64 = 64 << 20;
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 /// Time after which a silent pipe is accepted in place of an input that was not a pipe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-const POLICY: Format = Format::new("file policy", 1);
 const ENTRY_BYTES: usize = 1 << 20;
 /// The value of [`NativeState::is_input_piped`] for a pipe that the user has set up for the job.
 const IN_PIPELINE: u64 = 2;
@@ -57,6 +55,15 @@ pub enum ClientError {
          original input"
     )]
     LongerInput(u64),
+    /// The output of a finished job cannot be printed again.
+    #[error("cannot print the job's output: {0}")]
+    Output(#[source] io::Error),
+    /// The job has finished, and its directory has no copy of its output file.
+    #[error(
+        "the output file lacks what the job has printed, which was too large to retain; use a new \
+         --dir to compute it again"
+    )]
+    OutputLost,
     /// The job's files cannot be accessed.
     #[error(transparent)]
     Process(#[from] plurix_process::Error),
@@ -227,7 +234,11 @@ impl Input {
             if self.unsent.is_empty() {
                 let (journal, position) = (state.input, self.position);
                 let length = station.transaction(|tx| journal.length_at(tx, position))?;
-                let next = if position < journal.start { journal.start } else { end };
+                let next = if position < journal.start {
+                    journal.start
+                } else {
+                    end
+                };
                 let limit = length.unwrap_or((next - position).min(ENTRY_BYTES as u64));
                 stream.take(limit).read_to_end(&mut self.unsent)?;
                 station.transaction(|tx| journal.repair(tx, position, &self.unsent))?;
@@ -382,37 +393,6 @@ pub fn adopt_directory(
             state.set_directory(tx, current)
         })
     })?)
-}
-
-/// Sets how job `number` treats shared files from its next start on. Paths that it already shares
-/// remain shared, because their changes have no records.
-pub fn set_policy(
-    tx: &mut plurix::Transaction<'_>,
-    number: u64,
-    policy: &Policy,
-) -> plurix::Result<()> {
-    NativeState::update(tx, number, |tx, state| {
-        let mut policy = policy.clone();
-        policy.shared.extend(load_policy(tx, state)?.shared);
-        policy.shared.sort();
-        policy.shared.dedup();
-        let bytes = POLICY.encode(&policy).map_err(|it| tx.abort(it))?;
-        tx.free(state.file_policy)?;
-        state.file_policy = tx.alloc_slice_from(&bytes)?;
-        Ok(())
-    })
-}
-
-pub(crate) fn load_policy(
-    tx: &plurix::Transaction<'_>,
-    state: &NativeState,
-) -> plurix::Result<Policy> {
-    match state.file_policy.is_null() {
-        true => Ok(Policy::default()),
-        false => POLICY
-            .decode(tx.get(state.file_policy)?)
-            .map_err(|it| tx.abort(it)),
-    }
 }
 
 /// Deletes the backups of files that job `number` has deleted or overwritten. Call this for a job

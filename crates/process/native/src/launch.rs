@@ -13,6 +13,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 
 use crate::bundle::{Bundle, InputFile, InputKind, file_version, memory_file};
 use crate::checkpoint::State;
+use crate::file_settings::FileSettings;
 use crate::input::Feeder;
 use crate::worker::Shared;
 use crate::{host_error, lock};
@@ -119,6 +120,32 @@ pub(crate) fn open_input(
         }
     }
     Ok(None)
+}
+
+/// Gives the program the output files of `root` in place of its pipes. Call this after the
+/// rollback. `is_start` is set if the program starts from its beginning.
+pub(crate) fn pass_outputs(
+    launch: &mut Launch,
+    settings: &FileSettings,
+    root: &Root,
+    is_start: bool,
+) -> io::Result<()> {
+    for (index, output) in settings.outputs.iter().enumerate() {
+        let Some((output, file)) = output.as_ref().zip(root.output_file(index)) else {
+            continue;
+        };
+        if is_start {
+            output.rewind(file)?;
+        }
+        launch.streams[1 + index] = file.try_clone()?.into();
+    }
+    if let Some(dir) = settings.job_directory() {
+        for (index, output) in settings.distinct_outputs() {
+            // Only `plurix logs` follows the link.
+            let _ = output.link(dir, index);
+        }
+    }
+    Ok(())
 }
 
 /// Creates a terminal of the given size, or else a pipe. Returns the program's end last.

@@ -20,7 +20,7 @@ use plurix::{Options, Station};
 use plurix_jobs::native::{NativeState, Program};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
 use plurix_process::distributed::{Home, Link, preload_library};
-use plurix_process::{Error, Exit, Host, Namespaces, Process, Result};
+use plurix_process::{Error, Exit, Host, Namespaces, Process, Result, Root};
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::process::{Resource, Signal, getrlimit, setrlimit};
@@ -28,6 +28,7 @@ use tracing::debug;
 
 use self::host::JobHost;
 use self::startup::Startup;
+use crate::file_settings::FileSettings;
 use crate::heap::Heap;
 use crate::input::{Feeder, PIPE_DELAY};
 use crate::output::{self, Output};
@@ -407,6 +408,7 @@ fn finish(
     {
         std::process::exit(0);
     }
+    retain_outputs(&shared.heap, process.files().root())?;
     shared.heap.update(|_, state| {
         state.exit = exit;
         Ok(())
@@ -421,6 +423,18 @@ fn finish(
     end_job(&mut station, shared.heap.number, exit)?;
     station.leave_handle().leave();
     std::process::exit(0)
+}
+
+/// Copies the output files of a job that has ended to its `--dir`.
+fn retain_outputs(heap: &Heap, root: &Root) -> Result<()> {
+    let settings = heap.transaction(|tx, state| FileSettings::load(tx, state))?;
+    for (index, output) in settings.distinct_outputs() {
+        if let Some((file, dir)) = root.output_file(index).zip(settings.job_directory()) {
+            // A command that needs a missing copy reports that.
+            let _ = output.retain(file, dir, index);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the exit code for a [`NativeState::exit`], and a description if it is a crash.

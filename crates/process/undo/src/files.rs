@@ -85,8 +85,8 @@ impl Files {
     pub(crate) fn new(recorder: Recorder) -> Self {
         let root = recorder.root.clone();
         Self {
+            inventory: SharedInventory::new(root.clone(), recorder.host.is_resumable()),
             recorder: Arc::new(recorder),
-            inventory: SharedInventory::new(root.clone()),
             numbers: InodeNumbers::default(),
             has_protected_mapping: false,
             root_path: root.path(),

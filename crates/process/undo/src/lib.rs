@@ -30,8 +30,8 @@
 //! 7. **A failed sync is final.** The kernel reports it only once, so no later checkpoint commits.
 //! 8. **The caller's rights decide.** The calling thread makes its own call, unless this process
 //!    has [the same rights](Caller::has_same_rights).
-//! 9. **Backups are private and bounded.** The job cannot change them. They are freed with their
-//!    epoch, or forfeited if they need too much space.
+//! 9. **Backups are private and bounded.** The job cannot change them, or its `--dir`. They are
+//!    freed with their epoch, or forfeited if they need too much space.
 //!
 //! Invariant 1 assumes that a file system commits changes to directories in their order, as
 //! journaling file systems and file servers do.
@@ -50,6 +50,7 @@ mod log;
 mod mutant;
 mod nfs;
 mod operation;
+mod output;
 mod pages;
 mod policy;
 mod procfs;
@@ -76,6 +77,7 @@ pub use inventory::{
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
 pub use log::table::{GrantTable, slot};
 pub use operation::{Caller, Creation, Entry, Lock, Operation, Outcome, Write};
+pub use output::OUTPUT_BYTES_MAX;
 pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
 pub use policy::{OnConflict, Policy};
 pub use procfs::strip_deleted;

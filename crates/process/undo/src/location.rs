@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,6 +15,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Error, Result};
+use crate::output::Output;
 use crate::{History, Stat, access, procfs};
 
 /// Prefix of the names of backups: deleted or overwritten files that a rollback may need.
@@ -58,7 +60,7 @@ impl Location {
     }
 
     /// Returns the range of the locations below this directory.
-    pub(super) fn descendants(&self) -> std::ops::Range<Self> {
+    pub(super) fn descendants(&self) -> Range<Self> {
         // "0" follows "/" in ASCII.
         let [start, end] = ["/", "0"].map(|it| Self([&*self.0, it.as_ref()].into_iter().collect()));
         start..end
@@ -156,6 +158,8 @@ pub struct Root {
     directory: Arc<File>,
     pub(super) history: History,
     pub(super) graft: Option<Graft>,
+    /// The [output files](crate::output) of standard output and standard error.
+    pub(super) outputs: Arc<[Option<Output>; 2]>,
     /// Private copies of open files that this host lacks, or has in another version.
     pub(super) substitutes: BTreeMap<Location, Arc<File>>,
     /// Whether the files have the inode numbers that they had when the job started.
@@ -170,7 +174,7 @@ impl Root {
             directory: directory.into(),
             history: History::default(),
             graft: None,
-
+            outputs: Arc::default(),
             substitutes: BTreeMap::new(),
             has_original_inodes: true,
             is_unrelated: true,
@@ -181,6 +185,14 @@ impl Root {
     #[must_use]
     pub fn with_history(self, history: History) -> Self {
         Self { history, ..self }
+    }
+
+    /// Sets the regular files that the job gets as standard output and standard error.
+    pub fn with_outputs(mut self, files: [Option<File>; 2]) -> Result<Self> {
+        let [stdout, stderr] = files.map(|it| it.map(Output::new).transpose());
+        let action = "inspect an output file";
+        self.outputs = [stdout.context(action)?, stderr.context(action)?].into();
+        Ok(self)
     }
 
     /// Lets a rollback re-create a directory whose parent is read-only. `graft` must mount its
@@ -237,6 +249,13 @@ impl Root {
     /// Examines `location` without following a final symbolic link.
     pub(super) fn stat(&self, location: &Location) -> std::io::Result<Option<Stat>> {
         Stat::at(&self.directory, location.path())
+    }
+
+    /// Reads `range` of the file at `location`.
+    pub(super) fn read(&self, location: &Location, range: Range<u64>) -> std::io::Result<Vec<u8>> {
+        let mut bytes = vec![0; range.end.saturating_sub(range.start) as usize];
+        let file = access::open_as_owner(&self.resolve(location), OFlags::NONBLOCK)?;
+        file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
     }
 
     /// Returns whether `location` is a name of `inode`.

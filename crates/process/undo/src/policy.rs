@@ -1,13 +1,13 @@
 //! The user's decisions about files that other processes change too.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::mutant::Mutant;
-use crate::{Error, Location, Root};
+use crate::{Error, FileId, Location, Root};
 
 /// Maximum number of files that a message names.
 const NAMED_MAX: usize = 10;
@@ -75,9 +75,9 @@ pub(crate) struct SharedPaths {
 }
 
 impl SharedPaths {
-    pub(crate) fn new(root: &Root, paths: &[OsString]) -> Self {
+    pub(crate) fn new(root: &Root, policy: &Policy) -> Self {
         let root = root.path().unwrap_or_default();
-        let paths = paths.iter().map(|it| root.join(it)).collect();
+        let paths = policy.shared.iter().map(|it| root.join(it)).collect();
         Self { root, paths }
     }
 
@@ -96,6 +96,36 @@ impl SharedPaths {
         let file = self.root.join(file.path());
         let covers = |path: &PathBuf| file.starts_with(path) || is_journal_of(&file, path);
         self.paths.iter().any(covers)
+    }
+}
+
+/// The job's `--dir`, which the job can neither list nor change (invariant 9).
+#[derive(Debug)]
+pub(crate) struct JobDirectory {
+    id: FileId,
+    location: Location,
+}
+
+impl JobDirectory {
+    /// Returns `None` if this host does not have the directory, or if the job works inside it.
+    pub(crate) fn find(root: &Root, policy: &Policy) -> Option<Self> {
+        let path = Path::new(policy.job_directory.as_ref()?);
+        let location = root.locate(path);
+        let id = root.stat(&location).ok()??.id;
+        (!root.path()?.starts_with(path)).then_some(Self { id, location })
+    }
+
+    pub(crate) fn is(&self, id: FileId) -> bool {
+        self.id == id
+    }
+
+    pub(crate) fn name(&self) -> Option<&OsStr> {
+        self.location.path().file_name()
+    }
+
+    /// Returns whether `file` is this directory or inside it.
+    pub(crate) fn contains(&self, file: &Location) -> bool {
+        file.is_within(&self.location)
     }
 }
 

@@ -107,7 +107,7 @@ impl JobApp {
     }
 
     fn spool(&self, station: &mut Station, number: u64) -> plurix::Result<()> {
-        let is_wanted = !self.options.is_heap_copied;
+        let is_wanted = !self.options.start.is_heap_copied;
         let mut directory = self.local_directory.iter();
         directory.try_for_each(|it| NativeState::spool(station, number, it, is_wanted))
     }
@@ -177,10 +177,12 @@ impl App for JobApp {
             self.number = existing.as_ref().map_or(0, |it| it.0);
             return existing.map_or(Ok(()), |_| self.discard(station));
         }
+        let mut has_finished = false;
         self.number = match existing {
             Some((number, original)) => {
                 let job = find(station, number).map_err(to_app_error)?;
                 let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
+                has_finished = ended.is_some();
                 let workers = self.options.start.workers;
                 if workers.is_none_or(|it| usize::from(it) == job.workers) {
                     self.inputs.adopt_workers(&original);
@@ -247,6 +249,10 @@ impl App for JobApp {
                 station.transaction(|tx| make_resumable(tx, self.number))?;
             }
             self.spool(station, self.number)?;
+            if let Some(native) = &self.native {
+                let is_written_by_job = native.attach_output(station, self.number, has_finished)?;
+                self.output.leave_to_job(is_written_by_job);
+            }
             self.output.attach(station, self.number)?;
             if self.options.is_quiet {
                 self.output.reader.omit_recoveries();

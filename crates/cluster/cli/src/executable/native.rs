@@ -11,7 +11,9 @@ use plurix_jobs::Submission;
 use plurix_jobs::app::AppError;
 use plurix_jobs::native::NativeState;
 pub(crate) use plurix_native::run_worker;
-use plurix_native::{BundleOptions, ClientError, Input, Invalidation, OnConflict, Policy};
+use plurix_native::{
+    BundleOptions, ClientError, ClientFiles, Input, Invalidation, OnConflict, OutputAccess, Policy,
+};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::options::{ConflictAction, InvalidationPolicy, StartOptions};
@@ -28,7 +30,7 @@ const END_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Native {
     input: Input,
-    policy: Policy,
+    files: ClientFiles,
     end_delay: Duration,
     /// Set when this process has received SIGUSR1 and SIGUSR2.
     signals: [Arc<AtomicBool>; 2],
@@ -82,9 +84,17 @@ impl Native {
             let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
             flag
         });
+        let access = match start {
+            _ if !is_attached || start.hold_output || start.is_heap_copied => OutputAccess::None,
+            StartOptions { is_local: true, .. } => OutputAccess::Inherited,
+            StartOptions {
+                is_own_node: true, ..
+            } => OutputAccess::Reopened,
+            _ => OutputAccess::None,
+        };
         Ok(Self {
             input,
-            policy: file_policy(start, &submission.directory),
+            files: ClientFiles::new(file_policy(start, &submission.directory), access),
             end_delay: END_DELAY * u32::from(!start.is_temporary),
             signals,
         })
@@ -97,7 +107,7 @@ impl Native {
 
     /// Call this in the transaction that creates job `number`.
     pub(crate) fn on_create(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
-        plurix_native::set_policy(tx, number, &self.policy)?;
+        self.files.on_create(tx, number)?;
         self.input.on_create(tx, number)
     }
 
@@ -109,7 +119,7 @@ impl Native {
         directory: &Path,
     ) -> Result<(), AppError> {
         plurix_native::adopt_directory(station, number, directory).map_err(to_app_error)?;
-        station.transaction(|tx| plurix_native::set_policy(tx, number, &self.policy))?;
+        station.transaction(|tx| self.files.on_resume(tx, number))?;
         let resumed = self.input.resume(station, number);
         if matches!(resumed, Err(ClientError::Mismatch(_))) && self.input.ended_at().is_some() {
             // An input that a stop signal has cut short is verified by the next run.
@@ -120,6 +130,25 @@ impl Native {
             }
         }
         resumed.map_err(to_app_error)
+    }
+
+    /// Returns whether job `number` writes the files on standard output and standard error itself.
+    /// If it `has_finished` before this command, prints them again.
+    pub(super) fn attach_output(
+        &self,
+        station: &mut Station,
+        number: u64,
+        has_finished: bool,
+    ) -> Result<[bool; 2], AppError> {
+        let attached = self.files.attach(station, number, has_finished);
+        let (is_written_by_job, former) = attached.map_err(to_app_error)?;
+        if let Some(path) = former {
+            output::eprint_line(format_args!(
+                "warning: this run prints only the rest of the job's output, which first went to {}",
+                path.display()
+            ));
+        }
+        Ok(is_written_by_job)
     }
 
     /// Passes the available input and the received signals to a job that `is_running`.

@@ -35,6 +35,15 @@ impl Native {
         match *self {}
     }
 
+    pub(super) fn attach_output(
+        &self,
+        _: &mut Station,
+        _: u64,
+        _: bool,
+    ) -> Result<[bool; 2], AppError> {
+        match *self {}
+    }
+
     pub(super) fn forward(&mut self, _: &mut Station, _: u64, _: bool) -> Result<(), AppError> {
         match *self {}
     }

@@ -27,9 +27,6 @@ pub(crate) struct Options {
     /// Omits the reports of recoveries from the job's output.
     #[arg(skip)]
     pub(crate) is_quiet: bool,
-    /// Whether the heap has replicas or backups, which must contain the job's streams.
-    #[arg(skip)]
-    pub(crate) is_heap_copied: bool,
     #[arg(skip)]
     pub(crate) intent: Intent,
     /// Receives a copy of the output, if the job has a directory.
@@ -99,6 +96,12 @@ pub(crate) struct StartOptions {
     /// Whether the job runs only on this host.
     #[arg(skip)]
     pub(crate) is_local: bool,
+    /// Whether the job's only host is the Slurm node on which this process runs.
+    #[arg(skip)]
+    pub(crate) is_own_node: bool,
+    /// Whether the heap has replicas or backups, which must contain the job's streams.
+    #[arg(skip)]
+    pub(crate) is_heap_copied: bool,
     /// Whether the heap may already hold the job.
     #[arg(skip)]
     pub(crate) may_resume: bool,

@@ -74,13 +74,15 @@ pub(super) fn resolve(
     let mut team_size = options.stations as u16;
     if let Some(program) = app.executable() {
         program.keeps_output = options.json;
-        program.is_heap_copied = options.page_servers > 1 || options.backup.backup_to.is_some();
+        program.start.is_heap_copied =
+            options.page_servers > 1 || options.backup.backup_to.is_some();
         program.is_quiet = options.quiet;
         program.start.stations = options.forwarded.has_stations.then_some(team_size);
         let dir = options.dir.as_deref();
         program.start.is_temporary = dir.is_none();
         program.start.job_directory = dir.map(Into::into);
         program.start.is_local = hosts.is_none();
+        program.start.is_own_node = hosts.as_ref().is_some_and(|it| it.is_own_node());
         program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
         // Validate the job's own size rather than the default station count. That default is one
         // station per host, which may be more than a job can use.

@@ -1,29 +1,34 @@
 //! A background process whose output can be read while it runs.
 
 use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tempfile::NamedTempFile;
 
 use super::{KillOnDrop, wait_until};
 
 /// Deadline for a run, including recovery from faults.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A process that writes to files, and is killed on drop.
+/// A process that writes to files, and is killed on drop. The files have no names, so a job's
+/// output passes through the heap, whichever user runs the tests.
 pub(crate) struct Logged {
     child: KillOnDrop,
-    output: NamedTempFile,
-    log: NamedTempFile,
+    output: File,
+    log: File,
+}
+
+fn path_of(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 impl Logged {
     pub(crate) fn spawn(mut command: Command) -> Self {
-        let [output, log] = [(); 2].map(|()| NamedTempFile::new().unwrap());
-        let append = |file| File::options().append(true).open(file).unwrap();
+        let [output, log] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+        let append = |file| File::options().append(true).open(path_of(file)).unwrap();
         command.stdout(append(&output)).stderr(append(&log));
         let child = KillOnDrop(command.spawn().unwrap());
         Self { child, output, log }
@@ -31,17 +36,17 @@ impl Logged {
 
     /// Returns the standard output so far.
     pub(crate) fn output(&self) -> Vec<u8> {
-        fs::read(&self.output).unwrap()
+        fs::read(path_of(&self.output)).unwrap()
     }
 
     /// Returns the size of the standard output, which shows whether the process makes progress.
     pub(crate) fn printed(&self) -> u64 {
-        self.output.as_file().metadata().unwrap().len()
+        self.output.metadata().unwrap().len()
     }
 
     /// Returns the standard error so far.
     pub(crate) fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
+        String::from_utf8_lossy(&fs::read(path_of(&self.log)).unwrap()).into_owned()
     }
 
     pub(crate) fn pid(&self) -> Pid {

@@ -8,6 +8,7 @@ mod distributed;
 mod files;
 mod inventory;
 mod memory;
+mod output_files;
 mod packages;
 mod platform;
 mod process;

@@ -138,3 +138,19 @@ fn slow_array_tasks_keep_the_data_of_each_other() {
 fn eight_array_tasks_survive_200_kills() {
     array_survives(8, 200, "");
 }
+
+#[test]
+fn the_job_neither_sees_nor_changes_its_directory() {
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start(
+        "touch old; $PLURIX run --dir heap --checkpoint-interval 1h sh -c '
+        ls -A; $PLURIX checkpoint heap >&2; rm -rf * heap; mv heap gone; echo x >heap/cluster
+        echo point 2 >&2; until [ -e ../2 ]; do sleep 0.05; done; ls -A'",
+    );
+    run.wait_for_log("point 2");
+    sandbox.run("$PLURIX stop heap").assert_fails(0, "");
+    run.finish().assert_prints("old\n");
+    let resumed = sandbox.run("touch ../2; $PLURIX resume heap && ls");
+    resumed.assert_fails(0, RESTORED);
+    resumed.assert_prints("heap\n");
+}

@@ -78,6 +78,23 @@ fn input_is_read_exactly_once() {
 }
 
 #[test]
+fn input_that_a_power_failure_has_lost_is_taken_from_the_pipe_again() {
+    let sandbox = Sandbox::new();
+    let script = "read a; echo ready >&2; until [ -e ../1 ]; do sleep 0.05; done; cksum";
+    let command = format!("seq 900000 | {RUN} sh -c '{script}'");
+    let mut run = sandbox.start(&command);
+    run.wait_for_log("ready");
+    run.wait_for_checkpoint();
+    sandbox.native("$PLURIX stop ../heap").assert_fails(0, "");
+    run.finish();
+    let resumed = sandbox.run(&format!(
+        "rm ../heap/input.spool/0 && touch ../1 && {command}"
+    ));
+    resumed.assert_logs(super::RESTORED, true);
+    resumed.assert_equals(&sandbox.native("seq 2 900000 | cksum"));
+}
+
+#[test]
 fn a_job_whose_producer_has_not_written_yet_needs_it_to_resume() {
     let sandbox = Sandbox::new();
     let run = "$PLURIX run --dir ../heap sh -c 'touch ../started; wc -l'";

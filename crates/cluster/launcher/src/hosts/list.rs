@@ -25,6 +25,11 @@ impl Hosts {
         self.shell == Shell::Slurm
     }
 
+    /// Whether the hosts are only the node of a Slurm allocation on which this process runs.
+    pub fn is_own_node(&self) -> bool {
+        self.is_slurm() && std::env::var("SLURMD_NODENAME").is_ok_and(|it| self.names == [it])
+    }
+
     /// Returns the hosts that `--hosts` or the Slurm allocation lists, if any. `@FILE` stands for
     /// the hosts in that file.
     pub fn listed(hosts: &[String], ssh: Option<String>) -> Result<Option<Self>> {

@@ -1,5 +1,6 @@
 //! The stages from a job in the heap to a running program.
 
+use std::fs::File;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
@@ -15,6 +16,7 @@ use plurix_process::{
 use super::{JobHost, MainThread, Shared, Waker, fail, run_streams, spawn};
 use crate::bundle::Bundle;
 use crate::checkpoint::{Checkpointer, State};
+use crate::file_settings::FileSettings;
 use crate::heap::Heap;
 use crate::obstacles::Obstacles;
 use crate::output::Output;
@@ -95,16 +97,22 @@ impl Startup {
             watched.watchdog.run(&watched.heap)
         })?;
         self.host.set_waiting(true);
-        let root =
-            open_root(&mut self.host)?.with_history(crate::client::history(&self.job, &self.state));
+        let (settings, outputs) = open_outputs(&self.host.shared.heap)?;
+        let root = open_root(&mut self.host)?.with_outputs(outputs)?;
+        let root = root.with_history(crate::client::history(&self.job, &self.state));
         let store = &mut self.store;
         let source = &mut Source { store, map };
         let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
         let shared = Arc::clone(&self.host.shared);
-        let policy = shared
-            .heap
-            .transaction(|tx, state| crate::client::load_policy(tx, state))?;
-        let files = roll_back_files(root, shared, &policy, checkpoint, &launch.environment)?;
+        let files = roll_back_files(
+            root,
+            shared,
+            &settings.policy,
+            checkpoint,
+            &launch.environment,
+        )?;
+        launch::pass_outputs(launch, &settings, files.root(), saved.is_none())
+            .map_err(host_error)?;
         let started = match saved {
             None => {
                 let (input, is_restart) = (&self.host.bundle.manifest.input, self.state.starts > 0);
@@ -228,6 +236,20 @@ fn load_latest(store: &mut CheckpointStore, job: &NativeState) -> Result<Option<
         return Err(Error::Incompatible(text.to_owned()));
     }
     Ok(latest)
+}
+
+/// Returns the job's settings and its output files. A stream whose file this worker cannot get
+/// passes through the heap from now on.
+fn open_outputs(heap: &Heap) -> Result<(FileSettings, [Option<File>; 2])> {
+    let mut settings = heap.transaction(|tx, state| FileSettings::load(tx, state))?;
+    let files = settings.outputs.each_ref().map(|it| it.as_ref()?.open());
+    for (index, file) in files.iter().enumerate() {
+        if file.is_none() && settings.outputs[index].is_some() {
+            settings.abandon_output(index);
+            heap.update(|tx, state| settings.store(tx, state))?;
+        }
+    }
+    Ok((settings, files))
 }
 
 fn open_root(host: &mut JobHost) -> Result<Root> {

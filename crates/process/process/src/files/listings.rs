@@ -9,18 +9,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Seek as _, SeekFrom};
-use std::iter::Peekable;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use rustix::fs::{Dir, FileType};
+use plurix_undo::Recorder;
+use rustix::fs::{Dir, DirEntry, FileType};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{BACKUP_PREFIX, FileId};
+use super::FileId;
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::Pid;
@@ -63,14 +63,39 @@ struct Listing {
     slot: u64,
     entries: Vec<Entry>,
     /// The entries that have not been read yet.
-    rest: Option<Peekable<Dir>>,
+    rest: Option<Rest>,
     /// The directory's path, if the ids among its names may need a translation.
     path: Option<PathBuf>,
     used_at: Instant,
 }
 
+#[derive(Debug)]
+struct Rest {
+    entries: Dir,
+    /// An error persists, so that a retry cannot mistake it for the end of the directory.
+    error: Option<Errno>,
+    recorder: Arc<Recorder>,
+}
+
+impl Rest {
+    /// Returns the next entry that is not hidden from the program.
+    fn next(&mut self) -> Result<Option<DirEntry>, Errno> {
+        loop {
+            self.error.map_or(Ok(()), Err)?;
+            let next = self.entries.next().transpose();
+            let Some(entry) = next.inspect_err(|it| self.error = Some(*it))? else {
+                return Ok(None);
+            };
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if !self.recorder.is_hidden(self.entries.fd()?, name) {
+                return Ok(Some(entry));
+            }
+        }
+    }
+}
+
 impl Listing {
-    fn open(directory: &File, slot: u64) -> io::Result<Self> {
+    fn open(directory: &File, slot: u64, recorder: Arc<Recorder>) -> io::Result<Self> {
         let own = File::open(procfs::path_of(directory));
         // A directory that has become unreadable can only be read with the program's descriptor.
         let read_ahead = if own.is_ok() { 0 } else { usize::MAX };
@@ -80,7 +105,11 @@ impl Listing {
         let mut listing = Self {
             slot,
             entries: Vec::new(),
-            rest: Some(rest.peekable()),
+            rest: Some(Rest {
+                entries: rest,
+                error: None,
+                recorder,
+            }),
             path: path.and_then(Result::ok),
             used_at: Instant::now(),
         };
@@ -88,14 +117,10 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Reads the directory up to entry `index`. Backups are hidden from the program.
+    /// Reads the directory up to entry `index`.
     fn get(&mut self, index: usize) -> io::Result<Option<&Entry>> {
         while self.entries.len() <= index {
-            // An error persists, so that a retry cannot mistake it for the end of the directory.
-            if let Some(Err(error)) = self.rest.as_mut().and_then(Peekable::peek) {
-                return Err((*error).into());
-            }
-            let Some(Ok(entry)) = self.rest.as_mut().and_then(Iterator::next) else {
+            let Some(entry) = self.rest.as_mut().map_or(Ok(None), Rest::next)? else {
                 self.rest = None;
                 break;
             };
@@ -108,9 +133,7 @@ impl Listing {
                 FileType::Unknown => libc::DT_UNKNOWN,
                 known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
             };
-            if !name.starts_with(BACKUP_PREFIX.as_bytes()) {
-                self.entries.push(Entry { inode, kind, name });
-            }
+            self.entries.push(Entry { inode, kind, name });
         }
         Ok(self.entries.get(index))
     }
@@ -153,6 +176,7 @@ impl Listings {
         tracee: Tracee,
         call: &Syscall,
         mut directory: File,
+        recorder: Arc<Recorder>,
     ) -> io::Result<usize> {
         let [_, address, capacity, ..] = call.arguments;
         let stat = plurix_undo::Stat::identify(&directory)?;
@@ -166,7 +190,10 @@ impl Listings {
         let existing = find(offset % SLOTS).filter(|_| offset > 0);
         if existing.is_none() {
             let free = (0..SLOTS).find(|it| find(*it).is_none());
-            listings.insert(0, Listing::open(&directory, free.ok_or(Errno::MFILE)?)?);
+            listings.insert(
+                0,
+                Listing::open(&directory, free.ok_or(Errno::MFILE)?, recorder)?,
+            );
             self.started.fetch_add(1, Relaxed);
         }
         let listing = &mut listings[existing.unwrap_or(0)];

@@ -19,7 +19,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use plurix_undo::{BACKUP_PREFIX, Checkpoint, Policy, Recorder};
+use plurix_undo::{Checkpoint, Policy, Recorder};
 pub(crate) use plurix_undo::{
     FileId, Files, Location, NamedFile, Operation, Outcome, Root, SharedInventory, Snapshot,
     Unsynced, is_unlinked,

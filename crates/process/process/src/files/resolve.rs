@@ -79,7 +79,8 @@ impl DirectoryCache {
         if self.directories.len() >= self.capacity {
             self.directories.clear();
         }
-        self.directories.insert(id, (path.to_owned(), Arc::clone(directory)));
+        self.directories
+            .insert(id, (path.to_owned(), Arc::clone(directory)));
     }
 }
 

@@ -82,7 +82,7 @@ pub(crate) fn share_signal(files: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
 }
 
 /// Duplicates a descriptor of this process.
-pub(crate) fn duplicate(number: c_int) -> io::Result<std::fs::File> {
+pub fn duplicate(number: c_int) -> io::Result<std::fs::File> {
     // SAFETY: the command takes an integer.
     let copy = unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) };
     // SAFETY: the command returns a new descriptor.

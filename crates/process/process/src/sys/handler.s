@@ -422,12 +422,10 @@ plurix_process_handler:
     je .Lrefuse
     cmp dword ptr [rsp - .Lnumber], .LCOPY_FILE_RANGE
     je .Lrefuse
-    test byte ptr [r9 + {flags}], {is_output}
-    jz 2f
     plurix_find_offset
     cmp r8, [rsp - .Lstatus + {stx_size}]
     je .Lfind_range
-2:  mov r8, [rsp - .Lstatus + {stx_size}]
+    mov r8, [rsp - .Lstatus + {stx_size}]
 .Lcheck_flags:
     mov rdi, [rsp - .Ltarget]
     mov esi, 3                                  # F_GETFL
@@ -467,6 +465,21 @@ plurix_process_handler:
 2:  cmp r8, rdx
     cmovb r8, rdx
     mov [r9 + {next_size}], r8
+
+    # Another process may append first, so note the bytes by which this write can be found.
+    test dword ptr [r9 + {flags}], {appends}
+    jz .Lbegin
+    mov qword ptr [r9 + {head_length}], 0
+    mov [r9 + {head_offset}], rdx
+    mov rax, [rsp - .Lvector]
+    mov rsi, [rax]
+    mov edx, {head_bytes}
+    cmp rdx, [rax + 8]
+    cmova rdx, [rax + 8]
+    lea rdi, [r9 + {head}]
+    mov ecx, edx
+    rep movsb
+    mov [r9 + {head_length}], rdx
 .Lbegin:
     mov qword ptr [r9 + {usage}], {used}
     mov qword ptr [r9 + {modified}], 0
@@ -532,14 +545,7 @@ plurix_process_handler:
     test rax, rax
     jz .Lnote_time
 3:  mov r8, [r9 + {next_size}]
-    test dword ptr [r9 + {flags}], {appends}
-    jz 2f
-    plurix_find_offset
-    cmp r8, [r9 + {next_size}]
-    je 2f
-    mov [r9 + {displaced_end}], r8
-    jmp .Lreturn
-2:  mov [r9 + {size}], r8
+    mov [r9 + {size}], r8
 .Lnote_time:
     test byte ptr [r9 + {flags}], {is_timed}
     jz .Lreturn

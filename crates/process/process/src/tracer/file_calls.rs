@@ -182,6 +182,7 @@ impl Process {
             return Ok(Outcome::Proceed);
         };
         let listings = Arc::clone(&self.file_calls.listings);
+        let recorder = Arc::clone(&self.files.recorder);
         let processes = listings
             .is_due_for_pruning()
             .then(|| (self.programs.ids(), std::time::Instant::now()));
@@ -192,7 +193,7 @@ impl Process {
                 processes.inspect(|(ids, listed_at)| drop(listings.prune(ids, *listed_at)));
                 Ok(Outcome::Return(
                     listings
-                        .read(tracee, &call, directory)
+                        .read(tracee, &call, directory, recorder)
                         .map_or_else(error_code, |it| it as i64),
                 ))
             }),

@@ -43,7 +43,8 @@ pub struct Launch {
     /// The file mode creation mask.
     pub umask: u32,
     /// Standard input, output and error. Writes to the last two are passed to
-    /// [`Host::write_output`](crate::Host::write_output) instead of the files.
+    /// [`Host::write_output`](crate::Host::write_output), unless they are the job's
+    /// [output files](crate::Root::with_outputs).
     pub streams: [OwnedFd; 3],
     /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
     pub is_distributed: bool,

@@ -90,6 +90,7 @@ pub(super) struct Used {
     role: Role,
     uses_locks: bool,
     lock: RangeLock,
+    output: Option<usize>,
 }
 
 /// Returns the lock that is held through a `descriptor` in `/proc/PID/fd`.
@@ -179,6 +180,13 @@ impl Files {
             let it = used.entry(file.clone()).or_default();
             (it.usage, it.access) = (it.usage.max(usage), it.access | access);
         }
+        for (index, output) in self.root.outputs.iter().enumerate().rev() {
+            if let Some(file) = output.as_ref().and_then(|it| it.location(&self.root)) {
+                let it = used.entry(file).or_default();
+                (it.usage, it.output) = (it.usage.max(Usage::Open), Some(index));
+                it.access |= libc::S_IWUSR;
+            }
+        }
         for (file, it) in used
             .iter_mut()
             .filter(|it| it.1.access & libc::S_IWUSR != 0)
@@ -228,7 +236,7 @@ impl Inventory {
         }
         let everything = RangeSet::from(0..u64::MAX);
         for entry in self.catalog.entries.values_mut() {
-            (entry.access, entry.lock) = (0, RangeLock::None);
+            (entry.access, entry.lock, entry.output) = (0, RangeLock::None, None);
             let was_mapped = std::mem::take(&mut entry.usage) == Usage::MappedForWriting;
             let dirty = changes
                 .written
@@ -246,6 +254,7 @@ impl Inventory {
             (entry.usage, entry.access, entry.lock) = (used.usage, used.access, used.lock);
             entry.role = entry.role.max(used.role);
             entry.uses_locks |= used.uses_locks;
+            entry.output = used.output;
             entry.is_touched |= entry.status == Status::default();
         }
         self.catalog.entries.retain(|file, entry| {

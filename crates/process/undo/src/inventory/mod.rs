@@ -12,6 +12,7 @@ mod changes;
 mod checksums;
 mod marker;
 mod numbers;
+mod outputs;
 mod places;
 mod recreate;
 mod staged;
@@ -124,6 +125,8 @@ struct Entry {
     uses_locks: bool,
     lock: RangeLock,
     is_scratch: bool,
+    /// Set for an [output file](crate::output), to the first standard stream that it is on.
+    output: Option<usize>,
     /// Whether the file is [staged], and the program has not changed it.
     is_staged: bool,
     /// Whether the user owns the file. It is only determined in scratch space.
@@ -157,14 +160,16 @@ impl Entry {
             _ => return false,
         };
         let (then, now) = (self.status, Status::of(&metadata));
+        let has_new_lines = self.output.is_some() && now.size > then.size;
         if now.id != then.id {
             (self.checksums, self.stored) = Default::default();
-        } else if !self.is_touched && now.modified != then.modified {
+        } else if !self.is_touched && now.modified != then.modified && !has_new_lines {
             self.invalidate(&(0..u64::MAX).into());
         } else if now.size != then.size {
             self.invalidate(&(now.size.min(then.size)..u64::MAX).into());
         }
         self.is_scratch = match self.role {
+            _ if self.output.is_some() => false,
             Role::Input => places.is_temporary(location),
             _ => places.is_scratch(location) || self.role == Role::Parent,
         };
@@ -251,9 +256,10 @@ impl Catalog {
 pub struct SharedInventory(Arc<Mutex<Inventory>>);
 
 impl SharedInventory {
-    pub(super) fn new(root: Root) -> Self {
+    pub(super) fn new(root: Root, is_resumable: bool) -> Self {
         Self(Arc::new(Mutex::new(Inventory {
             root,
+            is_resumable,
             catalog: Catalog::default(),
             written: Vec::new(),
             pages: stored::Pages::default(),
@@ -270,6 +276,8 @@ impl SharedInventory {
 #[derive(Debug)]
 pub struct Inventory {
     root: Root,
+    /// Whether a later command can resume the job, and truncate its output files.
+    is_resumable: bool,
     catalog: Catalog,
     /// The bytes that the program has written since the last checkpoint.
     written: Vec<rustc_hash::FxHashMap<FileId, Written>>,

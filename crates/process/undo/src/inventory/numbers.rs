@@ -28,8 +28,10 @@ impl InodeNumbers {
         let changed = saved.entries.iter().filter_map(|(file, entry)| {
             let real = number(restored.entries.get(file)?.status.id);
             let visible = saved.numbers.translate(number(entry.status.id));
-            (![0, visible[1]].contains(&real[1]) && !entry.is_system(file))
-                .then_some((real, visible))
+            (![0, visible[1]].contains(&real[1])
+                && !entry.is_system(file)
+                && entry.output.is_none())
+            .then_some((real, visible))
         });
         let visible: BTreeMap<_, _> = changed.collect();
         let taken = visible.values().copied().collect();

@@ -108,19 +108,33 @@ impl Entry {
         }
     }
 
+    /// Passes the stored contents to `write` in parts, each with its offset. Holes are omitted.
+    pub(super) fn load(
+        &self,
+        source: &mut LoadPages<'_>,
+        mut write: impl FnMut(u64, &[u8]),
+    ) -> Result<()> {
+        let Some(stored) = &self.stored else {
+            return Ok(());
+        };
+        source(&stored.pages(), &mut |range, bytes| {
+            let offset = (range.start - stored.addresses.start).min(self.status.size);
+            write(
+                offset,
+                &bytes[..bytes.len().min((self.status.size - offset) as usize)],
+            );
+        })
+    }
+
     /// Gives an empty file the stored contents and metadata.
     fn fill(&self, file: &File, action: &str, source: &mut LoadPages<'_>) -> Result<()> {
         let (size, mode, modified) = (self.status.size, self.status.mode, self.status.modified);
         let mut written = file.set_len(size);
-        if let Some(stored) = &self.stored {
-            source(&stored.pages(), &mut |range, bytes| {
-                let offset = range.start - stored.addresses.start;
-                let bytes = &bytes[..bytes.len().min(size.saturating_sub(offset) as usize)];
-                if written.is_ok() {
-                    written = file.write_all_at(bytes, offset);
-                }
-            })?;
-        }
+        self.load(source, |offset, bytes| {
+            if written.is_ok() {
+                written = file.write_all_at(bytes, offset);
+            }
+        })?;
         written
             .and_then(|()| modified.map_or(Ok(()), |it| file.set_modified(it)))
             .and_then(|()| file.set_permissions(PermissionsExt::from_mode(mode & 0o777)))

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, Inventory, Usage, open, read_padded, staged};
+use super::{Entry, Inventory, Role, Usage, open, read_padded, staged};
 use crate::pages::{NAMED_FILES, data_pages, whole_pages};
-use crate::{FileId, Host, Location, PAGE_BYTES, RangeSet};
+use crate::{FileId, Host, Location, OUTPUT_BYTES_MAX, PAGE_BYTES, RangeSet};
 
 /// Maximum size of an open file that is stored wherever it is.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
@@ -131,8 +131,10 @@ impl Pages {
 }
 
 impl Entry {
-    fn should_be_stored(&self, file: &Location) -> bool {
-        let limit = if self.is_system(file) {
+    fn should_be_stored(&self, file: &Location, is_resumable: bool) -> bool {
+        let limit = if self.output.is_some() {
+            return is_resumable && self.role > Role::Input && self.status.size <= OUTPUT_BYTES_MAX;
+        } else if self.is_system(file) {
             SYSTEM_BYTES_MAX
         } else {
             SMALL_BYTES_MAX
@@ -153,7 +155,7 @@ impl Inventory {
             let fits = |it: &Stored| size <= it.addresses.end - it.addresses.start;
             let old = entry.stored.take().filter(fits);
             let staged_size = if entry.is_only_staged() { size } else { 0 };
-            if !entry.should_be_stored(file) || staged_size > staged_room {
+            if !entry.should_be_stored(file, self.is_resumable) || staged_size > staged_room {
                 continue;
             }
             staged_room -= staged_size;

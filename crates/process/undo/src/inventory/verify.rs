@@ -32,14 +32,14 @@ enum Verdict {
 const FOREIGN: Verdict = Verdict::Refuse("another file has taken its name");
 
 /// A file of the checkpoint, as it is before the rollback.
-struct Present<'a> {
-    location: Location,
+pub(super) struct Present<'a> {
+    pub(super) location: Location,
     /// The status that the rollback will leave.
-    status: Status,
+    pub(super) status: Status,
     /// Set if the rollback restores the contents.
-    claim: Option<&'a Claim>,
+    pub(super) claim: Option<&'a Claim>,
     /// Whether the job has touched the file after the checkpoint.
-    is_recorded: bool,
+    pub(super) is_recorded: bool,
 }
 
 /// The state of the inventory during a restore.
@@ -52,6 +52,8 @@ pub(crate) struct Recovery {
     has_lost_marker: bool,
     pub(super) missing: BTreeSet<Location>,
     pub(super) substituted: BTreeSet<Location>,
+    /// The output files to refill.
+    pub(super) truncated: Vec<Location>,
 }
 
 impl Recovery {
@@ -200,6 +202,7 @@ impl Recovery {
     ) -> Result<Vec<String>> {
         let Context { root, host, .. } = *context;
         self.warn_of_foreign_directories(root, host);
+        let mut conflicts = self.check_outputs(context, scan)?;
         let is_lost = |file: &Location| {
             !self.catalog.entries.contains_key(file)
                 && !self.is_moved(file)
@@ -212,7 +215,7 @@ impl Recovery {
             .catalog
             .entries
             .iter()
-            .filter(|it| it.1.status.kind() != libc::S_IFDIR);
+            .filter(|it| it.1.status.kind() != libc::S_IFDIR && it.1.output.is_none());
         let files = Vec::from_iter(
             files.map(|(file, entry)| (file, entry, self.find(root, scan, plan, file))),
         );
@@ -228,7 +231,7 @@ impl Recovery {
                 0
             };
         }
-        let (mut conflicts, mut warnings, mut changed) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut warnings, mut changed) = (Vec::new(), Vec::new());
         for (file, entry, present) in files {
             let name = || root.describe(file);
             let verdict = match &present {
@@ -412,7 +415,7 @@ fn explains_times(then: Status, present: &Present<'_>) -> bool {
 }
 
 /// Compares the checksums of `entry` with the contents that the rollback will leave.
-fn compare(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<Likeness> {
+pub(super) fn compare(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<Likeness> {
     let file = match open(&root.resolve(&present.location), present.status.id, false) {
         _ if present.status.kind() != libc::S_IFREG => return Ok(Likeness::Different),
         Ok(file) => file,

@@ -11,13 +11,15 @@ use std::path::Component;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::record::{Change, ChangeKind, Event, Lease, Record, Sharing};
+use super::record::{Change, ChangeKind, Event, Head, Lease, Record, Sharing};
 use crate::backup::BeforeImage;
 use crate::stat::{Attributes, MILLISECOND, Time, Version};
-use crate::{Creation, FileId, Location, PAGE_BYTES, RangeSet};
+use crate::{Creation, FileId, Location, PAGE_BYTES, RangeSet, Root};
 
 /// Maximum time by which the timestamps of a local file system lag behind the clock.
 const TIMESTAMP_LAG: Time = 10 * MILLISECOND;
+/// Maximum number of bytes that other processes may have appended between a record and its write.
+const SEARCH_BYTES: u64 = 1 << 20;
 /// No path has more components. Renames by other processes can make the known names cyclic.
 pub(crate) const DEPTH_MAX: usize = 2048;
 
@@ -89,6 +91,8 @@ pub(crate) struct Node {
     pub(crate) has_new_attributes: bool,
     /// The bytes by which the job has extended the file.
     pub(crate) appended: RangeSet,
+    /// The known part of the first of these bytes. They are gone if the log has been rotated.
+    pub(crate) first_append: Option<Vec<u8>>,
     /// Whether another process has changed the object after its claim or creation.
     pub(crate) has_foreign_changes: bool,
     /// Whether another process may have created the object, although it counts as new.
@@ -119,6 +123,7 @@ impl Node {
     /// without harming the data of others, if its repeated appends are dropped.
     pub(crate) fn can_stay(&self) -> bool {
         match self.creation {
+            _ if self.sharing.is_output => true,
             Some(Creation::Open(flags)) if flags & libc::O_EXCL == 0 => {
                 self.access <= Access::Appended && flags & libc::O_TRUNC == 0
             }
@@ -161,7 +166,7 @@ impl Node {
     }
 
     fn extend_to(&mut self, size: u64) {
-        if self.access == Access::Appended {
+        if self.access == Access::Appended || self.sharing.is_output {
             self.appended.insert(self.size()..size);
         }
     }
@@ -174,6 +179,25 @@ impl Node {
 }
 
 impl Change {
+    /// Returns the bytes that the latest append was meant to occupy in the file at `location`, and
+    /// those that it does occupy, if it can be found. Other processes may have appended first.
+    pub(crate) fn find_append(
+        &self,
+        root: &Root,
+        location: &Location,
+        size: u64,
+    ) -> Option<[Range<u64>; 2]> {
+        let ChangeKind::Append(Head { offset, bytes }) = &self.kind else {
+            return None;
+        };
+        let searched = Some(*offset..size.min(offset + SEARCH_BYTES)).filter(|_| !bytes.is_empty());
+        let shift = memchr::memmem::find(&root.read(location, searched?).ok()?, bytes)? as u64;
+        Some([
+            *offset..self.next_size,
+            offset + shift..self.next_size + shift,
+        ])
+    }
+
     /// Returns whether the change can leave a file with `size` bytes.
     pub(crate) fn permits(&self, size: u64) -> bool {
         // An interrupted write ends at a page boundary.
@@ -492,6 +516,18 @@ impl ChangeSet {
             ChangeKind::Write => Access::Written,
             ChangeKind::Map => Access::Mapped,
         });
+        if let ChangeKind::Append(head) = &change.kind {
+            // A grant reports only the latest of its appends.
+            let is_first = head.offset == node.size();
+            let bytes = || {
+                if is_first {
+                    head.bytes.clone()
+                } else {
+                    Vec::new()
+                }
+            };
+            node.first_append.get_or_insert_with(bytes);
+        }
         node.extend_to(change.size);
         (node.change, node.deadline) = (Some(change), None);
         // The recorder's own change set has no leases.

@@ -71,8 +71,8 @@ pub(crate) struct Change {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ChangeKind {
-    /// A write with `O_APPEND`. If known, its first bytes locate it among the appends of others.
-    Append(Vec<u8>),
+    /// A write to the end of a log.
+    Append(Head),
     /// Any other change to the contents.
     Write,
     /// Stores through a mapping, which can continue until the end of the epoch.
@@ -82,6 +82,15 @@ pub(crate) enum ChangeKind {
     Undo,
 }
 
+/// The start of an append, by which it can be found among those of other processes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Head {
+    /// The size of the file before the append.
+    pub(crate) offset: u64,
+    /// The first bytes, or none if they are unknown.
+    pub(crate) bytes: Vec<u8>,
+}
+
 /// What is known about the other users of an object.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sharing {
@@ -89,6 +98,8 @@ pub(crate) struct Sharing {
     pub(crate) is_locked: bool,
     /// Another process has changed the object recently. Its records are then never lazy.
     pub(crate) is_contended: bool,
+    /// The object is an [output file](crate::output).
+    pub(crate) is_output: bool,
 }
 
 /// The period in which the job may change files (Gray and Cheriton, SOSP 1989).
@@ -102,8 +113,8 @@ pub(crate) struct Lease {
 /// The job's changes that a rollback has left in place, because others depend on them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Leftovers {
-    /// The job's appends to shared logs.
-    pub(crate) appends: Vec<(Location, Range<u64>)>,
+    /// The job's appends to shared logs, with their CRC-32.
+    pub(crate) appends: Vec<(Location, Range<u64>, u32)>,
     /// New directories with entries of other processes.
     pub(crate) directories: Vec<Location>,
 }

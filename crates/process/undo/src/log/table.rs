@@ -21,7 +21,7 @@ use rustix::fs::{
     FallocateFlags, MemfdFlags, OFlags, fallocate, major, makedev, memfd_create, minor,
 };
 
-use super::record::{Change, ChangeKind, Event};
+use super::record::{Change, ChangeKind, Event, Head};
 use crate::access::{Inode, create_private};
 use crate::location::has_name_prefix;
 use crate::stat::{Time, Version};
@@ -63,7 +63,7 @@ pub mod slot {
     /// Number of slots.
     pub const COUNT: usize = (1 << HASH_BITS) + PROBES;
     /// Size of a slot.
-    pub const WORDS: usize = 20;
+    pub const WORDS: usize = 29;
 
     /// Zero, or a value that identifies the thread that is writing. It protects the other words.
     pub const LOCK: usize = 0;
@@ -81,14 +81,18 @@ pub mod slot {
     pub const NEXT_SIZE: usize = 6;
     /// Zero, or the modification time that the file must have, in nanoseconds.
     pub const MODIFIED: usize = 7;
-    /// Zero, or the end of an append that another process's append has overtaken.
-    pub const DISPLACED_END: usize = 8;
     /// The start and the end of a range that contains all writes.
-    pub const WRITTEN: usize = 9;
+    pub const WRITTEN: usize = 8;
     /// The file's time of creation.
-    pub(crate) const BIRTH: usize = 11;
+    pub(crate) const BIRTH: usize = 10;
+    /// The size of the file before the latest append.
+    pub const HEAD_OFFSET: usize = 11;
+    /// Number of bytes in [`HEAD`].
+    pub const HEAD_LENGTH: usize = 12;
+    /// The first bytes of the latest append, up to [`RANGES`].
+    pub const HEAD: usize = 13;
     /// The remaining words are the starts and ends of the ranges that may be written.
-    pub const RANGES: usize = 12;
+    pub const RANGES: usize = 21;
 
     /// The grant may be used.
     pub const IS_ENABLED: u64 = 1;
@@ -100,9 +104,8 @@ pub mod slot {
     pub const IS_TIMED: u64 = 8;
     /// The file is not rolled back, so it may have any size.
     pub const IS_UNTRACKED: u64 = 16;
-    /// The file is on a standard stream, so any write at its end satisfies [`APPENDS`].
-    pub const IS_OUTPUT: u64 = 32;
-    /// The descriptor must have this flag, which is `O_APPEND`.
+    /// Each write is an append. A descriptor whose offset is not the end of the file must have this
+    /// flag, which is `O_APPEND`.
     pub const APPENDS: u64 = 0x400;
 
     /// The value of [`USE`] after a change.
@@ -331,7 +334,7 @@ impl<'a> Slot<'a> {
         let kind = match self.get(slot::FLAGS) & slot::APPENDS {
             _ if self.get(slot::WRITTEN + 1) == 0 => ChangeKind::Attributes,
             0 => ChangeKind::Write,
-            _ => ChangeKind::Append(Vec::new()),
+            _ => ChangeKind::Append(Head::default()),
         };
         Change {
             kind,
@@ -345,23 +348,21 @@ impl<'a> Slot<'a> {
         if self.get(slot::USE) == 0 || self.get(slot::FLAGS) & slot::IS_UNTRACKED != 0 {
             return Vec::new();
         }
-        let (change, modified) = (self.change(), self.get(slot::MODIFIED) as Time);
-        let version = |size| Version {
-            size,
+        let (mut change, modified) = (self.change(), self.get(slot::MODIFIED) as Time);
+        if let ChangeKind::Append(head) = &mut change.kind {
+            let bytes = (slot::HEAD..slot::RANGES).flat_map(|it| self.get(it).to_le_bytes());
+            head.bytes
+                .extend(bytes.take(self.get(slot::HEAD_LENGTH) as usize));
+            head.offset = self.get(slot::HEAD_OFFSET);
+        }
+        let version = Version {
+            size: change.size,
             modified,
             changed: modified,
         };
-        let mut events = vec![Event::Changing(change.clone())];
-        if let end @ 1.. = self.get(slot::DISPLACED_END) {
-            let length = change.next_size.saturating_sub(change.size);
-            events.push(Event::Foreign(version(end.saturating_sub(length))));
-            events.push(Event::Changing(Change {
-                size: end,
-                next_size: end,
-                ..change
-            }));
-        } else if modified != 0 {
-            events.push(Event::Changed(version(change.size)));
+        let mut events = vec![Event::Changing(change)];
+        if modified != 0 {
+            events.push(Event::Changed(version));
         }
         events
     }

@@ -13,7 +13,7 @@ use super::{INSPECT, Recorder, Reservation, State, is_full};
 use crate::access::open_as_owner;
 use crate::error::Context as _;
 use crate::log::change_set::NodeId;
-use crate::log::record::{Change, ChangeKind, Event};
+use crate::log::record::{Change, ChangeKind, Event, Head};
 use crate::log::table::SlotGuard;
 use crate::nfs::FileSystem;
 use crate::operation::error_result;
@@ -58,6 +58,7 @@ impl Recorder {
         let id = Stat::identify(file).context(INSPECT)?.id;
         let reservation = self.reserve([id; 2]);
         let slot = self.revoke(id)?;
+        self.check_output(id)?;
         let stat = Stat::of(file).context(INSPECT)?;
         let node = self
             .introduce(caller, file, &stat)?
@@ -97,6 +98,9 @@ impl Recorder {
             return Ok(());
         };
         target.stat.version = version;
+        if let Some(output) = self.root.output(id) {
+            output.on_changed(version.size);
+        }
         match target
             .node
             .map(|it| self.state().changes[it].explains(version))
@@ -218,12 +222,18 @@ impl Recorder {
         if target.file_system == FileSystem::Virtual {
             return Ok(Outcome::Proceed);
         }
-        let is_append = write.flags & RWF_APPEND != 0
-            || flags.contains(OFlags::APPEND) && write.flags & RWF_NOAPPEND == 0;
         let (size, position) = (
             target.stat.version.size,
             file.stream_position().unwrap_or(0),
         );
+        let is_output = self.root.output(target.stat.id).is_some();
+        if write.is_transfer && is_output && self.state().replays.contains_key(&target.stat.id) {
+            // As with `O_APPEND`, the program must pass the bytes, which may be repeated ones.
+            return Ok(Outcome::Return(-i64::from(EINVAL)));
+        }
+        let is_append = write.flags & RWF_APPEND != 0
+            || flags.contains(OFlags::APPEND) && write.flags & RWF_NOAPPEND == 0
+            || is_output && write.offset.is_none() && is_at_end(file, position, size);
         let start = if is_append {
             size
         } else {
@@ -320,7 +330,10 @@ impl Recorder {
         if new.is_empty() {
             return Ok(Ok(bytes.len()));
         }
-        let head = new[..new.len().min(HEAD_BYTES)].to_vec();
+        let head = Head {
+            offset: size,
+            bytes: new[..new.len().min(HEAD_BYTES)].to_vec(),
+        };
         self.begin_change(target, ChangeKind::Append(head), size + new.len() as u64)?;
         let result = write_once(write, new);
         if let Ok(count) = result {
@@ -340,19 +353,21 @@ impl Recorder {
                     }),
                 );
             }
-            let kind = ChangeKind::Append(Vec::new());
-            self.record_event(
-                id,
-                Event::Changing(Change {
-                    kind,
-                    size: end,
-                    next_size: end,
-                }),
-            );
-            self.state().on_written(id, start..end, true);
+            self.confirm_append(id, start..end);
         }
         self.end_change(target)?;
         Ok(result.map(|count| bytes.len().saturating_sub(new.len() - count)))
+    }
+
+    /// Records that the job has appended `range` to file `id`.
+    pub(super) fn confirm_append(&self, id: FileId, range: Range<u64>) {
+        let change = Change {
+            kind: ChangeKind::Append(Head::default()),
+            size: range.end,
+            next_size: range.end,
+        };
+        self.record_event(id, Event::Changing(change));
+        self.state().on_written(id, range, true);
     }
 
     /// Returns the part of `bytes` that an earlier execution has not appended to file `id`, or
@@ -416,6 +431,13 @@ impl Recorder {
         }
         self.grant(target.slot.take(), &target.stat, flags, &writable)
     }
+}
+
+/// Returns whether `position` is the end of a file that has just had `size` bytes. Another process
+/// may have written through the same open file description since.
+fn is_at_end(file: &File, position: u64, size: u64) -> bool {
+    position == size
+        || position > size && Stat::of(file).is_ok_and(|it| it.version.size >= position)
 }
 
 /// Writes `bytes` as the program's call would.

@@ -166,6 +166,7 @@ impl Recorder {
     /// epoch in the log, the files to sync, and the changes.
     pub(crate) fn end_epoch(self: &Arc<Self>) -> Result<(u64, Unsynced, ChangeSet)> {
         self.revoke_grants()?;
+        self.check_outputs()?;
         let _collecting = lock(&self.collecting);
         self.journal.release();
         let position = self.journal.flush()?;
@@ -188,6 +189,7 @@ impl Recorder {
             Err(crate::Error::Busy) => {}
             result => result?,
         }
+        self.check_outputs()?;
         self.journal.check()?;
         self.marker.freeze();
         let state = self.state();

@@ -79,7 +79,7 @@ impl Recorder {
             (slot::SIZE, stat.version.size),
             (slot::NEXT_SIZE, stat.version.size),
             (slot::MODIFIED, modified),
-            (slot::DISPLACED_END, 0),
+            (slot::HEAD_LENGTH, 0),
             (slot::WRITTEN, u64::MAX),
             (slot::WRITTEN + 1, 0),
         ] {

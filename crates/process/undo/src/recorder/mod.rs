@@ -13,7 +13,9 @@ mod sharing;
 mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::File;
+use std::os::fd::AsFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -26,15 +28,17 @@ use crate::log::journal::Journal;
 use crate::log::record::{Event, Record};
 use crate::mutant::Mutant;
 use crate::nfs::FileSystem;
-use crate::policy::SharedPaths;
+use crate::policy::{JobDirectory, SharedPaths};
 use crate::stat::{Attributes, SECOND, Time, Version, now};
 use crate::{
-    Caller, Error, FileId, Host, Location, Operation, Outcome, RangeSet, Replay, Result, Root,
-    Stat, is_unlinked, lock,
+    Caller, Error, FileId, Host, Location, Operation, Outcome, Policy, RangeSet, Replay, Result,
+    Root, Stat, is_unlinked, lock,
 };
 use space::is_full;
 
 const INSPECT: &str = "inspect a file of the program";
+/// The only file in the job's `--dir` that the job may change.
+const REQUESTS: &str = "plurix-control/requests";
 /// Maximum difference between a file server's clock and this host's until it has been measured, and
 /// the tolerance afterwards.
 const SKEW_MAX: Time = 60 * SECOND;
@@ -48,6 +52,7 @@ pub struct Recorder {
     pub(crate) journal: Arc<Journal>,
     pub(crate) backups: Backups,
     pub(crate) shared_paths: SharedPaths,
+    job_directory: Option<JobDirectory>,
     pub(crate) places: Places,
     pub(crate) marker: Marker,
     state: Mutex<State>,
@@ -126,16 +131,17 @@ impl Recorder {
         root: Root,
         host: Arc<dyn Host>,
         journal: Arc<Journal>,
-        shared_paths: SharedPaths,
+        policy: &Policy,
         places: Places,
     ) -> Result<Self> {
         let recorder = Self {
             marker: Marker::new(&root)?,
+            shared_paths: SharedPaths::new(&root, policy),
+            job_directory: JobDirectory::find(&root, policy),
             root,
             host,
             journal,
             backups: Backups::default(),
-            shared_paths,
             places,
             state: Mutex::default(),
             released: Condvar::new(),
@@ -307,9 +313,27 @@ impl Recorder {
         location
     }
 
+    fn is_in_job_directory(&self, location: &Location) -> bool {
+        self.job_directory
+            .as_ref()
+            .is_some_and(|it| it.contains(location))
+    }
+
+    /// Returns whether the entry `name` of `directory` is hidden from the job (invariant 9).
+    pub fn is_hidden(&self, directory: impl AsFd, name: &OsStr) -> bool {
+        let is_job_directory = |own: &JobDirectory| {
+            own.name() == Some(name)
+                && matches!(Stat::at(directory, name), Ok(Some(it)) if own.is(it.id))
+        };
+        name.as_encoded_bytes()
+            .starts_with(crate::BACKUP_PREFIX.as_bytes())
+            || self.job_directory.as_ref().is_some_and(is_job_directory)
+    }
+
     /// Fails if `location` belongs to Plurix (invariant 9).
     fn check_unprotected(&self, location: Location) -> Result<Location> {
-        match location.is_hidden() && !Mutant::UnprotectedBackups.is_active() {
+        let is_own = location.is_hidden() || self.is_in_job_directory(&location);
+        match is_own && !Mutant::UnprotectedBackups.is_active() {
             true => Err(Error::Protected),
             false => Ok(location),
         }
@@ -331,6 +355,12 @@ impl Recorder {
         let _paths = self.paths.read();
         let location = match self.locate(caller, file) {
             None => return Ok(None),
+            // A command such as `plurix checkpoint` appends its request to this file.
+            Some(it) if self.is_in_job_directory(&it) && it.path().ends_with(REQUESTS) => {
+                return Ok(None);
+            }
+            // The user may have redirected the job's output there.
+            Some(it) if self.root.output(stat.id).is_some() && !is_deleted(&it) => Some(it),
             Some(it) if is_deleted(&it) => self.other_name(stat.id.inode),
             Some(it) => Some(self.check_unprotected(it)?),
         };
@@ -414,7 +444,33 @@ impl Recorder {
             Some(node) if node.change.is_some() => Event::Changed(stat.version),
             _ => return,
         };
+        if matches!(event, Event::Foreign(_)) {
+            self.find_last_append(stat);
+        }
         self.record_event(stat.id, event);
+    }
+
+    /// Records where a granted append has ended up, now that another process has written too.
+    fn find_last_append(&self, stat: &Stat) -> Option<()> {
+        let state = self.state();
+        let node = state.changes.find(stat.id)?;
+        let (change, location) = (
+            state.changes[node].change.clone()?,
+            state.changes.location(node)?,
+        );
+        drop(state);
+        let [meant, found] = change.find_append(&self.root, &location, stat.version.size)?;
+        for size in [meant.start, found.start] {
+            self.record_event(
+                stat.id,
+                Event::Foreign(Version {
+                    size,
+                    ..stat.version
+                }),
+            );
+        }
+        self.confirm_append(stat.id, found);
+        Some(())
     }
 
     /// Like [`Files::other_name`](crate::Files::other_name), as a path for this process.

@@ -88,6 +88,7 @@ impl Recorder {
         let sharing = Sharing {
             is_locked: state.neighbors.uses_locks(id),
             is_contended: state.neighbors.is_contended(id),
+            is_output: self.root.output(id).is_some(),
         };
         if state
             .changes
@@ -201,7 +202,8 @@ impl Recorder {
         let state = self.state();
         let conflicts = state.neighbors.conflicts.iter().filter(|it| {
             let node = &state.changes[**it];
-            !(node.has_foreign_changes && (node.can_stay() || node.is_lock_file()))
+            let can_stay = node.has_foreign_changes && (node.can_stay() || node.is_lock_file());
+            !can_stay && !node.sharing.is_output
         });
         let locations = Vec::from_iter(conflicts.filter_map(|it| state.changes.location(*it)));
         drop(state);

@@ -276,6 +276,9 @@ impl Rollback<'_> {
         // A descriptor for writing cannot tell readers from writers.
         self.check_unchanged(id, &file, true)?;
         file.set_len(claim.version.size).map_err(fail)?;
+        let root = self.context.root;
+        root.rewind_outputs(stat.id, claim.version.size)
+            .map_err(fail)?;
         let mut reader = Reader::new(self.context.root);
         for extent in claim.contents.within(0..u64::MAX) {
             let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;

@@ -8,8 +8,6 @@ pub(crate) mod plan;
 pub(crate) mod scan;
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -79,6 +77,22 @@ impl Log {
         records.into_iter().for_each(|it| log.changes.apply(it.1));
         Ok(log)
     }
+
+    /// Adds the names that the user has given to output files.
+    fn follow_outputs(&mut self, root: &Root) {
+        for output in root.outputs.iter().flatten() {
+            let recorded = self.changes.claimed().filter(|it| it.1.sharing.is_output);
+            let id = recorded
+                .filter_map(|it| it.1.id)
+                .find(|it| it.is_same_inode(output.id));
+            if let Some((id, location)) = id.zip(output.location(root))
+                && !self.changes.is_pending(&location)
+            {
+                self.changes
+                    .apply(Record::Found(id, libc::S_IFREG, Some(location)));
+            }
+        }
+    }
 }
 
 /// What all stages of a rollback use.
@@ -127,7 +141,7 @@ impl Files {
         );
         Recovery::check_marker(&root, policy, snapshot)?;
         let journal = Arc::new(Journal::open(&root, &host)?);
-        let shared_paths = SharedPaths::new(&root, &policy.shared);
+        let shared_paths = SharedPaths::new(&root, policy);
         let context = Context {
             root: &root,
             host: &*host,
@@ -151,17 +165,12 @@ impl Files {
         };
         let (is_start, mut restored_root) = (checkpoint.is_none(), root.clone());
         if let Some(checkpoint) = checkpoint {
+            recovery.refill_outputs(&root, checkpoint.pages)?;
             restored_root.substitutes = recovery.restore_missing(&context, checkpoint.pages)?;
         }
 
         let places = snapshot.catalog.places.clone();
-        let mut files = Self::new(Recorder::new(
-            restored_root,
-            host,
-            journal,
-            shared_paths,
-            places,
-        )?);
+        let mut files = Self::new(Recorder::new(restored_root, host, journal, policy, places)?);
         files.root_path = old_path;
         files.publish_root()?;
         recovery.finish(&mut files, policy, &snapshot.catalog);
@@ -205,15 +214,15 @@ impl Files {
         state.retained_directories = snapshot.retained_directories.clone();
         for leftovers in log.leftovers {
             state.retained_directories.extend(leftovers.directories);
-            for (location, range) in leftovers.appends {
+            for (location, range, checksum) in leftovers.appends {
                 let Some(id) = id(&location) else { continue };
-                let mut bytes = vec![0; (range.end - range.start) as usize];
-                match File::open(self.root.resolve(&location))
-                    .and_then(|it| it.read_exact_at(&mut bytes, range.start))
-                {
-                    // The log has been rotated.
-                    Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => continue,
+                let bytes = match self.root.read(&location, range) {
+                    Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Vec::new(),
                     read => read.context(format_args!("read {}", self.root.describe(&location)))?,
+                };
+                if bytes.is_empty() || crc32fast::hash(&bytes) != checksum {
+                    // The log has been rotated.
+                    continue;
                 }
                 state
                     .replays
@@ -255,6 +264,7 @@ fn attempt(
                     their old contents; start over with a new --dir";
         return Err(Error::Incompatible(text.to_owned()));
     }
+    log.follow_outputs(root);
     let mut recovery = Recovery::new(context, &log)?;
     let mut scan = Scan::new(root, std::mem::take(&mut log.changes), &recovery, snapshot)?;
     let plan = Plan::new(context, &scan, &recovery)?;

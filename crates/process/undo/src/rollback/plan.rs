@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{ErrorKind, Read as _, Seek as _, SeekFrom};
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
@@ -13,12 +13,10 @@ use crate::access::open;
 use crate::backup::Source;
 use crate::inventory::Recovery;
 use crate::log::change_set::{Access, Author, Node, NodeId, Place};
-use crate::log::record::{ChangeKind, Leftovers};
+use crate::log::record::Leftovers;
 use crate::policy::SharedPaths;
 use crate::{Location, OnConflict, RangeSet, Result, Stat, nfs, sys};
 
-/// Maximum number of bytes that other processes may have appended between a record and its write.
-const SEARCH_BYTES: u64 = 1 << 20;
 /// An NFS 4 server keeps the locks of a failed client for up to two lease periods of 90 s.
 const REMOTE_LOCK_TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -69,6 +67,7 @@ fn judge(node: &Node, author: Author, users: Users, size: u64) -> Verdict {
     let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
     let has_own_bytes = node.appended.within(size..u64::MAX).next().is_none();
     match author {
+        _ if is_shared && node.sharing.is_output => Verdict::Stay,
         // Deleting a lock file would let two processes hold the lock.
         _ if size == 0 && node.is_lock_file() && (is_shared || users != Users::None) => {
             Verdict::Stay
@@ -158,7 +157,7 @@ impl Planner<'_> {
             .as_ref()
             .is_some_and(|it| changes.binding(it.0, &it.1).current != Some(id));
         let was_written = !node.is_directory() && node.access > Access::None;
-        if (was_moved || was_written)
+        if (was_moved || was_written && !node.sharing.is_output)
             && let Some(location) = changes.old_location(id)
             && !self.recovery.can_replace(self.context.root, &location)
         {
@@ -209,11 +208,11 @@ impl Planner<'_> {
                 return Ok(());
             }
             Verdict::Stay => {
-                let appends = self.own_appends(node, location, &found.stat);
-                self.plan
-                    .leftovers
-                    .appends
-                    .extend(appends.iter().map(|it| (name.clone(), it)));
+                for range in self.own_appends(node, location, &found.stat).iter() {
+                    let bytes = self.context.root.read(location, range.clone());
+                    let append = |it: Vec<u8>| (name.clone(), range, crc32fast::hash(&it));
+                    self.plan.leftovers.appends.extend(bytes.map(append));
+                }
                 self.plan.unrestored.insert(id);
                 if node.is_new() {
                     self.plan.unmoved.insert(id);
@@ -262,6 +261,9 @@ impl Planner<'_> {
 
     /// Finds the other users of a file, and locks the file if the job did.
     fn find_users(&mut self, id: NodeId, node: &Node, location: &Location) -> Users {
+        if node.sharing.is_output {
+            return Users::None;
+        }
         let open = |access| {
             open(
                 &self.context.root.resolve(location),
@@ -294,33 +296,36 @@ impl Planner<'_> {
 
     /// Returns the bytes that the job has appended to a log, including a write without a result.
     fn own_appends(&self, node: &Node, location: &Location, stat: &Stat) -> RangeSet {
-        let mut appends = node.appended.clone();
-        let find_last = || {
-            let change = node.change.as_ref()?;
-            let ChangeKind::Append(head) = &change.kind else {
-                return None;
-            };
-            let (mut file, mut bytes) = (
-                File::open(self.context.root.resolve(location)).ok()?,
-                Vec::new(),
-            );
-            file.seek(SeekFrom::Start(change.size)).ok()?;
-            file.take(SEARCH_BYTES).read_to_end(&mut bytes).ok()?;
-            let shift = memchr::memmem::find(&bytes, head)? as u64;
-            Some(change.size + shift..change.next_size + shift)
-        };
-        appends.extend(find_last());
-        if !node.sharing.is_contended
-            && !self.scan.changes.unrecorded.is_empty()
-            && node.access == Access::Appended
-        {
-            self.context.host.warn(format!(
-                "other processes also write to {}, so the last lines that the program appended \
-                 before its host was lost may appear twice",
-                self.context.root.describe(location)
-            ));
+        let (size, mut appends) = (stat.version.size, node.appended.clone());
+        let (root, change) = (self.context.root, node.change.as_ref());
+        if let Some([meant, found]) = change.and_then(|it| it.find_append(root, location, size)) {
+            appends.remove(meant);
+            appends.insert(found);
         }
-        appends.within(0..stat.version.size).collect()
+        let Some(first) = appends.within(0..size).next() else {
+            return RangeSet::default();
+        };
+        let head = node.first_append.as_deref().unwrap_or_default();
+        let start = first.start..first.end.min(first.start + head.len() as u64);
+        if !root
+            .read(location, start)
+            .is_ok_and(|it| head.starts_with(&it))
+        {
+            return RangeSet::default();
+        }
+        if !node.sharing.is_contended && !self.scan.changes.unrecorded.is_empty() {
+            if node.sharing.is_output {
+                // Only the lines of the job's next start can follow its unrecorded ones.
+                appends.insert(first.start..size);
+            } else if node.access == Access::Appended {
+                self.context.host.warn(format!(
+                    "other processes also write to {}, so the last lines that the program \
+                     appended before its host was lost may appear twice",
+                    self.context.root.describe(location)
+                ));
+            }
+        }
+        appends.within(0..size).collect()
     }
 
     /// Finds the entries of other processes that are in the way.

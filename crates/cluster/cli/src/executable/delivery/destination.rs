@@ -90,6 +90,8 @@ pub(super) struct Destination {
     /// The length of the file before this process has printed anything.
     initial_length: u64,
     is_appending: bool,
+    /// Whether this is a file that the job writes itself.
+    pub(super) is_written_by_job: bool,
     overlap: Option<Overlap>,
     /// Whether this is the job's earlier file, and may have lost some of its data.
     may_be_damaged: bool,
@@ -114,6 +116,7 @@ impl Destination {
             contents: link.and_then(|it| File::open(it).ok()),
             initial_length: metadata.len(),
             is_appending: fcntl_getfl(&file)?.contains(OFlags::APPEND),
+            is_written_by_job: false,
             overlap: None,
             may_be_damaged: false,
             last_seen: None,
@@ -125,6 +128,11 @@ impl Destination {
         };
         destination.start_at(Position::default())?;
         Ok(destination)
+    }
+
+    pub(super) fn leave_to_job(&mut self) {
+        (self.is_written_by_job, self.contents) = (true, None);
+        self.history = History::default();
     }
 
     /// Returns the revision store of the job that was `submitted` then, if this is a regular file.
@@ -368,7 +376,7 @@ impl Destination {
         Ok(())
     }
 
-    fn start_at(&mut self, position: Position) -> io::Result<()> {
+    pub(super) fn start_at(&mut self, position: Position) -> io::Result<()> {
         let (mark, history) = (self.mark(position)?, &mut self.history);
         (history.first, history.synced, history.written) = (mark, mark, position);
         Ok(())

@@ -120,6 +120,15 @@ impl Delivery {
         })
     }
 
+    /// Stops tracking the contents of the streams that the job writes itself. They then receive
+    /// only the messages of Plurix.
+    pub(super) fn leave_to_job(&mut self, is_written_by_job: [bool; 2]) {
+        let destinations = self.destinations.iter_mut().zip(is_written_by_job);
+        destinations
+            .filter(|it| it.1)
+            .for_each(|it| it.0.leave_to_job());
+    }
+
     /// Continues the output of job `number` with the first byte that the destinations lack.
     ///
     /// # Errors
@@ -141,6 +150,12 @@ impl Delivery {
                 let Some(old) = record.histories.get(index).or(record.histories.first()) else {
                     continue;
                 };
+                if destination.is_written_by_job {
+                    destination
+                        .start_at(old.written)
+                        .map_err(AppError::file(NAMES[index]))?;
+                    continue;
+                }
                 let updated = destination.catch_up(old, index == stderr_index);
                 updated.map_err(AppError::file(NAMES[index]))?;
                 record.revision = record.revision.max(revision.unwrap_or(0));

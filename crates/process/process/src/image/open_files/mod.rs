@@ -352,6 +352,9 @@ impl<'a> Opener<'a> {
         {
             file = mapped;
         }
+        if let Object::Stream(stream) = object {
+            return stream.prepare(&file, flags).map(|()| file).context(RESTORE);
+        }
         if it.offset != 0 && !matches!(object, Object::Proc(_)) {
             file.seek(SeekFrom::Start(it.offset)).context(RESTORE)?;
         }

@@ -1,30 +1,73 @@
-//! The standard streams that the [`Host`](crate::Host) serves.
+//! The standard streams: those that the [`Host`](crate::Host) serves, and the regular files whose
+//! open file descriptions the job shares with its caller.
 
-use std::os::fd::OwnedFd;
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::fd::{AsFd as _, OwnedFd};
 
+use rustix::fs::{OFlags, fcntl_setfl};
 use serde::{Deserialize, Serialize};
 
 use super::{Creation, Kind, OpenFile, RESTORE};
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
+use crate::procfs;
+use crate::sys::descriptors::share_signal;
 use crate::tracer::Target;
 
-/// An index into [`Launch::streams`](crate::Launch::streams).
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Stream(usize);
+pub(super) struct Stream {
+    /// An index into [`Launch::streams`](crate::Launch::streams).
+    index: usize,
+    /// The offset of a regular file, unless that is its end, which other processes may move.
+    offset: Option<u64>,
+}
+
+/// Returns the index of the stream that `file` is.
+fn find(file: &OpenFile, process: &Target<'_>) -> Option<usize> {
+    let id = FileId::of(&file.metadata);
+    let is_output = |index: &usize| {
+        let Some(own) = process.files.root().output_file(index - 1) else {
+            return false;
+        };
+        // The descriptor of a running process cannot always be taken, and need not be.
+        let is_shared = || share_signal([own.as_fd(), file.duplicate()?.as_fd()]);
+        plurix_undo::Stat::identify(own).is_ok_and(|it| it.id == id)
+            && (file.info.is_empty() || is_shared().unwrap_or(false))
+    };
+    let served = process.streams.iter().position(|it| *it == Some(id));
+    served.or_else(|| (1..=2).find(is_output))
+}
+
+impl Stream {
+    /// Restores the offset and the `flags`. A regular file may have been replaced by a pipe.
+    pub(super) fn prepare(&self, mut file: &File, flags: OFlags) -> io::Result<()> {
+        if file.metadata()?.is_file() {
+            file.seek(self.offset.map_or(SeekFrom::End(0), SeekFrom::Start))?;
+        }
+        Ok(fcntl_setfl(
+            file,
+            flags & (OFlags::NONBLOCK | OFlags::APPEND),
+        )?)
+    }
+}
 
 impl Kind for Stream {
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
-        Ok(process.streams.contains(&Some(FileId::of(&file.metadata))))
+        Ok(find(file, process).is_some())
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
-        let id = Some(FileId::of(&file.metadata));
-        let index = process.streams.iter().position(|it| *it == id);
-        index.map(Self).map_or_else(|| file.refuse(), Ok)
+        let index = find(file, process).map_or_else(|| file.refuse(), Ok)?;
+        let offset = procfs::field(&file.info, "pos", 10);
+        let is_inside = |it: &u64| *it < file.metadata.len() && file.flags() & libc::O_APPEND == 0;
+        Ok(Self {
+            index,
+            offset: offset.filter(is_inside),
+        })
     }
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
-        context.streams[self.0].try_clone().context(RESTORE)
+        context.streams[self.index].try_clone().context(RESTORE)
     }
 }

@@ -161,7 +161,9 @@ impl Shared {
     }
 
     fn abandoned_result(&self) -> MutexGuard<'_, Option<i64>> {
-        self.abandoned_result.lock().unwrap_or_else(PoisonError::into_inner)
+        self.abandoned_result
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_abandoned(&self) -> bool {

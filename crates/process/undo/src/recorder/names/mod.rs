@@ -78,7 +78,12 @@ impl Recorder {
     fn examine_directory(&self, entry: &Entry) -> io::Result<Stat> {
         // Another thread may have changed the directory before the reservation.
         let is_current = |it: &Node| it.is_tracked() && it.version == entry.stat.version;
-        if self.state().changes.get(entry.stat.id).is_some_and(is_current) {
+        if self
+            .state()
+            .changes
+            .get(entry.stat.id)
+            .is_some_and(is_current)
+        {
             return Ok(entry.stat);
         }
         Stat::of(&entry.directory)
