@@ -64,6 +64,13 @@ pub enum ClientError {
          --dir to compute it again"
     )]
     OutputLost,
+    /// The job has finished, and only the start of its output has gone to this file.
+    #[error(
+        "the job has finished, but cannot print its output again, because the start went to {} and \
+         the rest elsewhere; use a new --dir to compute it again",
+        .0.display()
+    )]
+    OutputSplit(PathBuf),
     /// The job's files cannot be accessed.
     #[error(transparent)]
     Process(#[from] plurix_process::Error),

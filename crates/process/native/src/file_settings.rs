@@ -133,6 +133,9 @@ impl ClientFiles {
         let stored =
             station.transaction(|tx| FileSettings::load(tx, &NativeState::get(tx, number)?))?;
         let is_continued = [0, 1].map(|it| self.continued_output(&stored, it).is_some());
+        if let Some(file) = stored.former_output.as_ref().filter(|_| has_finished) {
+            return Err(ClientError::OutputSplit(file.path().to_owned()));
+        }
         if let Some(dir) = stored.job_directory().filter(|_| has_finished) {
             for (index, _) in stored.distinct_outputs() {
                 match print_again(dir, index, [stdout(), stderr()][index], is_continued[index]) {

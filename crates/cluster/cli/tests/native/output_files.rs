@@ -136,3 +136,16 @@ fn a_finished_job_prints_its_output_again_unless_the_file_has_it() {
         .run(&script)
         .assert_prints(&"1 2 3\n".repeat(4));
 }
+
+#[test]
+fn an_older_copy_of_the_heap_does_not_repeat_output_silently() {
+    let sandbox = Sandbox::new();
+    let program = job(["seq 3", ":", "seq 4 6"]);
+    advance(&sandbox, &format!("exec {program} >>out")).preempt();
+    let script = format!(
+        "touch ../2; cp -a ../heap ../old; {program} >>out; rm -r ../heap; mv ../old ../heap
+        {program} >>out"
+    );
+    sandbox.run(&script).assert_fails(1, "an older copy");
+    assert_eq!(lines(&sandbox, "out"), "1 2 3 4 5 6");
+}

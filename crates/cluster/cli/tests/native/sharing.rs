@@ -152,5 +152,5 @@ fn the_job_neither_sees_nor_changes_its_directory() {
     run.finish().assert_prints("old\n");
     let resumed = sandbox.run("touch ../2; $PLURIX resume heap && ls");
     resumed.assert_fails(0, RESTORED);
-    resumed.assert_prints("heap\n");
+    resumed.assert_prints("old\nheap\n");
 }

@@ -10,6 +10,8 @@ use crate::common::{assert_contains, concurrently, proc_file, wait_for_members, 
 
 /// With this interval, only a final checkpoint keeps any work.
 const JOB: &str = "$PLURIX run --dir ../heap --checkpoint-interval 1h";
+/// Makes the output pass through the heap, as it does on several hosts.
+const RELAYED: &str = "--page-servers 3";
 
 fn steps() -> String {
     Vec::from_iter((0..200).map(|it| format!("step {it}\n"))).concat()
@@ -117,7 +119,7 @@ fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
     ];
     concurrently(cases, |(signal, change, redirection)| {
         let sandbox = Sandbox::with_program("stops.c", "");
-        let mut run = sandbox.start(&format!("exec {JOB} ../stops default >out"));
+        let mut run = sandbox.start(&format!("exec {JOB} {RELAYED} ../stops default >out"));
         run.wait_for_log("point 1");
         let launcher = run.pid();
         run.signal(signal);
@@ -126,7 +128,7 @@ fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
         release_all(&sandbox);
         // The last two commands repeat the finished job.
         for (change, redirection) in [(change, redirection), ("true", ">>out"), ("true", ">out")] {
-            let script = format!("{change}; {JOB} ../stops default {redirection}");
+            let script = format!("{change}; {JOB} {RELAYED} ../stops default {redirection}");
             sandbox.run(&script).assert_fails(0, "");
             let output = read_output(&sandbox);
             let lines = output.split_inclusive('\n');
@@ -163,7 +165,7 @@ fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
     ];
     concurrently(cases, |(option, change)| {
         let sandbox = Sandbox::with_program("stops.c", "");
-        let job = format!("{JOB} {option} ../stops default >>out 2>&1");
+        let job = format!("{JOB} {RELAYED} {option} ../stops default >>out 2>&1");
         let run = sandbox.start(&format!("exec {job}"));
         wait_until("point 1", || read_output(&sandbox).contains("point 1"));
         run.preempt();
@@ -180,7 +182,7 @@ fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
 fn an_older_copy_of_the_heap_fails_if_its_output_differs() {
     let sandbox = Sandbox::new();
     let program = "echo first; echo ready >&2; until [ -e ../1 ]; do :; done; cat ../result";
-    let job = format!("exec {JOB} sh -c '{program}'");
+    let job = format!("exec {JOB} {RELAYED} sh -c '{program}'");
     let start = |change: &str| sandbox.start(&format!("{change}; {job} >>out"));
     let mut run = start("echo one >../result");
     run.wait_for_log("ready");
@@ -199,8 +201,11 @@ fn a_copy_from_the_middle_of_a_run_is_recognized_without_extended_attributes() {
     let sandbox = Sandbox::new();
     let wait = |point| format!("until [ -e ../{point} ]; do sleep 0.1; done");
     let program = format!("echo first; {}; cat ../result; {}", wait(1), wait(2));
-    let start =
-        |change: &str| sandbox.start(&format!("{change}; exec {JOB} sh -c '{program}' >>out"));
+    let start = |change: &str| {
+        sandbox.start(&format!(
+            "{change}; exec {JOB} {RELAYED} sh -c '{program}' >>out"
+        ))
+    };
     let checksum = "cat $XDG_STATE_HOME/plurix/outputs/* | cksum";
     let revision = || sandbox.native(checksum).output;
     let run = start("echo one >../result");
@@ -249,7 +254,7 @@ fn a_job_that_has_seen_the_end_of_its_input_refuses_more() {
 fn truncation_during_a_run_is_an_error_unless_the_file_is_appended_to() {
     concurrently([(">out", 1), (">>out", 0)], |(redirection, code)| {
         let sandbox = Sandbox::with_program("stops.c", "");
-        let start = |rest| sandbox.start(&format!("{JOB} ../stops default {rest}"));
+        let start = |rest| sandbox.start(&format!("{JOB} {RELAYED} ../stops default {rest}"));
         let mut run = start(redirection);
         run.wait_for_log("point 1");
         fs::write(sandbox.0.join("job/out"), "").unwrap();
@@ -263,7 +268,7 @@ fn truncation_during_a_run_is_an_error_unless_the_file_is_appended_to() {
 #[test]
 fn standard_error_is_complete_after_it_leaves_a_shared_file() {
     let sandbox = Sandbox::with_program("stops.c", "");
-    let job = format!("exec {JOB} ../stops default >out");
+    let job = format!("exec {JOB} {RELAYED} ../stops default >out");
     let run = sandbox.start(&format!("{job} 2>&1"));
     wait_until("point 1", || read_output(&sandbox).contains("point 1"));
     run.preempt();

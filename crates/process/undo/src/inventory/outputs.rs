@@ -1,7 +1,7 @@
 //! Checks that the [output files](crate::output) still have what the job has written to them.
 
 use super::checksums::Likeness;
-use super::verify::{Present, compare};
+use super::verify::{OUTDATED, Present, compare};
 use super::{Recovery, Role, Status};
 use crate::error::{Context as _, Result};
 use crate::output::{OUTPUT_BYTES_MAX, refill};
@@ -38,7 +38,9 @@ impl Recovery {
             };
             let (then, now) = (entry.status, present.status);
             let has_shrunk = now.size < entry.checksums.required_size(then.size);
-            if now == then
+            if self.has_lost_marker && now.size > then.size {
+                conflicts.push(format!("{}: {OUTDATED}", root.describe(&present.location)));
+            } else if now == then
                 || !has_shrunk && compare(root, entry, &present)? <= Likeness::SamplesEqual
             {
                 continue;

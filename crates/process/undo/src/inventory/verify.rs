@@ -29,6 +29,7 @@ enum Verdict {
     Refuse(&'static str),
 }
 
+pub(super) const OUTDATED: &str = "it has grown, and this may be an older copy of the job's --dir";
 const FOREIGN: Verdict = Verdict::Refuse("another file has taken its name");
 
 /// A file of the checkpoint, as it is before the rollback.
@@ -49,7 +50,7 @@ pub(crate) struct Recovery {
     /// The names that the program has renamed or deleted since the checkpoint.
     moved: BTreeSet<Location>,
     /// Whether the job has ended since the checkpoint, as far as the [`Marker`] shows.
-    has_lost_marker: bool,
+    pub(super) has_lost_marker: bool,
     pub(super) missing: BTreeSet<Location>,
     pub(super) substituted: BTreeSet<Location>,
     /// The output files to refill.
@@ -341,9 +342,7 @@ impl Recovery {
         }
         let has_grown = now.size > then.size;
         if has_grown && self.has_lost_marker {
-            return Ok(Verdict::Refuse(
-                "it has grown, and this may be an older copy of the job's --dir",
-            ));
+            return Ok(Verdict::Refuse(OUTDATED));
         }
         let has_shrunk = now.size < entry.checksums.required_size(then.size);
         let has_same_version = !is_newer && now.size == then.size;

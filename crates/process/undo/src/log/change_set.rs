@@ -316,6 +316,12 @@ impl ChangeSet {
         location_by(node, |it| self[it].old_name.as_ref())
     }
 
+    /// Returns whether the job has taken the old name of `node` from it.
+    pub(crate) fn was_moved(&self, node: NodeId) -> bool {
+        let old_name = self[node].old_name.as_ref();
+        old_name.is_some_and(|it| self.binding(it.0, &it.1).current != Some(node))
+    }
+
     /// Converts a `period` of the job's clock to the timestamps that files on `device` get in it.
     fn timestamps(&self, device: u64, period: &Range<Time>) -> Range<Time> {
         let skew = self.clocks.get(&device).unwrap_or(&(-TIMESTAMP_LAG..0));

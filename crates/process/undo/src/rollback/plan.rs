@@ -152,12 +152,8 @@ impl Planner<'_> {
 
     fn plan_missing(&mut self, id: NodeId, node: &Node) {
         let changes = &self.scan.changes;
-        let was_moved = node
-            .old_name
-            .as_ref()
-            .is_some_and(|it| changes.binding(it.0, &it.1).current != Some(id));
         let was_written = !node.is_directory() && node.access > Access::None;
-        if (was_moved || was_written && !node.sharing.is_output)
+        if (changes.was_moved(id) || was_written && !node.sharing.is_output)
             && let Some(location) = changes.old_location(id)
             && !self.recovery.can_replace(self.context.root, &location)
         {
@@ -208,6 +204,12 @@ impl Planner<'_> {
                 return Ok(());
             }
             Verdict::Stay => {
+                // The user may have moved an output file.
+                let name = if self.scan.changes.was_moved(id) || !node.sharing.is_output {
+                    name
+                } else {
+                    location
+                };
                 for range in self.own_appends(node, location, &found.stat).iter() {
                     let bytes = self.context.root.read(location, range.clone());
                     let append = |it: Vec<u8>| (name.clone(), range, crc32fast::hash(&it));
