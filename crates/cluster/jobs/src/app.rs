@@ -17,8 +17,8 @@ pub trait App: Send {
     /// The name of the heap root that records a run. If the root exists, `setup` resumes that run.
     fn root(&self) -> &'static str;
 
-    /// Names the heap's directory, if the whole run is on this host. This precedes `setup`.
-    fn set_local_directory(&mut self, _path: PathBuf) {}
+    /// Names the heap's directory, if this process and all hosts see it. This precedes `setup`.
+    fn set_shared_directory(&mut self, _path: PathBuf) {}
 
     /// Creates the program's state in the heap and spawns its tasks, or resumes an existing run.
     ///

@@ -29,6 +29,8 @@ const SPOOLED_BYTES_MIN: usize = 64 << 10;
 const SEGMENT_BYTES: u64 = 8 << 20;
 /// Maximum number of segments that wait to be reused.
 const SPARE_SEGMENTS: u64 = 16;
+/// Exceeds the number of bytes that a writer stages before it commits, and the spare segments.
+const FENCE_BYTES: u64 = 1 << 30;
 
 /// A sequence of byte strings. The position of an entry is the total length of its predecessors.
 #[plain]
@@ -79,6 +81,13 @@ impl Spool {
         self.is_durable && self.directory.is_some()
     }
 
+    /// Makes [`stage`](Self::stage) wait for the disk only if a write could fail unnoticed
+    /// otherwise, as on NFS. This is for entries that can be [repaired](Journal::repair).
+    pub fn relax_durability(&mut self) {
+        let mut file_system = self.directory.iter().flat_map(rustix::fs::statfs);
+        self.is_durable &= !file_system.any(|it| plurix_sys::is_local_file_system(&it));
+    }
+
     /// Spools the large `entries`. The heap takes those for which that fails.
     pub fn stage<'a>(&mut self, entries: impl IntoIterator<Item = &'a [u8]>) -> Vec<Staged<'a>> {
         let mut segments = BTreeMap::new();
@@ -106,7 +115,6 @@ impl Spool {
     /// Appends `bytes` to a segment, and adds that to the `unsynced` ones.
     fn write(&mut self, bytes: &[u8], unsynced: &mut BTreeMap<PathBuf, File>) -> io::Result<()> {
         let directory = self.directory.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        private::create_dir(directory)?;
         let path = self.segment(self.used.end);
         let file = private::open_with(&path, OFlags::WRONLY | OFlags::CREATE)?;
         if self.is_durable && file.metadata()?.len() == 0 {
@@ -169,11 +177,22 @@ impl Journal {
         self.entries.destroy(tx)
     }
 
-    /// Sets the directory of the segments, which may have moved there.
+    /// Sets the directory of the segments, which may have moved there. A writer that does not see
+    /// this directory stores its entries in the heap.
     pub fn set_spool(&mut self, tx: &mut Transaction<'_>, directory: &Path) -> Result<()> {
         tx.free(self.spool)?;
         self.spool = tx.alloc_slice_from(directory.as_os_str().as_bytes())?;
         Ok(())
+    }
+
+    /// Continues in new segments. A former writer on another host may still write to the old ones
+    /// before it learns that it has been replaced.
+    pub fn fence(&mut self) {
+        let was_empty = self.spool_start == self.spool_end;
+        self.spool_end = (self.spool_end + FENCE_BYTES).next_multiple_of(SEGMENT_BYTES);
+        if was_empty {
+            self.spool_start = self.spool_end;
+        }
     }
 
     /// Returns whether the journal has a directory for segments.
@@ -302,7 +321,11 @@ impl Journal {
                         self.spool_start = entry.offset + u64::from(entry.length);
                     }
                 }
-                _ => return Ok(true),
+                Some(_) => return Ok(true),
+                None => {
+                    self.spool_start = self.spool_end;
+                    return Ok(true);
+                }
             }
         }
         Ok(false)

@@ -242,10 +242,19 @@ impl NativeState {
         directory: &Path,
         is_wanted: bool,
     ) -> Result<()> {
+        let paths = ["input.spool", "output.spool"].map(|it| directory.join(it));
+        for path in paths.iter().filter(|_| is_wanted) {
+            // Without the directory, the heap takes the entries.
+            let _ = plurix::private::create_dir(path);
+        }
         let change = |tx: &mut Transaction<'_>, state: &mut Self| {
             let mut is_complete = true;
-            for (journal, name) in [(&mut state.input, "input"), (&mut state.output, "output")] {
-                journal.set_spool(tx, &directory.join(format!("{name}.spool")))?;
+            state.input.fence();
+            for (journal, path) in [&mut state.input, &mut state.output]
+                .into_iter()
+                .zip(&paths)
+            {
+                journal.set_spool(tx, path)?;
                 is_complete &= is_wanted || journal.unspool(tx)?;
             }
             Ok(is_complete)

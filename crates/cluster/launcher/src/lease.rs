@@ -422,6 +422,11 @@ fn list(dir: &Path, run: u64) -> io::Result<(Vec<String>, Vec<String>)> {
     Ok(leases.partition(|it| it.starts_with(&own)))
 }
 
+/// Returns the number of lease files in `dir`, or 0 if it cannot be read.
+pub(crate) fn holders(dir: &Path) -> usize {
+    list(dir, 0).map_or(0, |(own, others)| own.len() + others.len())
+}
+
 /// Whether a page server has locked `dir` or one of its subdirectories.
 fn has_page_server(dir: &Path) -> bool {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();

@@ -128,12 +128,15 @@ impl Run<'_> {
     /// Returns the program's report, or fails with [`Error::Interrupted`] once the run must stop.
     fn drive(&mut self, local: Option<&Local>, mut app: Box<dyn App>) -> Result<app::Report> {
         if let Some(local) = local {
-            app.set_local_directory(local.directory()?);
+            app.set_shared_directory(local.directory()?);
         }
         let (cluster, normal_period) = match local {
             Some(local) => (self.start_local(local)?, LOCAL_PERIOD),
             None => (startup::start(self)?, REMOTE_PERIOD),
         };
+        if let Some(dir) = self.remote.shared_directory().filter(|_| local.is_none()) {
+            app.set_shared_directory(dir.to_owned());
+        }
         let is_attachable = local.is_none() && self.config.dir.is_some();
         let coordinator = Coordinator {
             app,

@@ -301,10 +301,13 @@ impl Input {
             if self.unsent.is_empty() && !has_ended {
                 return Ok(());
             }
-            // A job is resumed with the same stream, which repairs what a power failure has lost.
-            let is_durable = state.is_resumable != 0 && self.kind != InputKind::Stream;
-            let spool = station.transaction(|tx| state.input.spool(tx, is_durable));
-            let staged = spool?.stage([&self.unsent[..]]).remove(0);
+            let mut spool =
+                station.transaction(|tx| state.input.spool(tx, state.is_resumable != 0))?;
+            if self.kind == InputKind::Stream {
+                // A job is resumed with the same stream, which repairs what a power failure has lost.
+                spool.relax_durability();
+            }
+            let staged = spool.stage([&self.unsent[..]]).remove(0);
             let (mut crc, length) = (self.crc.clone(), self.unsent.len() as u64);
             crc.combine(&crc32fast::Hasher::new_with_initial_len(staged.crc, length));
             station.transaction(|tx| {

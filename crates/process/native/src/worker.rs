@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use plurix::platform::{IDLE_PERIOD, until_tick};
 use plurix::team::job::{EXIT_RETRY, WorkerEnvironment};
-use plurix::{Options, Station};
+use plurix::{Options, Station, Transaction};
 use plurix_jobs::native::{NativeState, Program};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
 use plurix_process::distributed::{Home, Link, preload_library};
@@ -211,7 +211,11 @@ fn run(
         let Err(error) = peers::run_threads(station, &namespaces, (number, slot));
         return Err(error);
     }
-    let state = station.transaction(|tx| NativeState::get(tx, number));
+    let take_over = |_: &mut Transaction<'_>, state: &mut NativeState| {
+        state.output.fence();
+        Ok(*state)
+    };
+    let state = station.transaction(|tx| NativeState::update(tx, number, take_over));
     let state = state.map_err(host_error)?;
     if state.exit != 0 {
         crate::clean_up(&mut station, number).map_err(host_error)?;

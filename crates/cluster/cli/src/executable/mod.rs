@@ -77,7 +77,7 @@ pub(crate) struct JobApp {
     waits: WaitReporter,
     /// Set if the executable is not linked with Plurix.
     native: Option<Native>,
-    local_directory: Option<PathBuf>,
+    shared_directory: Option<PathBuf>,
     /// The size of the streams at the latest poll, and the time until which they count as fast.
     streamed: (u64, Instant),
 }
@@ -101,14 +101,14 @@ impl JobApp {
             output: Delivery::new(options)?,
             waits: WaitReporter::default(),
             native,
-            local_directory: None,
+            shared_directory: None,
             streamed: (0, Instant::now()),
         })
     }
 
     fn spool(&self, station: &mut Station, number: u64) -> plurix::Result<()> {
-        let is_wanted = !self.options.start.is_heap_copied;
-        let mut directory = self.local_directory.iter();
+        let is_wanted = !self.options.start.has_backups;
+        let mut directory = self.shared_directory.iter();
         directory.try_for_each(|it| NativeState::spool(station, number, it, is_wanted))
     }
 
@@ -155,8 +155,8 @@ impl App for JobApp {
         }
     }
 
-    fn set_local_directory(&mut self, path: PathBuf) {
-        self.local_directory = Some(path).filter(|_| self.native.is_some());
+    fn set_shared_directory(&mut self, path: PathBuf) {
+        self.shared_directory = Some(path).filter(|_| self.native.is_some());
     }
 
     fn is_streaming(&self) -> bool {

@@ -85,7 +85,9 @@ impl Native {
             flag
         });
         let access = match start {
-            _ if !is_attached || start.hold_output || start.is_heap_copied => OutputAccess::None,
+            _ if !is_attached || start.hold_output => OutputAccess::None,
+            // A copy of the heap must contain the output.
+            _ if start.is_replicated || start.has_backups => OutputAccess::None,
             StartOptions { is_local: true, .. } => OutputAccess::Inherited,
             StartOptions {
                 is_own_node: true, ..

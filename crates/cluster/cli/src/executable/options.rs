@@ -99,9 +99,12 @@ pub(crate) struct StartOptions {
     /// Whether the job's only host is the Slurm node on which this process runs.
     #[arg(skip)]
     pub(crate) is_own_node: bool,
-    /// Whether the heap has replicas or backups, which must contain the job's streams.
+    /// Whether the heap has several page servers.
     #[arg(skip)]
-    pub(crate) is_heap_copied: bool,
+    pub(crate) is_replicated: bool,
+    /// Whether the heap has backups, which must contain the job's streams.
+    #[arg(skip)]
+    pub(crate) has_backups: bool,
     /// Whether the heap may already hold the job.
     #[arg(skip)]
     pub(crate) may_resume: bool,

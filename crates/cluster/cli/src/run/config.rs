@@ -74,8 +74,8 @@ pub(super) fn resolve(
     let mut team_size = options.stations as u16;
     if let Some(program) = app.executable() {
         program.keeps_output = options.json;
-        program.start.is_heap_copied =
-            options.page_servers > 1 || options.backup.backup_to.is_some();
+        program.start.is_replicated = options.page_servers > 1;
+        program.start.has_backups = options.backup.backup_to.is_some();
         program.is_quiet = options.quiet;
         program.start.stations = options.forwarded.has_stations.then_some(team_size);
         let dir = options.dir.as_deref();

@@ -127,7 +127,7 @@ fn spooled_output_moves_with_the_heap_and_is_verified() {
     let native = sandbox.native("seq 500000");
     run(":", "--dir ../a").assert_equals(&native);
     run("mv ../a ../b", "--dir ../b").assert_equals(&native);
-    let corrupt = "cp -a ../b ../c; echo x 1<>../c/output.spool/0";
+    let corrupt = "cp -a ../b ../c; for f in ../c/output.spool/*; do echo x 1<>$f; done";
     run(corrupt, "--dir ../c").assert_fails(1, "checksum");
     run(":", "--dir ../b --backup-to ../backup").assert_equals(&native);
     run("rm -r ../b/output.spool", "--dir ../b").assert_equals(&native);

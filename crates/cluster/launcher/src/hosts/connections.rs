@@ -148,6 +148,13 @@ fn warning(text: String) -> (Instant, Input) {
 }
 
 impl Connections {
+    /// Returns the data directory if this process sees in it the leases of all hosts that are up.
+    /// The lease of a single host does not show that the directory is on a shared file system.
+    pub(crate) fn shared_directory(&self) -> Option<&Path> {
+        let up = self.hosts.iter().filter(|it| it.state == State::Up).count();
+        (self.dir.as_deref()).filter(|it| up > 1 && crate::lease::holders(it) >= up)
+    }
+
     pub(crate) fn new(
         config: Hosts,
         dir: Option<&Path>,

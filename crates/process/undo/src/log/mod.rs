@@ -3,5 +3,6 @@
 
 pub(crate) mod change_set;
 pub(crate) mod journal;
+mod node;
 pub(crate) mod record;
 pub(crate) mod table;

@@ -3,9 +3,9 @@
 //!
 //! A call site that stops often is [patched](patch) to enter the [`handler`], whose calls the
 //! seccomp filter permits. The handler performs writes to pipes, sockets and devices, and the
-//! calls that the [`GrantTable`] covers. It copies the standard streams to the [`output_buffer`],
-//! and posts changes to directories to the [`mailbox`].
-//! All other calls continue at the original instruction, and stop as before.
+//! calls that the [`GrantTable`] covers. It copies relayed output to the [`output_buffer`], and
+//! posts changes to directories to the [`mailbox`]. All other calls continue at the original
+//! instruction, and stop as before.
 //!
 //! **Invariant**: no stopped thread is inside the handler or holds one of its locks. Such a thread
 //! is moved to its call site, before or after the call. Signal handlers and checkpoints therefore

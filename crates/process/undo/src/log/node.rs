@@ -1,0 +1,187 @@
+//! The state of one object in a [change set](super::change_set).
+
+use std::ffi::OsString;
+use std::ops::Range;
+
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use super::change_set::{NodeId, Place};
+use super::record::{Change, ChangeKind, Head, Sharing};
+use crate::backup::BeforeImage;
+use crate::stat::{Attributes, Time, Version};
+use crate::{Creation, FileId, Location, PAGE_BYTES, RangeSet, Root};
+
+/// Maximum number of bytes that other processes may have appended between a record and its write.
+const SEARCH_BYTES: u64 = 1 << 20;
+
+/// The objects that a name refers to.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Binding {
+    /// The object before the job's first change.
+    pub(crate) old: Option<NodeId>,
+    pub(crate) current: Option<NodeId>,
+    /// Whether the job has tried to change the entry.
+    pub(crate) is_changed: bool,
+    /// Whether the result of the latest call is unknown.
+    pub(crate) is_pending: bool,
+}
+
+/// The state of an old object before the job's first change.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub(crate) version: Version,
+    pub(crate) attributes: Attributes,
+    pub(crate) contents: BeforeImage,
+    /// The hashes of a directory's names, and whether they are complete.
+    pub(crate) listing: FxHashSet<u64>,
+    pub(crate) is_listed: bool,
+}
+
+/// The strongest way in which the job has changed the contents of an object.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Access {
+    #[default]
+    None,
+    Appended,
+    Written,
+    Mapped,
+}
+
+/// A file, directory or other object.
+#[derive(Debug, Default)]
+pub(crate) struct Node {
+    /// `None` for a directory that is only known as a part of paths.
+    pub(crate) id: Option<FileId>,
+    pub(crate) kind: u32,
+    /// Set if the object is new.
+    pub(crate) creation: Option<Creation>,
+    pub(crate) claim: Option<Box<Claim>>,
+    /// The name under which an old object was found, and the current names.
+    pub(crate) old_name: Option<Place>,
+    pub(crate) names: Vec<Place>,
+    pub(crate) entries: FxHashMap<OsString, Binding>,
+    /// The latest known version, the change that has followed it, and the end of that change.
+    pub(crate) version: Version,
+    pub(crate) change: Option<Change>,
+    pub(super) deadline: Option<Time>,
+    /// Whether the version after the unfinished change may have been lost with the host.
+    pub(super) is_result_lost: bool,
+    pub(crate) access: Access,
+    pub(crate) has_new_attributes: bool,
+    /// The bytes by which the job has extended the file.
+    pub(crate) appended: RangeSet,
+    /// The known part of the first of these bytes. They are gone if the log has been rotated.
+    pub(crate) first_append: Option<Vec<u8>>,
+    /// Whether another process has changed the object after its claim or creation.
+    pub(crate) has_foreign_changes: bool,
+    /// Whether another process may have created the object, although it counts as new.
+    pub(crate) is_unattributed: bool,
+    pub(crate) sharing: Sharing,
+}
+
+impl Node {
+    pub(crate) fn is_new(&self) -> bool {
+        self.creation.is_some()
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        self.kind == libc::S_IFDIR
+    }
+
+    /// Returns whether the object is new or claimed, so that it has a version.
+    pub(crate) fn is_tracked(&self) -> bool {
+        self.is_new() || self.claim.is_some()
+    }
+
+    /// Returns whether a rollback can tell any new name in this directory from the old ones.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.is_new() || self.claim.as_ref().is_some_and(|it| it.is_listed)
+    }
+
+    /// Returns whether the job could repeat its changes to this file without a rollback, and
+    /// without harming the data of others, if its repeated appends are dropped.
+    pub(crate) fn can_stay(&self) -> bool {
+        match self.creation {
+            _ if self.sharing.is_output => true,
+            Some(Creation::Open(flags)) if flags & libc::O_EXCL == 0 => {
+                self.access <= Access::Appended && flags & libc::O_TRUNC == 0
+            }
+            Some(_) => false,
+            None => self.access <= Access::Appended,
+        }
+    }
+
+    /// Returns whether the job has only created or truncated this file, as is done with locks.
+    pub(crate) fn is_lock_file(&self) -> bool {
+        let was_empty = match self.creation {
+            Some(Creation::Open(flags)) => flags & libc::O_EXCL == 0,
+            Some(_) => false,
+            None => self.claim.as_ref().is_some_and(|it| it.version.size == 0),
+        };
+        was_empty && self.size() == 0
+    }
+
+    /// Returns the size after the latest completed change.
+    pub(crate) fn size(&self) -> u64 {
+        self.change.as_ref().map_or(self.version.size, |it| it.size)
+    }
+
+    /// Returns whether the running job's own changes account for the version `now`.
+    pub(crate) fn explains(&self, now: Version) -> bool {
+        match &self.change {
+            Some(change) => change.permits(now.size),
+            None => now.has_same_contents(self.version),
+        }
+    }
+
+    pub(super) fn set_version(&mut self, version: Version) {
+        self.version = version;
+        // Stores continue after a system call.
+        self.change = (self.access == Access::Mapped).then_some(Change {
+            kind: ChangeKind::Map,
+            size: version.size,
+            next_size: version.size,
+        });
+    }
+
+    pub(super) fn extend_to(&mut self, size: u64) {
+        if self.access == Access::Appended || self.sharing.is_output {
+            self.appended.insert(self.size()..size);
+        }
+    }
+
+    pub(super) fn on_foreign_change(&mut self, version: Version) {
+        self.has_foreign_changes = true;
+        self.appended.remove(version.size..u64::MAX);
+        self.set_version(version);
+    }
+}
+
+impl Change {
+    /// Returns the bytes that the latest append was meant to occupy in the file at `location`, and
+    /// those that it does occupy, if it can be found. Other processes may have appended first.
+    pub(crate) fn find_append(
+        &self,
+        root: &Root,
+        location: &Location,
+        size: u64,
+    ) -> Option<[Range<u64>; 2]> {
+        let ChangeKind::Append(Head { offset, bytes }) = &self.kind else {
+            return None;
+        };
+        let searched = Some(*offset..size.min(offset + SEARCH_BYTES)).filter(|_| !bytes.is_empty());
+        let shift = memchr::memmem::find(&root.read(location, searched?).ok()?, bytes)? as u64;
+        Some([
+            *offset..self.next_size,
+            offset + shift..self.next_size + shift,
+        ])
+    }
+
+    /// Returns whether the change can leave a file with `size` bytes.
+    pub(crate) fn permits(&self, size: u64) -> bool {
+        // An interrupted write ends at a page boundary.
+        let is_partial = (self.size..self.next_size).contains(&size)
+            && (size.is_multiple_of(PAGE_BYTES) || !matches!(self.kind, ChangeKind::Append(_)));
+        size == self.size || size == self.next_size || is_partial
+    }
+}
