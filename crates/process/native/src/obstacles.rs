@@ -53,6 +53,8 @@ impl Obstacles {
         }
         let (result, cost) = main.call(|process, _| {
             let start = cpu_time();
+            // This reads the same descriptors, and needs the same bound on its cost.
+            process.poll_lock_files();
             Ok((process.check(), cpu_time() - start))
         })?;
         let Err(cause @ Error::Unsupported(_)) = result else {

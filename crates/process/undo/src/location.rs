@@ -104,7 +104,8 @@ pub fn is_unlinked(path: &Path) -> bool {
 )]
 pub struct FileId {
     pub(super) device: u64,
-    pub(super) inode: u64,
+    /// The inode number.
+    pub inode: u64,
     pub(super) created: Option<SystemTime>,
 }
 

@@ -144,6 +144,12 @@ impl Stat {
         self.kind() == libc::S_IFREG
     }
 
+    /// Returns whether this is a regular file without contents, or any other kind of object.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.version.size == 0
+    }
+
     pub(crate) fn is_directory(&self) -> bool {
         self.kind() == libc::S_IFDIR
     }

@@ -78,6 +78,21 @@ fn a_file_that_another_process_has_open_is_not_rewritten() {
 }
 
 #[test]
+fn files_that_were_built_under_a_lock_file_are_committed() {
+    let sandbox = Sandbox::new();
+    let build = "flock lock sh -c \"date +%N >index\"";
+    let run = start(&sandbox, ":", "", build);
+    let index = sandbox.native("cat index");
+    wait_until("the checkpoint", || {
+        let status = sandbox.native("$PLURIX status --json ../heap");
+        let status: serde_json::Value = serde_json::from_str(status.text()).unwrap();
+        status["checkpoints"].as_u64() > Some(1)
+    });
+    run.kill_and_finish().assert_fails(0, RESTORED);
+    sandbox.native("cat index").assert_prints(index.text());
+}
+
+#[test]
 fn changes_to_a_shared_path_are_repeated() {
     let sandbox = Sandbox::new();
     let run = start(

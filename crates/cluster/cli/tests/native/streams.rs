@@ -88,7 +88,7 @@ fn input_that_a_power_failure_has_lost_is_taken_from_the_pipe_again() {
     sandbox.native("$PLURIX stop ../heap").assert_fails(0, "");
     run.finish();
     let resumed = sandbox.run(&format!(
-        "rm ../heap/input.spool/0 && touch ../1 && {command}"
+        "rm ../heap/input.spool/* && touch ../1 && {command}"
     ));
     resumed.assert_logs(super::RESTORED, true);
     resumed.assert_equals(&sandbox.native("seq 2 900000 | cksum"));

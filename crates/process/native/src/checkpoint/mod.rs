@@ -39,8 +39,8 @@ const BUSY_JOURNAL_BYTES: u64 = 1 << 20;
 const WARN_AFTER: Duration = Duration::from_secs(1);
 /// Minimum interval between two reports of the program's processes.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
-/// Checkpoints that follow transactions on databases take at most one part in this many of the
-/// time, averaged over the second value.
+/// Checkpoints that follow changes under a lock take at most one part in this many of the time,
+/// averaged over the second value.
 const OUTPUT_COMMIT_SHARE: u32 = 30;
 const OUTPUT_COMMIT_WINDOW: Duration = Duration::from_secs(30);
 /// Number of bytes that are read and sent together.

@@ -6,6 +6,7 @@ mod decode;
 mod descriptions;
 pub(crate) mod groups;
 mod listings;
+mod lock_files;
 mod lookups;
 mod resolve;
 pub(crate) mod splice;
@@ -42,6 +43,7 @@ pub(crate) use resolve::DirectoryCache;
 #[derive(Debug, Default)]
 pub(crate) struct FileCalls {
     pub(crate) listings: Arc<listings::Listings>,
+    pub(crate) lock_files: lock_files::LockFiles,
     /// Whether any thread has asked for Landlock rules or a seccomp filter, which `/proc` hides.
     pub(crate) has_sandboxes: bool,
     /// Whether any thread has tried to change its credentials, namespaces or mounts in any way.

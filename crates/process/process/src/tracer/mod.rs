@@ -263,6 +263,13 @@ impl Process {
         &mut self.files
     }
 
+    /// Looks for the lock files that the program has released since the last call. They affect
+    /// [`Recorder::has_published_changes`](plurix_undo::Recorder::has_published_changes).
+    pub fn poll_lock_files(&mut self) {
+        let processes = self.ids();
+        (self.file_calls.lock_files).poll(&processes, &self.files.recorder);
+    }
+
     /// Returns the program's process id, as the companion sees it.
     #[must_use]
     pub fn id(&self) -> i32 {

@@ -313,6 +313,7 @@ pub(super) fn filter(
     program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC)]);
     program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC)]);
 
+    program.trace(SYS_flock, &[has(1, LOCK_EX)]);
     program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
     let large = files::MappedDescriptions::BYTES_MIN as u32;
     program.trace(SYS_munmap, &[(argument(1), BPF_JGT, large, true)]);

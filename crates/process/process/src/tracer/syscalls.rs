@@ -147,6 +147,10 @@ impl Process {
                     (!self.files.numbers.is_empty()).then_some(call);
                 Outcome::Proceed
             }
+            SYS_flock => {
+                self.tasks.get(tracee.tid).pending = Some(call);
+                Outcome::Proceed
+            }
             SYS_getsockopt => self.file_calls.on_peer_credentials(host, tracee, &call),
             SYS_inotify_add_watch => self.file_calls.on_add_watch(tracee, &call),
             SYS_getdents | SYS_getdents64 => self.list_directory(tracee, call)?,
@@ -214,6 +218,7 @@ impl Process {
                         .on_mapped(tracee.pid, &file, call.arguments[1]);
                 }
             }
+            SYS_flock => (self.file_calls.lock_files).on_locked(tracee, call.arguments[0] as i32),
             SYS_connect => self.events.mapped.may_be_shared = true,
             SYS_rt_sigpending => after_sigpending(tracee, &call)?,
             SYS_signalfd | SYS_signalfd4 => {

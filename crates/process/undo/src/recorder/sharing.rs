@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 
 use super::contents::Target;
 use super::{Recorder, State};
-use crate::log::change_set::{Access, ChangeSet, NodeId};
+use crate::log::change_set::{Access, ChangeSet, Node, NodeId};
 use crate::log::record::{Event, Record, Sharing};
 use crate::stat::Version;
 use crate::{Caller, FileId, Lock, Stat, policy};
@@ -31,6 +31,8 @@ pub(crate) struct Neighbors {
     contended: FxHashMap<FileId, u32>,
     /// The files that the job has written under a lock.
     locked: FxHashMap<FileId, Locked>,
+    /// Whether the job has changed files in this epoch, and has then released a lock file.
+    has_unlocked: bool,
     /// The files of this epoch that a rollback would refuse.
     conflicts: BTreeSet<NodeId>,
     /// The index of the next node to examine.
@@ -70,6 +72,7 @@ impl Neighbors {
             }
         }
         self.conflicts.clear();
+        self.has_unlocked = false;
     }
 }
 
@@ -147,13 +150,23 @@ impl Recorder {
         Some(lock)
     }
 
+    /// Notes that the job has released its exclusive lock on `id`, which was empty when locked.
+    pub fn on_unlocked(&self, id: FileId) {
+        let state = &mut *self.state();
+        // Libraries such as HDF5 lock the file that they are about to write.
+        let is_lock_file = state.changes.get(id).is_none_or(|it| it.size() == 0);
+        let has_data = |it: &Node| it.is_tracked() && it.size() > 0 && !it.sharing.is_output;
+        state.neighbors.has_unlocked |=
+            is_lock_file && state.changes.iter().any(|it| has_data(it.1));
+    }
+
     /// Returns whether the job has committed a transaction that other processes may build on, and
     /// that only a checkpoint can make permanent.
     pub fn has_published_changes(&self) -> bool {
         let State {
             changes, neighbors, ..
         } = &mut *self.state();
-        let mut has_published = false;
+        let mut has_published = neighbors.has_unlocked;
         for (id, locked) in neighbors
             .locked
             .iter_mut()
