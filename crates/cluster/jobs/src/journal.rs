@@ -81,11 +81,10 @@ impl Spool {
         self.is_durable && self.directory.is_some()
     }
 
-    /// Makes [`stage`](Self::stage) wait for the disk only if a write could fail unnoticed
-    /// otherwise, as on NFS. This is for entries that can be [repaired](Journal::repair).
-    pub fn relax_durability(&mut self) {
-        let mut file_system = self.directory.iter().flat_map(rustix::fs::statfs);
-        self.is_durable &= !file_system.any(|it| plurix_sys::is_local_file_system(&it));
+    /// Stops syncing entries that can be [repaired](Journal::repair), unless the directory
+    /// `is_on_file_server`. A server reports a failed write only to a sync.
+    pub fn relax_durability(&mut self, is_on_file_server: fn(&Path) -> bool) {
+        self.is_durable &= self.directory.as_deref().is_some_and(is_on_file_server);
     }
 
     /// Spools the large `entries`. The heap takes those for which that fails.

@@ -156,7 +156,7 @@ impl Coordinator {
     }
 
     /// Applies this command's options to the run, if the stations are waiting at the
-    /// [`resume_gate`]. Returns a description of the workers' new placement, if the run has workers.
+    /// [`resume_gate`]. Describes the new placement of the workers, if the run has any.
     fn apply_options(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
         let Some(Resumption { id, stations }) = self.resumption else {
             return Ok(None);

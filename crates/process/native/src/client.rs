@@ -304,8 +304,8 @@ impl Input {
             let mut spool =
                 station.transaction(|tx| state.input.spool(tx, state.is_resumable != 0))?;
             if self.kind == InputKind::Stream {
-                // A job is resumed with the same stream, which repairs what a power failure has lost.
-                spool.relax_durability();
+                // Resuming the job supplies the stream again.
+                spool.relax_durability(plurix_undo::is_on_file_server);
             }
             let staged = spool.stage([&self.unsent[..]]).remove(0);
             let (mut crc, length) = (self.crc.clone(), self.unsent.len() as u64);

@@ -1,8 +1,8 @@
 //! Passes regular files on the client's standard output and standard error to the program.
 //!
-//! The program then writes them itself, and the undo log rolls them back. That needs a worker on the
-//! client's host. Otherwise, the program gets pipes, and its [output](crate::output) passes through
-//! the heap.
+//! The program then writes them itself, and the undo log rolls them back. That needs a worker on
+//! the client's host. Otherwise, the program gets pipes, and its [output](crate::output) passes
+//! through the heap.
 //!
 //! While the job runs, its `--dir` has a symbolic link to each file. A copy replaces the link when
 //! the job ends, so that repeating the command can print the output again.

@@ -25,7 +25,9 @@ fn the_user_may_compress_move_and_link_results() {
     let sandbox = Sandbox::new();
     let run = start(&sandbox, ":", "", "mkdir plots; seq 2 >plots/a; seq 3 >b");
     sandbox.run("gzip finished; mv plots/a plots/mine; ln b linked");
-    run.kill_and_finish().assert_fails(0, RESTORED);
+    let outcome = run.kill_and_finish();
+    outcome.assert_fails(0, RESTORED);
+    outcome.assert_logs("new directories of the job remain", true);
     sandbox
         .run("cat plots/mine linked plots/a b | xargs")
         .assert_prints("1 2 1 2 3 1 2 1 2 3\n");

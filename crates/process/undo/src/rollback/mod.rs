@@ -290,6 +290,14 @@ fn attempt(
     recovery.change_host(context, &scan)?;
     if scan.changes.iter().any(|it| it.1.id.is_some()) {
         let (leftovers, backups) = apply::apply(context, scan, plan)?;
+        let kept = Vec::from_iter(leftovers.directories.iter().map(|it| root.describe(it)));
+        if !kept.is_empty() {
+            context.host.warn(format!(
+                "new directories of the job remain because they have entries of other processes, \
+                 so a repeated `cp -r` or `mv` to such a name puts its result inside it: {}",
+                crate::policy::summarize(&kept)
+            ));
+        }
         journal.release();
         journal.append(&Record::RolledBack(
             snapshot.log_position,
