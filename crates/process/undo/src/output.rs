@@ -87,6 +87,8 @@ impl Recorder {
         if size >= expected {
             return Ok(());
         }
+        // The warning may go to this file. If the seek fails, it merely follows a hole.
+        let _ = self.root.rewind_outputs(id, size);
         let name = self
             .root
             .describe(&output.location(&self.root).unwrap_or_default());

@@ -167,7 +167,7 @@ fn the_job_neither_sees_nor_changes_its_directory() {
     run.wait_for_log("point 2");
     sandbox.run("$PLURIX stop heap").assert_fails(0, "");
     run.finish().assert_prints("old\n");
-    let resumed = sandbox.run("touch ../2; $PLURIX resume heap && ls");
+    let resumed = sandbox.run("touch ../2; $PLURIX resume heap >../rest && cat ../rest && ls");
     resumed.assert_fails(0, RESTORED);
-    resumed.assert_prints("old\nheap\n");
+    resumed.assert_prints("heap\n");
 }

@@ -65,9 +65,12 @@ fn judge(node: &Node, author: Author, users: Users, size: u64) -> Verdict {
         .is_some_and(|it| it.contents.within(0..u64::MAX).next().is_some());
     let is_in_use = users == Users::Writers || users == Users::Readers && disturbs_readers;
     let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
+    // A shell truncates an output file, even within the period of the job's last write. Restoring
+    // its size would pad it with zeros before it is refilled.
+    let has_shrunk = node.claim.as_ref().is_some_and(|it| size < it.version.size);
     let has_own_bytes = node.appended.within(size..u64::MAX).next().is_none();
     match author {
-        _ if is_shared && node.sharing.is_output => Verdict::Stay,
+        _ if node.sharing.is_output && (is_shared || has_shrunk) => Verdict::Stay,
         // Deleting a lock file would let two processes hold the lock.
         _ if size == 0 && node.is_lock_file() && (is_shared || users != Users::None) => {
             Verdict::Stay
