@@ -161,6 +161,8 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
         Ok(exit) => exit.into(),
         Err(error) if is_broken_pipe(&error) => ExitCode::from(EXIT_BROKEN_PIPE),
         Err(error) => {
+            // The run that holds the job's directory may have written to the same file.
+            let _ = rustix::fs::seek(std::io::stderr(), rustix::fs::SeekFrom::End(0));
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
             if error.is::<UsageError>()
                 || matches!(error.downcast_ref(), Some(plurix_launcher::Error::Usage(_)))

@@ -162,12 +162,12 @@ fn the_job_neither_sees_nor_changes_its_directory() {
     let mut run = sandbox.start(
         "touch old; $PLURIX run --dir heap --checkpoint-interval 1h sh -c '
         ls -A; $PLURIX checkpoint heap >&2; rm -rf * heap; mv heap gone; echo x >heap/cluster
-        echo point 2 >&2; until [ -e ../2 ]; do sleep 0.05; done; ls -A'",
+        echo point 2 >&2; until [ -e ../2 ]; do sleep 0.05; done; ls -A' >>../out",
     );
     run.wait_for_log("point 2");
     sandbox.run("$PLURIX stop heap").assert_fails(0, "");
-    run.finish().assert_prints("old\n");
-    let resumed = sandbox.run("touch ../2; $PLURIX resume heap >../rest && cat ../rest && ls");
+    run.finish();
+    let resumed = sandbox.run("touch ../2; $PLURIX resume heap >>../out && cat ../out && ls");
     resumed.assert_fails(0, RESTORED);
-    resumed.assert_prints("heap\n");
+    resumed.assert_prints("old\nheap\n");
 }
