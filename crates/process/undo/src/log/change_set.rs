@@ -34,7 +34,7 @@ impl NodeId {
 /// A directory and the name of an entry.
 pub(crate) type Place = (NodeId, OsString);
 
-/// Who has given an object the version that a rollback finds.
+/// The author of the version of an object that a rollback finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Author {
     Job,
