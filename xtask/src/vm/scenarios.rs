@@ -149,12 +149,12 @@ fn nfs_full(cluster: &Cluster) -> Result<()> {
 
 /// Creating, renaming and deleting files takes at most 2.5 times the native number of requests.
 ///
-/// A `--dir` on NFS adds requests at fixed periods. Their number depends on the speed of the guest,
-/// so that ratio is only printed.
+/// A `--dir` on NFS adds about 20 requests per second. An emulated request takes 7 ms, which would
+/// give these far more weight than they have on hardware, so the clocks are dilated.
 fn nfs_requests(cluster: &Cluster) -> Result<()> {
     const PROGRAM: &str = r#"perl -e 'for (1..1000) { open F, ">$_.new"; print F $_; close F }
         rename "$_.new", $_ for 1..1000; unlink 1..1000'"#;
-    let [server, client] = cluster.boot([SKYLAKE, HASWELL])?;
+    let [server, client] = cluster.boot([SKYLAKE, HASWELL].map(Machine::dilated))?;
     share(&server, &[&client], "4.2")?;
     let count = |prefix: &str| -> Result<f64> {
         let total = "$(awk '/^rpc/ { print $2 }' /proc/net/rpc/nfs)";
@@ -167,7 +167,7 @@ fn nfs_requests(cluster: &Cluster) -> Result<()> {
     for parent in [HOME, NFS] {
         let ratio = count(&format!("{} --dir {parent}/job", client.plurix_run()))? / native;
         println!("with --dir in {parent}: {ratio:.2} times the {native} native requests");
-        ensure!(ratio <= 2.5 || parent == NFS, "too many requests");
+        ensure!(ratio <= 2.5, "too many requests");
     }
     Ok(())
 }

@@ -36,6 +36,8 @@ static QUEUE: OnceLock<SyncSender<Line>> = OnceLock::new();
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 /// The first error in writing a result.
 static FAILURE: OnceLock<String> = OnceLock::new();
+/// The start of each message, if standard error is also the output file of a job.
+static MESSAGE_PREFIX: OnceLock<&str> = OnceLock::new();
 
 #[derive(Debug)]
 enum Line {
@@ -149,7 +151,22 @@ pub(crate) fn write_file(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> any
     written.with_context(|| format!("cannot write {}", path.as_ref().display()))
 }
 
+/// Makes all later messages start with `prefix`.
+pub(crate) fn set_message_prefix(prefix: &'static str) {
+    MESSAGE_PREFIX.get_or_init(|| prefix);
+}
+
+/// Prints a message on standard error.
 pub(crate) fn eprint_line(text: impl Display) {
+    let Some(prefix) = MESSAGE_PREFIX.get() else {
+        return eprint_verbatim(text);
+    };
+    for line in text.to_string().lines() {
+        eprint_verbatim(format_args!("{prefix}{}", line.trim_start_matches(prefix)));
+    }
+}
+
+fn eprint_verbatim(text: impl Display) {
     if !enqueue(|| Line::Stderr(text.to_string())) {
         write_stderr(text);
     }
@@ -157,7 +174,8 @@ pub(crate) fn eprint_line(text: impl Display) {
 
 fn write_stderr(text: impl Display) {
     // Ignore write errors: the reader may have closed the pipe.
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    // A single write keeps the line together if a job writes to the same file.
+    let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
 }
 
 /// Writer that prints each `write` call as one line on standard error. Used by the logger.
@@ -166,7 +184,7 @@ pub(crate) struct StderrWriter;
 
 impl Write for StderrWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        eprint_line(String::from_utf8_lossy(line).trim_end());
+        eprint_verbatim(String::from_utf8_lossy(line).trim_end());
         Ok(line.len())
     }
 

@@ -7,6 +7,7 @@ use plurix::Transaction;
 use plurix::envelope::Format;
 use plurix_jobs::native::NativeState;
 use plurix_process::Policy;
+use plurix_undo::MESSAGE_PREFIX;
 use rustix::stdio::{stderr, stdout};
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +89,15 @@ impl ClientFiles {
             },
             _descriptors: [first.1, second.1],
         }
+    }
+
+    /// Returns the prefix that the client's messages need, if they go to the job's standard output.
+    #[must_use]
+    pub fn message_prefix(&self) -> Option<&'static str> {
+        let [Some(stdout), Some(stderr)] = &self.settings.outputs else {
+            return None;
+        };
+        stdout.is_same(stderr).then_some(MESSAGE_PREFIX)
     }
 
     /// Stores the settings in the transaction that creates job `number`.

@@ -8,6 +8,7 @@ use plurix::{Station, Transaction};
 use plurix_jobs::native::{Journal, NativeState};
 use plurix_jobs::{LEASE_VARIABLE, is_registered};
 use plurix_process::Result;
+use plurix_undo::MESSAGE_PREFIX;
 
 use crate::{WorkerError, host_error, lock};
 
@@ -105,7 +106,7 @@ impl Heap {
 
     /// Adds a message from Plurix with the given [tag](plurix_jobs::native::tag) to the output.
     pub(crate) fn notify(&self, tag: u8, text: &str) -> Result<()> {
-        let entry = [&[tag], format!("plurix: {text}\n").as_bytes()].concat();
+        let entry = [&[tag], format!("{MESSAGE_PREFIX}{text}\n").as_bytes()].concat();
         self.update(|tx, state| state.output.push(tx, &entry).map(drop))
     }
 }

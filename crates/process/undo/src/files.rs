@@ -215,6 +215,7 @@ impl Files {
         drop(state);
         let saved = self
             .save_mapped(mapped, &changes, &unchanged)
+            .and_then(|()| self.retain_write_ahead_logs(&snapshot.catalog))
             .and_then(|()| self.publish_root());
         // The program must not continue with mappings that no claim covers.
         saved.map_err(|error| Error::WritesLost(error.to_string()))?;

@@ -21,7 +21,17 @@ const SUFFIX: &str = "./.";
 impl Files {
     /// Returns whether some paths may no longer lead to the same files as at the checkpoint.
     pub fn checks_paths(&self) -> bool {
-        !self.former_paths.is_empty() || !self.recorder.state().lost.is_empty()
+        !self.former_paths.is_empty()
+            || self.recorder.has_retained_directories()
+            || !self.recorder.state().lost.is_empty()
+    }
+
+    /// Returns whether `path` leads through a directory that the program has yet to create again,
+    /// so that its lookup must fail. A call that `creates_directory` may name such a directory.
+    pub fn is_absent(&self, path: &Path, creates_directory: bool) -> bool {
+        let is_created = |rest: &Path| creates_directory && rest.as_os_str().is_empty();
+        self.recorder.has_retained_directories()
+            && lookups(path).any(|it| !is_created(&it.1) && self.recorder.is_retained(&it.0))
     }
 
     /// Prepares the program's use of `path`, which must not proceed after an error.

@@ -77,7 +77,7 @@ pub use inventory::{
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
 pub use log::table::{GrantTable, slot};
 pub use operation::{Caller, Creation, Entry, Lock, Operation, Outcome, Write};
-pub use output::OUTPUT_BYTES_MAX;
+pub use output::{MESSAGE_PREFIX, OUTPUT_BYTES_MAX};
 pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
 pub use policy::{OnConflict, Policy};
 pub use procfs::strip_deleted;

@@ -10,7 +10,7 @@
 //! - A truncation while the job runs makes the job roll back, which refills them too.
 
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -21,6 +21,8 @@ use crate::{Error, FileId, Location, Recorder, Result, Root, Stat, is_unlinked, 
 
 /// Maximum size of an output file that checkpoints contain, in bytes.
 pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
+/// The start of Plurix's own lines in an output file. They do not count as those of another writer.
+pub const MESSAGE_PREFIX: &str = "plurix: ";
 
 #[derive(Debug)]
 pub(crate) struct Output {
@@ -61,6 +63,15 @@ impl Root {
     /// Returns the first output file with this identity.
     pub(crate) fn output(&self, id: FileId) -> Option<&Output> {
         self.outputs.iter().flatten().find(|it| it.id == id)
+    }
+
+    /// Adds `bytes` to the end of the output file `id`.
+    pub(crate) fn append_to_output(&self, id: FileId, bytes: &[u8]) -> io::Result<()> {
+        let Some(Output { file, .. }) = self.output(id) else {
+            return Ok(());
+        };
+        (&*file).seek(SeekFrom::End(0))?;
+        (&*file).write_all(bytes)
     }
 
     /// Moves the offsets of the descriptions of file `id` back after it has shrunk to `size` bytes.
@@ -120,6 +131,8 @@ impl Recorder {
 pub(crate) fn refill(output: &Output, former: &[u8]) -> io::Result<()> {
     // The job's description may have `O_APPEND`.
     let mut file = open(&procfs::path_of(&output.file), OFlags::RDWR)?;
+    // Other jobs may be refilling the same file. Some file systems have no locks.
+    let _ = file.lock();
     let mut present = Vec::new();
     file.read_to_end(&mut present)?;
     let mut common = former

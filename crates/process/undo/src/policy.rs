@@ -103,6 +103,7 @@ impl SharedPaths {
 #[derive(Debug)]
 pub(crate) struct JobDirectory {
     id: FileId,
+    path: PathBuf,
     location: Location,
 }
 
@@ -112,7 +113,11 @@ impl JobDirectory {
         let path = Path::new(policy.job_directory.as_ref()?);
         let location = root.locate(path);
         let id = root.stat(&location).ok()??.id;
-        (!root.path()?.starts_with(path)).then_some(Self { id, location })
+        (!root.path()?.starts_with(path)).then(|| Self {
+            id,
+            path: path.to_owned(),
+            location,
+        })
     }
 
     pub(crate) fn is(&self, id: FileId) -> bool {
@@ -121,6 +126,12 @@ impl JobDirectory {
 
     pub(crate) fn name(&self) -> Option<&OsStr> {
         self.location.path().file_name()
+    }
+
+    /// Returns whether renaming `file` would move this directory.
+    pub(crate) fn is_below(&self, root: &Root, file: &Location) -> bool {
+        root.path()
+            .is_some_and(|it| self.path.starts_with(it.join(file.path())))
     }
 
     /// Returns whether `file` is this directory or inside it.

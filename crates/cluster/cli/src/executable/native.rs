@@ -94,9 +94,13 @@ impl Native {
             } => OutputAccess::Reopened,
             _ => OutputAccess::None,
         };
+        let files = ClientFiles::new(file_policy(start, &submission.directory), access);
+        files
+            .message_prefix()
+            .inspect(|it| output::set_message_prefix(it));
         Ok(Self {
             input,
-            files: ClientFiles::new(file_policy(start, &submission.directory), access),
+            files,
             end_delay: END_DELAY * u32::from(!start.is_temporary),
             signals,
         })

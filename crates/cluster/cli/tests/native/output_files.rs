@@ -66,6 +66,24 @@ fn output_that_differs_after_a_failure_is_rolled_back() {
 }
 
 #[test]
+fn the_messages_of_plurix_do_not_prevent_a_rollback() {
+    let sandbox = Sandbox::new();
+    let program = job(["seq 3", "seq 100 | shuf -n 9 | tee random", "seq 7 9"]);
+    kill(
+        &sandbox,
+        advance(&sandbox, &format!("exec {program} >out 2>&1")),
+    );
+    sandbox
+        .run(&format!("{program} >>out 2>&1"))
+        .assert_fails(0, "");
+    let random = lines(&sandbox, "random");
+    assert_eq!(lines(&sandbox, "out"), format!("1 2 3 {random} 7 8 9"));
+    sandbox
+        .run("grep -c -e resuming -e warning out")
+        .assert_prints("1\n");
+}
+
+#[test]
 fn the_lines_of_other_writers_are_kept_and_none_is_repeated() {
     let sandbox = Sandbox::new();
     let program = job(["seq 3", "seq 4 6", "seq 7 9"]);

@@ -27,10 +27,116 @@ fn the_user_may_compress_move_and_link_results() {
     sandbox.run("gzip finished; mv plots/a plots/mine; ln b linked");
     let outcome = run.kill_and_finish();
     outcome.assert_fails(0, RESTORED);
-    outcome.assert_logs("new directories of the job remain", true);
+    outcome.assert_logs("warning: the rollback", false);
     sandbox
         .run("cat plots/mine linked plots/a b | xargs")
         .assert_prints("1 2 1 2 3 1 2 1 2 3\n");
+}
+
+#[test]
+fn a_directory_that_stays_for_other_entries_is_absent_until_the_job_creates_it() {
+    let sandbox = Sandbox::new();
+    let changes =
+        "ls >listing; cp -r source copy; [ -d new ] || { mkdir -p new/a; seq 2 >new/a/b; }";
+    let run = start(
+        &sandbox,
+        "mkdir -p source/d; seq 1 >source/d/a",
+        "",
+        changes,
+    );
+    sandbox.run("touch copy/d/mine new/a/mine");
+    run.kill_and_finish().assert_fails(0, RESTORED);
+    sandbox
+        .run("{ cat listing; find copy new -type f | sort; } | xargs")
+        .assert_prints("finished listing source copy/d/a copy/d/mine new/a/b new/a/mine\n");
+}
+
+#[test]
+fn a_published_directory_with_other_entries_is_a_conflict() {
+    let sandbox = Sandbox::new();
+    let run = start(
+        &sandbox,
+        ":",
+        "",
+        "mkdir -p draft/d; seq 2 >draft/a; mv draft result",
+    );
+    sandbox.run("touch result/d/mine");
+    assert!(run.kill_program());
+    run.finish()
+        .assert_fails(1, "job/result: the job has moved it there");
+    let script =
+        "touch ../2; $PLURIX resume ../heap --on-conflict roll-back && ls result result.*/d";
+    let resumed = sandbox.run(&format!("{script} | grep -v : | xargs"));
+    resumed.assert_prints("a d mine\n");
+}
+
+#[test]
+fn an_overwrite_that_restores_the_modification_time_is_preserved() {
+    let sandbox = Sandbox::new();
+    let run = start(&sandbox, ":", "", "echo job >a; touch -d 2020-01-01 a");
+    sandbox.run("sleep 0.5; echo you >a; touch -d 2020-01-01 a");
+    run.kill_and_finish().assert_fails(0, "keeps a copy");
+    sandbox
+        .run("cat a ../heap/plurix-unattributed-*/a")
+        .assert_prints("job\nyou\n");
+}
+
+#[test]
+fn a_query_on_the_database_of_a_stopped_job_is_no_conflict_but_an_update_is() {
+    if !plurix_skip::require_program("/usr/bin/python3", &["-c", "import sqlite3"]) {
+        return;
+    }
+    const OPEN: &str = "import os, sqlite3, time
+run = sqlite3.connect(\"db\", isolation_level=None).execute";
+    let (query, update) = ("select * from t", "insert into t values (0)");
+    for statements in [&[query][..], &[update], &[query, update]] {
+        let sandbox = Sandbox::new();
+        let mut run = sandbox.start(&format!(
+            "exec $PLURIX run --dir ../heap /usr/bin/python3 -c '{OPEN}
+run(\"pragma journal_mode=wal\"); run(\"pragma synchronous=off\"); run(\"create table t(k)\")
+for i in range(400): run(\"insert into t values (1)\")
+os.write(2, b\"point 1\\n\")
+while not os.path.exists(\"../1\"): time.sleep(0.05)
+for i in range(400): run(\"insert into t values (1)\")
+print(*run(\"select sum(k) from t\").fetchone(), *run(\"pragma integrity_check\").fetchone())'"
+        ));
+        run.wait_for_log("point 1");
+        run.preempt();
+        for statement in statements {
+            let script = format!("sleep 0.05; /usr/bin/python3 -c '{OPEN}\nrun(\"{statement}\")'");
+            sandbox.run(&script).assert_fails(0, "");
+        }
+        let resumed = sandbox.run("touch ../1; $PLURIX resume ../heap");
+        match statements == [query] {
+            true => resumed.assert_prints("800 ok\n"),
+            false => resumed.assert_logs(RESTORED, false),
+        }
+    }
+}
+
+#[test]
+fn a_checkpoint_avoids_a_short_lock_and_a_restore_reports_a_long_one() {
+    let sandbox = Sandbox::new();
+    let script = "flock short sh -c \"echo point 1 >&2; sleep 0.3; touch left\"
+        flock long sh -c \"until [ -e ../1 ]; do sleep 0.05; done\"";
+    let mut run = sandbox.start(&format!("exec $PLURIX run --dir ../heap sh -c '{script}'"));
+    run.wait_for_log("point 1");
+    run.preempt();
+    let resumed = sandbox.run("test -e left && touch ../1 && $PLURIX resume ../heap");
+    resumed.assert_fails(0, RESTORED);
+    resumed.assert_logs("job/short at its checkpoint", false);
+
+    let sandbox = Sandbox::new();
+    let run = start(&sandbox, ":", "flock long", ":");
+    run.kill_and_finish()
+        .assert_fails(0, "job/long at its checkpoint");
+}
+
+#[test]
+fn the_job_cannot_move_its_directory_away() {
+    let outcome = Sandbox::new().run("mkdir a; $PLURIX run --dir a/heap sh -c 'mv a b; ls'");
+    outcome.assert_fails(0, "choose a --dir outside");
+    outcome.assert_prints("a\n");
 }
 
 #[test]

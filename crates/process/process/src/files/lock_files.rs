@@ -1,8 +1,9 @@
 //! Notices when the job releases a *lock file*: a directory or an empty file that it has locked
 //! with `flock(2)`. Such a lock protects other files, which other processes may use next.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::time::{Duration, Instant};
 
 use plurix_undo::{FileId, Recorder, Stat};
 
@@ -13,9 +14,9 @@ use crate::tracer::Tracee;
 /// Maximum number of lock files that are observed at a time.
 const OBSERVED_MAX: usize = 1024;
 
-/// The lock files that the job may still hold.
+/// The lock files that the job may still hold, with the times at which it has locked them.
 #[derive(Debug, Default)]
-pub(crate) struct LockFiles(BTreeSet<FileId>);
+pub(crate) struct LockFiles(BTreeMap<FileId, Instant>);
 
 impl LockFiles {
     /// Notes that `tracee` has acquired an exclusive lock through `descriptor`.
@@ -25,7 +26,7 @@ impl LockFiles {
             && stat.is_empty()
             && self.0.len() < OBSERVED_MAX
         {
-            self.0.insert(stat.id);
+            self.0.insert(stat.id, Instant::now());
         }
     }
 
@@ -34,11 +35,37 @@ impl LockFiles {
         if self.0.is_empty() {
             return;
         }
-        let descriptors = processes.iter().flat_map(|it| procfs::descriptors(*it));
-        let held = BTreeSet::from_iter(descriptors.filter_map(|it| locked_inode(&it)));
-        let released = self.0.extract_if(.., |it| !held.contains(&it.inode));
-        released.for_each(|it| recorder.on_unlocked(it));
+        let held = locked_inodes(processes);
+        let released = self.0.extract_if(.., |id, _| !held.contains(&id.inode));
+        released.for_each(|(id, _)| recorder.on_unlocked(id));
     }
+
+    /// Returns whether the `processes` hold a lock file that they have locked within `period`.
+    pub(crate) fn is_any_held(&self, processes: &[Pid], period: Duration) -> bool {
+        let recent = self.0.iter().filter(|it| it.1.elapsed() < period);
+        let recent = BTreeSet::from_iter(recent.map(|it| it.0.inode));
+        !recent.is_empty() && !recent.is_disjoint(&locked_inodes(processes))
+    }
+}
+
+/// Returns a warning if the restored `processes` hold a lock file. It was free while they were down.
+pub(crate) fn warn_of_held_lock_files(processes: &[Pid]) -> Option<String> {
+    let is_lock_file = |it: &fs::DirEntry| {
+        let is_empty = |it: fs::Metadata| it.is_dir() || it.len() == 0;
+        locked_inode(it).is_some() && fs::metadata(it.path()).is_ok_and(is_empty)
+    };
+    let mut descriptors = processes.iter().flat_map(|it| procfs::descriptors(*it));
+    let path = descriptors.find(is_lock_file)?.path().read_link().ok()?;
+    Some(format!(
+        "the program held the lock on {} at its checkpoint; if another process has taken that lock \
+         since, the program may overwrite that process's changes",
+        path.display()
+    ))
+}
+
+fn locked_inodes(processes: &[Pid]) -> BTreeSet<u64> {
+    let descriptors = processes.iter().flat_map(|it| procfs::descriptors(*it));
+    descriptors.filter_map(|it| locked_inode(&it)).collect()
 }
 
 /// Returns the inode that a `descriptor` in `/proc/PID/fd` has locked exclusively.

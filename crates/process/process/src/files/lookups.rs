@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use libc::*;
 
-use super::Files;
 use super::decode::translate;
+use super::{Files, Outcome};
 use crate::error::Result;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
@@ -39,16 +39,21 @@ pub(crate) fn path_calls(files: &Files) -> impl Iterator<Item = &c_long> {
 }
 
 /// Checks the paths that `call` uses. The call must not proceed after an error.
-pub(crate) fn check_paths(files: &Files, by: Tracee, call: &Syscall) -> Result<()> {
+pub(crate) fn check_paths(files: &Files, by: Tracee, call: &Syscall) -> Result<Outcome> {
     if !files.checks_paths() {
-        return Ok(());
+        return Ok(Outcome::Proceed);
     }
     let calls = CALLS.iter().filter(|it| it.2.contains(&call.number));
     let paths = calls.filter_map(|(directory, path, _)| {
         let directory = directory.map_or(AT_FDCWD as u64, |it| call.arguments[it]);
-        translate(by, directory, call.arguments[*path])
+        Some((*path, translate(by, directory, call.arguments[*path])?))
     });
-    for path in paths {
+    for (index, path) in paths {
+        let is_link_target = index == 0 && matches!(call.number, SYS_symlink | SYS_symlinkat);
+        let creates_directory = matches!(call.number, SYS_mkdir | SYS_mkdirat);
+        if !is_link_target && files.is_absent(&path, creates_directory) {
+            return Ok(Outcome::Return(-i64::from(ENOENT)));
+        }
         files.check_path(&path)?;
         if matches!(call.number, SYS_execve | SYS_execveat) {
             interpreter(&path).map_or(Ok(()), |it| files.check_path(&it))?;
@@ -58,7 +63,7 @@ pub(crate) fn check_paths(files: &Files, by: Tracee, call: &Syscall) -> Result<(
         let link = format!("/proc/{}/fd/{}", by.tid, call.arguments[0] as c_int);
         fs::read_link(link).map_or(Ok(()), |it| files.check_listing(&it))?;
     }
-    Ok(())
+    Ok(Outcome::Proceed)
 }
 
 /// Returns the path in the `#!` line of a script.

@@ -20,6 +20,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+pub(crate) use lock_files::warn_of_held_lock_files;
 use plurix_undo::{Checkpoint, Policy, Recorder};
 pub(crate) use plurix_undo::{
     FileId, Files, Location, NamedFile, Operation, Outcome, Root, SharedInventory, Snapshot,

@@ -543,10 +543,9 @@ plurix_process_handler:
 2:  cmp rax, [rsp - .Llength]
     jne .Lstop
     test rax, rax
-    jz .Lnote_time
+    jz .Lreturn                                 # Only the recorder notes a status change time.
 3:  mov r8, [r9 + {next_size}]
     mov [r9 + {size}], r8
-.Lnote_time:
     test byte ptr [r9 + {flags}], {is_timed}
     jz .Lreturn
     mov r10d, .LSTATX_MTIME

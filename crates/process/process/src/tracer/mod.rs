@@ -162,7 +162,8 @@ pub struct Process {
 impl Process {
     /// Returns a warning for each connection or address that the restore could not preserve.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.file_calls.sockets.warnings.iter().cloned()
+        let locks = crate::files::warn_of_held_lock_files(&self.ids());
+        (self.file_calls.sockets.warnings.iter().cloned()).chain(locks)
     }
 
     /// Handles the program's events. Returns when the program and its descendants have ended, or

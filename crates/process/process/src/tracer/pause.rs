@@ -68,14 +68,23 @@ impl Process {
         Ok(self.files.recorder.revoke_grants()?)
     }
 
+    /// Returns the most critical transaction of the paused job. A lock file protects one too, unless
+    /// it has been held for long, as by a job that only excludes its own second instance.
+    fn find_transaction(&self) -> Option<Transaction> {
+        let processes = self.ids();
+        let lock_files = &self.file_calls.lock_files;
+        let is_locked = lock_files.is_any_held(&processes, SHARED_TRANSACTION_TIMEOUT);
+        let descriptors = processes.into_iter().flat_map(procfs::descriptors);
+        let on_database = self.files.find_transaction(descriptors);
+        on_database.max(is_locked.then_some(Transaction::SharedRead))
+    }
+
     /// Lets the paused job run on briefly while it is in a transaction on a database. Other
     /// processes would abort that after a failure, without the restored program noticing.
     fn leave_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
         let start = Instant::now();
         while !self.may_distribute
-            && let Some(transaction) = self
-                .files
-                .find_transaction(self.ids().into_iter().flat_map(procfs::descriptors))
+            && let Some(transaction) = self.find_transaction()
         {
             let is_overdue = start.elapsed()
                 >= match transaction {

@@ -47,11 +47,14 @@ impl Process {
         {
             return Ok(());
         }
-        files::check_paths(&self.files, tracee, &call)?;
+        let checked = files::check_paths(&self.files, tracee, &call)?;
         self.start_times
             .before_open(self.tasks.get(tracee.tid), &call);
         self.events.completed = None;
-        let outcome = self.decide(host, tracee, call)?;
+        let outcome = match checked {
+            Outcome::Proceed => self.decide(host, tracee, call)?,
+            refusal => refusal,
+        };
         if let Some(result) = self.events.completed
             && let Some(translated) = self.tasks.get(tracee.tid).translated.take()
         {

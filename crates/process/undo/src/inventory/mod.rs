@@ -18,6 +18,7 @@ mod recreate;
 mod staged;
 mod stored;
 mod verify;
+mod write_ahead_logs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

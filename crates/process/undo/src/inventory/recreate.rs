@@ -15,6 +15,7 @@ use std::time::SystemTime;
 use rustix::fs::{CWD, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
+use super::write_ahead_logs::AppliedLog;
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
 use crate::access::create_private;
 use crate::error::{Context as _, Error, Result};
@@ -343,6 +344,10 @@ impl Recovery {
         let directories: Vec<_> = directories.map(|it| (it.clone(), id(it))).collect();
         for batch in directories.chunks(BATCH_FILES) {
             self.log(context, Relocation::Recreated(batch.to_vec()))?;
+        }
+        for AppliedLog { log, backup, .. } in &self.applied_logs {
+            let linked = fs::hard_link(backup, context.root.resolve(log));
+            linked.context(format_args!("re-create {}", context.root.describe(log)))?;
         }
         let mut drafts = Vec::new();
         let recreated = self.recreate(context, source, &mut drafts);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::checksums::Likeness;
+use super::write_ahead_logs::AppliedLog;
 use super::{Catalog, Entry, Marker, RangeLock, Role, Status, Usage, is_own, open, read_padded};
 use crate::error::{Context as _, Error, Result};
 use crate::log::change_set::{Claim, NodeId};
@@ -30,6 +31,7 @@ enum Verdict {
 }
 
 pub(super) const OUTDATED: &str = "it has grown, and this may be an older copy of the job's --dir";
+const SEPARATED: &str = "it is missing, and writes to a copy would not reach its other hard links";
 const FOREIGN: Verdict = Verdict::Refuse("another file has taken its name");
 
 /// A file of the checkpoint, as it is before the rollback.
@@ -55,6 +57,7 @@ pub(crate) struct Recovery {
     pub(super) substituted: BTreeSet<Location>,
     /// The output files to refill.
     pub(super) truncated: Vec<Location>,
+    pub(super) applied_logs: Vec<AppliedLog>,
 }
 
 impl Recovery {
@@ -127,6 +130,7 @@ impl Recovery {
                         it on a file system that all hosts share";
             return Err(Error::Incompatible(text.to_owned()));
         }
+        recovery.applied_logs = recovery.find_applied_logs(root, changes);
         recovery.forget_staged(root);
         recovery.prepare_directories(root)?;
         Ok(recovery)
@@ -212,27 +216,18 @@ impl Recovery {
         if let Some(file) = open.iter().find(|it| is_lost(it)) {
             return Err(root.unavailable(file, "it does not exist"));
         }
-        let files = self
-            .catalog
-            .entries
-            .iter()
-            .filter(|it| it.1.status.kind() != libc::S_IFDIR && it.1.output.is_none());
+        let applied = self.applied_logs.iter();
+        let applied = Vec::from_iter(applied.flat_map(|it| [it.database.clone(), it.log.clone()]));
+        let files = self.catalog.entries.iter().filter(|(file, entry)| {
+            entry.status.kind() != libc::S_IFDIR
+                && entry.output.is_none()
+                && !applied.contains(file)
+        });
         let files = Vec::from_iter(
             files.map(|(file, entry)| (file, entry, self.find(root, scan, plan, file))),
         );
-        // The number of unknown hard links of the files whose known names are all missing.
-        let mut separated = BTreeMap::<FileId, u64>::new();
-        for (_, entry, present) in &files {
-            let count = separated
-                .entry(entry.status.id)
-                .or_insert(entry.status.links);
-            *count = if present.is_none() {
-                count.saturating_sub(1)
-            } else {
-                0
-            };
-        }
-        let (mut warnings, mut changed) = (Vec::new(), Vec::new());
+        let separated = count_separated_links(&files);
+        let (mut warnings, mut changed) = (Vec::new(), applied.clone());
         for (file, entry, present) in files {
             let name = || root.describe(file);
             let verdict = match &present {
@@ -253,11 +248,7 @@ impl Recovery {
                     || entry.access & libc::S_IWUSR != 0
                     || scan.follow(file).0.is_some();
                 match is_written && !self.catalog.backed_up.contains(&entry.status.id.inode) {
-                    true => conflicts.push(format!(
-                        "{}: it is missing, and writes to a copy would not reach its other hard \
-                         links",
-                        name()
-                    )),
+                    true => conflicts.push(format!("{}: {SEPARATED}", name())),
                     false => host.warn(format!(
                         "{} is missing, and loses its other hard links",
                         name()
@@ -400,6 +391,21 @@ impl Recovery {
             Likeness::Equal | Likeness::SamplesEqual => Verdict::Keep,
         })
     }
+}
+
+/// Returns the number of unknown hard links of each file whose known names are all missing.
+fn count_separated_links(
+    files: &[(&Location, &Entry, Option<Present<'_>>)],
+) -> BTreeMap<FileId, u64> {
+    let mut separated = BTreeMap::new();
+    for (_, Entry { status, .. }, present) in files {
+        let count = separated.entry(status.id).or_insert(status.links);
+        *count = match present {
+            Some(_) => 0,
+            None => count.saturating_sub(1),
+        };
+    }
+    separated
 }
 
 /// Returns whether the timestamps of a file show no write by another process.

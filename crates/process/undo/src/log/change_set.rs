@@ -15,7 +15,7 @@ pub(crate) use super::node::{Access, Binding, Claim, Node};
 use super::record::{Change, ChangeKind, Event, Lease, Record, Sharing};
 use crate::backup::BeforeImage;
 use crate::stat::{MILLISECOND, Time, Version};
-use crate::{Creation, FileId, Location};
+use crate::{Creation, FileId, Location, Stat};
 
 /// Maximum time by which the timestamps of a local file system lag behind the clock.
 const TIMESTAMP_LAG: Time = 10 * MILLISECOND;
@@ -53,6 +53,8 @@ pub(crate) struct ChangeSet {
     pub(crate) lease: Option<Lease>,
     /// The objects that have changed under the current lease.
     leased: FxHashSet<NodeId>,
+    /// The directories whose entries are changing, each with an object that gains or loses a name.
+    renamed: Vec<(NodeId, NodeId)>,
     /// The periods in which changes may have lost their records.
     pub(crate) unrecorded: Vec<Range<Time>>,
     pub(crate) is_forfeited: bool,
@@ -72,6 +74,7 @@ impl Default for ChangeSet {
             clocks: BTreeMap::new(),
             lease: None,
             leased: FxHashSet::default(),
+            renamed: Vec::new(),
             unrecorded: Vec::new(),
             is_forfeited: false,
         }
@@ -169,6 +172,18 @@ impl ChangeSet {
             .timestamps(node.id.unwrap_or_default().device, &period)
             .end;
         node.change.is_some() && (node.version.changed..end).contains(&time)
+    }
+
+    /// Returns whether the job accounts for the status change time of the file `node`. Otherwise,
+    /// another process may have overwritten it and set its modification time back, as `tar` does.
+    pub(crate) fn explains_status(&self, node: &Node, now: &Stat) -> bool {
+        let time = now.version.changed;
+        // A change to any other name of the file advances that time too.
+        let has_other_names = now.links > 1 || node.names.len() > 1;
+        !now.is_file()
+            || has_other_names
+            || time <= node.version.changed.max(node.renamed_until)
+            || self.is_during_change(node, time)
     }
 
     /// Decides who has changed `node` from its recorded version to `now` (invariant 3).
@@ -314,6 +329,7 @@ impl ChangeSet {
             }
             Event::Binding(name, occupant) => {
                 let occupant = occupant.and_then(|it| self.find(it));
+                occupant.inspect(|it| self.on_renaming(id, *it));
                 let binding = self.observe((id, name), occupant);
                 (binding.is_changed, binding.is_pending) = (true, true);
                 self.on_changing(
@@ -331,6 +347,9 @@ impl ChangeSet {
                 node.extend_to(version.size);
                 node.appended.remove(version.size..u64::MAX);
                 node.set_version(version);
+                for (_, entry) in self.renamed.extract_if(.., |it| it.0 == id) {
+                    self.nodes[entry.0].renamed_until = version.changed + TIMESTAMP_LAG;
+                }
             }
             Event::Foreign(version) => node.on_foreign_change(version),
             Event::Sharing(sharing) => node.sharing = sharing,
@@ -369,16 +388,26 @@ impl ChangeSet {
         }
     }
 
+    /// Notes that `entry` gains or loses a name in `directory`, whose next version dates that.
+    fn on_renaming(&mut self, directory: NodeId, entry: NodeId) {
+        self.nodes[entry.0].renamed_until = Time::MAX;
+        self.renamed.push((directory, entry));
+    }
+
     fn on_bound(&mut self, place: Place, occupant: Option<FileId>) {
         let occupant = occupant.and_then(|it| self.by_id.get(&it).copied());
+        // The version of a new object already includes its first name.
+        if let Some(node) = occupant.filter(|it| !self[*it].names.is_empty()) {
+            self.on_renaming(place.0, node);
+        }
         let previous = self.binding(place.0, &place.1).current;
         if let Some(node) = occupant
             .filter(|_| occupant != previous)
             .map(|it| &mut self.nodes[it.0])
             && !node.names.is_empty()
-            && let Some(creation @ Creation::Open(_)) = &mut node.creation
+            && let Some(creation) = &mut node.creation
         {
-            // Opening the first name again would not find the file.
+            // Creating the first name again would not find the object.
             *creation = Creation::Other;
         }
         self.bind(place, occupant).is_pending = false;

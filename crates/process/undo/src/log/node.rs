@@ -66,6 +66,8 @@ pub(crate) struct Node {
     pub(super) deadline: Option<Time>,
     /// Whether the version after the unfinished change may have been lost with the host.
     pub(super) is_result_lost: bool,
+    /// The latest status change time that the job's changes to the object's names can have caused.
+    pub(super) renamed_until: Time,
     pub(crate) access: Access,
     pub(crate) has_new_attributes: bool,
     /// The bytes by which the job has extended the file.
@@ -74,7 +76,7 @@ pub(crate) struct Node {
     pub(crate) first_append: Option<Vec<u8>>,
     /// Whether another process has changed the object after its claim or creation.
     pub(crate) has_foreign_changes: bool,
-    /// Whether another process may have created the object, although it counts as new.
+    /// Whether another process may have created or written the object without a trace.
     pub(crate) is_unattributed: bool,
     pub(crate) sharing: Sharing,
 }

@@ -56,7 +56,7 @@ pub(crate) enum Event {
     Copied(FileId),
     /// A rollback has found that the job has changed an entry of this directory without a record.
     Restoring(OsString),
-    /// A rollback assumes that the job has created the object, but cannot prove it.
+    /// The object counts as the job's, although another process may have created or written it.
     Unattributed,
 }
 

@@ -388,7 +388,7 @@ impl Recorder {
     pub(crate) fn warn_of_different_appends(&self, file: &Location) {
         self.host.warn(format!(
             "after the rollback, the program appended different data to {} than before; the \
-             earlier data remains, because other processes also write to the file",
+             earlier data remains, because the file also has lines of Plurix or of other processes",
             self.root.describe(file)
         ));
     }

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -72,6 +73,7 @@ pub(crate) struct State {
     /// Number of threads that wait for a reservation.
     waiting: usize,
     has_warned_of_container: bool,
+    has_warned_of_protection: bool,
     activity: epoch::Activity,
     pub(crate) space: space::Space,
     pub(crate) neighbors: sharing::Neighbors,
@@ -87,7 +89,8 @@ pub(crate) struct State {
     pub(crate) anchors: BTreeMap<u64, Location>,
     /// For each log whose appended bytes a rollback has left in place, a filter that drops them.
     pub(crate) replays: BTreeMap<FileId, (Location, Replay)>,
-    /// Directories that a rollback has left in place, and that the program will create again.
+    /// New directories that a rollback has left in place. The program does not see them until it
+    /// creates them again, because `cp -r` and many scripts test whether a directory exists.
     pub(crate) retained_directories: BTreeSet<Location>,
     /// The files that were in `TMPDIR` at the job's start, and were missing at the restore.
     pub(crate) lost: Names,
@@ -319,20 +322,51 @@ impl Recorder {
             .is_some_and(|it| it.contains(location))
     }
 
-    /// Returns whether the entry `name` of `directory` is hidden from the job (invariant 9).
+    /// Returns whether the entry `name` of `directory` is hidden from the job: it belongs to Plurix
+    /// (invariant 9), or the job has yet to create it again.
     pub fn is_hidden(&self, directory: impl AsFd, name: &OsStr) -> bool {
         let is_job_directory = |own: &JobDirectory| {
             own.name() == Some(name)
-                && matches!(Stat::at(directory, name), Ok(Some(it)) if own.is(it.id))
+                && matches!(Stat::at(&directory, name), Ok(Some(it)) if own.is(it.id))
+        };
+        let is_retained = || {
+            let parent = crate::procfs::path_of(&directory).read_link();
+            parent.is_ok_and(|it| self.is_retained(&it.join(name)))
         };
         name.as_encoded_bytes()
             .starts_with(crate::BACKUP_PREFIX.as_bytes())
             || self.job_directory.as_ref().is_some_and(is_job_directory)
+            || self.has_retained_directories() && is_retained()
+    }
+
+    pub(crate) fn has_retained_directories(&self) -> bool {
+        !self.state().retained_directories.is_empty()
+    }
+
+    /// Returns whether the canonical `path` is one of [`State::retained_directories`].
+    pub(crate) fn is_retained(&self, path: &Path) -> bool {
+        let location = self.root.locate(path);
+        self.state().retained_directories.contains(&location)
+    }
+
+    /// Explains the first call that fails in order to protect the job's `--dir`.
+    fn warn_of_protection(&self, location: &Location) {
+        if !std::mem::replace(&mut self.state().has_warned_of_protection, true) {
+            self.warn(format!(
+                "the program must not change {}, because the job's --dir is there; choose a --dir \
+                 outside the directories that it uses",
+                self.root.describe(location)
+            ));
+        }
     }
 
     /// Fails if `location` belongs to Plurix (invariant 9).
     fn check_unprotected(&self, location: Location) -> Result<Location> {
-        let is_own = location.is_hidden() || self.is_in_job_directory(&location);
+        let is_in_job_directory = self.is_in_job_directory(&location);
+        if is_in_job_directory {
+            self.warn_of_protection(&location);
+        }
+        let is_own = location.is_hidden() || is_in_job_directory;
         match is_own && !Mutant::UnprotectedBackups.is_active() {
             true => Err(Error::Protected),
             false => Ok(location),
@@ -432,18 +466,17 @@ impl Recorder {
 
     /// Records the current version of a reserved object, and who has caused it.
     fn verify(&self, stat: &Stat) {
-        let event = match self
-            .state()
-            .changes
-            .get(stat.id)
-            .filter(|it| it.is_tracked())
-        {
-            Some(node) if !node.explains(stat.version) && !Mutant::UncheckedVersion.is_active() => {
-                Event::Foreign(stat.version)
-            }
+        let state = self.state();
+        let event = match state.changes.get(stat.id).filter(|it| it.is_tracked()) {
+            _ if Mutant::UncheckedVersion.is_active() => return,
+            Some(node) if !node.explains(stat.version) => Event::Foreign(stat.version),
             Some(node) if node.change.is_some() => Event::Changed(stat.version),
+            Some(node) if !node.is_unattributed && !state.changes.explains_status(node, stat) => {
+                Event::Unattributed
+            }
             _ => return,
         };
+        drop(state);
         if matches!(event, Event::Foreign(_)) {
             self.find_last_append(stat);
         }

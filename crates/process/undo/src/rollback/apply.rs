@@ -62,6 +62,9 @@ pub(super) fn apply(
     rollback.vacate_entries()?;
     rollback.restore_entries()?;
     rollback.restore_metadata(&restored)?;
+    let kept = rollback.plan.kept_directories.iter();
+    rollback.plan.leftovers.directories =
+        Vec::from_iter(kept.filter_map(|it| rollback.scan.location_of(it)));
     let staging = rollback
         .staging
         .all()
@@ -209,8 +212,9 @@ impl Rollback<'_> {
             let (Some(recorded), Some(claim)) = (node.id, &node.claim) else {
                 continue;
             };
-            let is_foreign =
-                self.scan.author(*id) == Author::Other && !self.plan.overridden.contains(id);
+            let is_foreign = self.scan.author(*id) == Author::Other
+                && !self.plan.overridden.contains(id)
+                && !self.plan.messages.contains_key(id);
             assert!(
                 !is_foreign || !found.stat.is_file() || self.plan.unrestored.contains(id),
                 "invariant 3: the plan discards foreign data"
@@ -305,7 +309,10 @@ impl Rollback<'_> {
                 }
             }
         }
-        set_times(&handle, None, Some(claim.version.modified));
+        match self.plan.messages.get(&id) {
+            Some(messages) => root.append_to_output(stat.id, messages).map_err(fail)?,
+            None => set_times(&handle, None, Some(claim.version.modified)),
+        }
         // An exact version lets the next attempt notice other writers again.
         if !Mutant::UnrecordedRollback.is_active() {
             let restored = Event::Changed(Stat::of(&file).map_err(fail)?.version);
@@ -392,7 +399,7 @@ impl Rollback<'_> {
         };
         match self.change_entry(place, remove)? {
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
-                self.plan.leftovers.directories.push(location.clone())
+                self.plan.kept_directories.push(place.clone());
             }
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(self.failure(location, error));

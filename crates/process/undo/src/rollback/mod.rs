@@ -175,6 +175,7 @@ impl Files {
         files.publish_root()?;
         recovery.finish(&mut files, policy, &snapshot.catalog);
         files.adopt(snapshot, log)?;
+        files.retain_write_ahead_logs(&snapshot.catalog)?;
         if is_start {
             files.add_staged()?;
         }
@@ -232,6 +233,8 @@ impl Files {
                     .expect(&bytes);
             }
         }
+        let is_exempt = |it: &Location| self.recorder.shared_paths.contains(it);
+        state.retained_directories.retain(|it| !is_exempt(it));
         state
             .replays
             .keys()
@@ -290,14 +293,6 @@ fn attempt(
     recovery.change_host(context, &scan)?;
     if scan.changes.iter().any(|it| it.1.id.is_some()) {
         let (leftovers, backups) = apply::apply(context, scan, plan)?;
-        let kept = Vec::from_iter(leftovers.directories.iter().map(|it| root.describe(it)));
-        if !kept.is_empty() {
-            context.host.warn(format!(
-                "new directories of the job remain because they have entries of other processes, \
-                 so a repeated `cp -r` or `mv` to such a name puts its result inside it: {}",
-                crate::policy::summarize(&kept)
-            ));
-        }
         journal.release();
         journal.append(&Record::RolledBack(
             snapshot.log_position,

@@ -14,11 +14,14 @@ use crate::backup::Source;
 use crate::inventory::Recovery;
 use crate::log::change_set::{Access, Author, Node, NodeId, Place};
 use crate::log::record::Leftovers;
+use crate::output::MESSAGE_PREFIX;
 use crate::policy::SharedPaths;
-use crate::{Location, OnConflict, RangeSet, Result, Stat, nfs, sys};
+use crate::{Creation, Location, OnConflict, RangeSet, Result, Stat, nfs, sys};
 
 /// An NFS 4 server keeps the locks of a failed client for up to two lease periods of 90 s.
 const REMOTE_LOCK_TIMEOUT: Duration = Duration::from_secs(240);
+/// Maximum size of the messages of Plurix that a rollback moves within an output file.
+const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// How other processes on this host use a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +105,11 @@ pub(crate) struct Plan {
     /// The files and the entries that the user wants rolled back despite a conflict.
     pub(super) overridden: BTreeSet<NodeId>,
     pub(super) displaced: BTreeSet<Place>,
+    /// The new directories that stay, and that the program will create again.
+    pub(super) kept_directories: Vec<Place>,
     pub(super) leftovers: Leftovers,
+    /// The output files that are undone except for these messages of Plurix.
+    pub(super) messages: BTreeMap<NodeId, Vec<u8>>,
     /// Keeps the users of databases out until the rollback is complete.
     pub(super) locks: BTreeMap<NodeId, File>,
 }
@@ -199,6 +206,10 @@ impl Planner<'_> {
             }
             author => author,
         };
+        if let Some(messages) = self.find_messages(node, location, &found.stat) {
+            self.plan.messages.insert(id, messages);
+            return Ok(());
+        }
         let name = old_location.as_ref().unwrap_or(location);
         let problem = match judge(node, author, users, found.stat.version.size) {
             Verdict::Undo => return Ok(()),
@@ -241,6 +252,25 @@ impl Planner<'_> {
             self.plan.unrestored.insert(id);
         }
         Ok(())
+    }
+
+    /// Returns the messages of Plurix in an output file, if it has no other foreign bytes.
+    fn find_messages(&self, node: &Node, location: &Location, stat: &Stat) -> Option<Vec<u8>> {
+        let is_output = node.sharing.is_output && self.context.root.output(stat.id).is_some();
+        let claim = node.claim.as_ref().filter(|_| is_output)?;
+        let added = RangeSet::from(claim.version.size..stat.version.size);
+        let foreign = added.difference(&self.own_appends(node, location, stat));
+        if foreign.is_empty() || foreign.len() > MESSAGE_BYTES_MAX {
+            return None;
+        }
+        let read = |range| self.context.root.read(location, range).ok();
+        let parts = foreign.iter().map(read).collect::<Option<Vec<_>>>()?;
+        let mut lines = parts
+            .iter()
+            .flat_map(|it| it.split_inclusive(|it| *it == b'\n'));
+        lines
+            .all(|it| it.starts_with(MESSAGE_PREFIX.as_bytes()))
+            .then(|| parts.concat())
     }
 
     fn check_backups(&self, node: &Node) -> Result<()> {
@@ -351,7 +381,7 @@ impl Planner<'_> {
                             scan.changes[it].is_directory() && scan.changes[it].is_new()
                         }) =>
                 {
-                    self.plan.leftovers.directories.push(location());
+                    self.plan.kept_directories.push(place.clone());
                     self.plan.kept_entries.insert(place.clone());
                 }
                 Occupant::Foreign(_) => {
@@ -369,6 +399,10 @@ impl Planner<'_> {
                 // The processes of other hosts have survived, and may depend on the object.
                 Occupant::Node(node)
                     if scan.changes[node].is_unattributed
+                        && matches!(
+                            scan.changes[node].creation,
+                            Some(Creation::Other | Creation::Directory)
+                        )
                         && shared_directories.contains(&place.0)
                         && !nfs::is_local(&self.context.root.resolve(&location())) =>
                 {
@@ -409,6 +443,29 @@ impl Planner<'_> {
         }
     }
 
+    /// Plans for a new `directory` that does not become empty.
+    fn keep_directory(&mut self, directory: NodeId) {
+        let scan = self.scan;
+        let Some(place) = scan.found[&directory].names.first() else {
+            return;
+        };
+        let location = scan.location_of(place).unwrap_or_default();
+        if scan.changes[directory].creation == Some(Creation::Directory) {
+            self.plan.kept_directories.push(place.clone());
+            return;
+        }
+        // The program will create the subdirectories under the first name.
+        let is_inside = |it: &Place| {
+            let inner = scan.location_of(it);
+            inner.is_some_and(|it| it.is_within(&location))
+        };
+        self.plan.kept_directories.retain(|it| !is_inside(it));
+        let problem = "the job has moved it there, and it has entries of other processes";
+        if !self.exempt.contains(&location) && self.conflict(&location, problem) {
+            self.plan.displaced.insert(place.clone());
+        }
+    }
+
     /// Extends the kept objects and entries by those that depend on them. Returns whether it has.
     fn keep_dependents(&mut self) -> bool {
         let (scan, count) = (
@@ -439,10 +496,7 @@ impl Planner<'_> {
                 || self.plan.kept_entries.contains(place)
                 || self.plan.displaced.contains(place);
             if remains && scan.changes[place.0].is_new() && self.plan.unmoved.insert(place.0) {
-                self.plan
-                    .leftovers
-                    .directories
-                    .extend(scan.location(place.0));
+                self.keep_directory(place.0);
             }
         }
         // An object that cannot return to its old name stays where it is.

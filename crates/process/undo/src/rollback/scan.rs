@@ -59,7 +59,6 @@ impl Scan {
             changes,
             found: BTreeMap::new(),
             entries: Vec::new(),
-
             findings: Vec::new(),
             by_inode: FxHashMap::default(),
             is_copied: false,
@@ -180,8 +179,9 @@ impl Scan {
         } else if found.is_copy && is_faithful {
             Author::Job
         } else {
+            let is_explained = found.is_copy || self.changes.explains_status(recorded, &found.stat);
             match self.changes.author(recorded, found.stat.version) {
-                Author::Job if recorded.is_unattributed => Author::Unknown,
+                Author::Job if recorded.is_unattributed || !is_explained => Author::Unknown,
                 author => author,
             }
         }
@@ -420,12 +420,12 @@ impl Scan {
                     device: parent.device,
                     ..stat.id
                 };
-                self.conclude(Record::Created(
-                    id,
-                    stat.kind(),
-                    stat.version,
-                    Creation::Other,
-                ));
+                // The rename of a directory always has a durable record.
+                let creation = match stat.is_directory() {
+                    true => Creation::Directory,
+                    false => Creation::Other,
+                };
+                self.conclude(Record::Created(id, stat.kind(), stat.version, creation));
                 id
             }
         };

@@ -10,7 +10,7 @@
 //! `PROPTEST_CASES` sets the number of jobs.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::panic::catch_unwind;
 
 use proptest::collection::vec;
@@ -30,6 +30,8 @@ const SHARED: Name = "shared";
 enum Foreign {
     Append,
     Overwrite,
+    /// An overwrite that leaves the size and the modification time, as `rsync --inplace` can.
+    HiddenOverwrite,
     Replace,
     LinkToArchive,
     MoveToArchive,
@@ -78,7 +80,8 @@ fn scenario() -> impl Strategy<Value = Scenario> {
         60..72 => Event::Call(call, Rights::Container),
         72..76 if !call.needs_file() => Event::Call(call, Rights::ReadOnly),
         76..78 => Event::Foreign(Foreign::Append, name),
-        78..80 => Event::Foreign(Foreign::Overwrite, name),
+        78 => Event::Foreign(Foreign::Overwrite, name),
+        79 => Event::Foreign(Foreign::HiddenOverwrite, name),
         80 => Event::Foreign(Foreign::Replace, name),
         81 => Event::Foreign(Foreign::LinkToArchive, name),
         82 => Event::Foreign(Foreign::MoveToArchive, name),
@@ -231,6 +234,17 @@ impl Model<'_> {
         match action {
             Foreign::Append => write(File::options().create(true).append(true).open(path)?, 0),
             Foreign::Overwrite => write(File::options().write(true).open(path)?, 1),
+            Foreign::HiddenOverwrite => {
+                let file = File::options().write(true).open(path)?;
+                let before = file.metadata()?;
+                if before.nlink() > 1 || before.len() < token.len() as u64 {
+                    return write(file, 1);
+                }
+                // The status change time must differ from that of the job's latest rename.
+                std::thread::sleep(std::time::Duration::from_millis(15));
+                file.write_all_at(token.as_bytes(), 0)?;
+                file.set_modified(before.modified()?)
+            }
             Foreign::Replace => {
                 fs::write(&archived, &token).and_then(|()| fs::rename(archived, path))
             }
@@ -432,6 +446,10 @@ fn the_oracles_detect_a_violation_of_each_invariant() {
         (
             NoSalvage,
             vec![BecomeLazy, a, write, Event::Foreign(Foreign::Append, "a")],
+        ),
+        (
+            NoSalvage,
+            vec![a, write, Event::Foreign(Foreign::HiddenOverwrite, "a")],
         ),
         (LateConflict, vec![a, write, b, write, foreign]),
         (UnrecordedRollback, vec![a, write, b, write]),

@@ -29,17 +29,13 @@ impl Recorder {
                 _ => Outcome::Proceed,
             });
         };
-        if let Some(occupant) = name.occupant {
-            return Ok(match creation {
-                _ if opens_existing => Outcome::Retry,
-                Creation::Directory
-                    if occupant.is_directory()
-                        && self.state().retained_directories.remove(&name.location) =>
-                {
-                    Outcome::Return(0)
-                }
-                _ => Outcome::Proceed,
-            });
+        let was_retained = creation == Creation::Directory
+            && self.state().retained_directories.remove(&name.location);
+        match name.occupant {
+            Some(_) if opens_existing => return Ok(Outcome::Retry),
+            Some(it) if was_retained && it.is_directory() => return Ok(Outcome::Return(0)),
+            Some(_) => return Ok(Outcome::Proceed),
+            None => {}
         }
         self.claim_directory(&name)?;
         self.announce_target(&name)?;

@@ -5,9 +5,11 @@ use std::fs;
 use libc::{RENAME_EXCHANGE, RENAME_NOREPLACE, c_uint};
 use rustix::fs::OFlags;
 
+use super::Name;
 use crate::backup::{BackupName, duplicate};
 use crate::error::Context as _;
 use crate::log::record::Record;
+use crate::policy::JobDirectory;
 use crate::recorder::{INSPECT, Recorder};
 use crate::{BACKUP_PREFIX, Caller, Entry, Location, Outcome, Result, Stat};
 
@@ -23,6 +25,18 @@ impl Recorder {
         let (Some(from), Some(to)) = (self.name(caller, from)?, self.name(caller, to)?) else {
             return Ok(Outcome::Proceed);
         };
+        // The page servers find their files by path.
+        let moves_job_directory = |name: &&Name<'_>| {
+            let is_below = |it: &JobDirectory| it.is_below(&self.root, &name.location);
+            name.occupant.is_some_and(|it| it.is_directory())
+                && self.job_directory.as_ref().is_some_and(is_below)
+        };
+        if let Some(name) = [&from, &to].into_iter().find(moves_job_directory)
+            && (name.location == from.location || flags & RENAME_EXCHANGE != 0)
+        {
+            self.warn_of_protection(&name.location);
+            return Ok(Outcome::Return(-i64::from(libc::EBUSY)));
+        }
         if self.shared_paths.contains(&from.location) && self.shared_paths.contains(&to.location) {
             return Ok(Outcome::Proceed);
         }
