@@ -58,6 +58,8 @@ pub(crate) struct ChangeSet {
     /// The periods in which changes may have lost their records.
     pub(crate) unrecorded: Vec<Range<Time>>,
     pub(crate) is_forfeited: bool,
+    /// Whether a rollback has preserved the data of unknown authors, and begun to change entries.
+    is_rolling_back: bool,
 }
 
 impl Default for ChangeSet {
@@ -77,6 +79,7 @@ impl Default for ChangeSet {
             renamed: Vec::new(),
             unrecorded: Vec::new(),
             is_forfeited: false,
+            is_rolling_back: false,
         }
     }
 }
@@ -179,9 +182,9 @@ impl ChangeSet {
     pub(crate) fn explains_status(&self, node: &Node, now: &Stat) -> bool {
         let time = now.version.changed;
         // A change to any other name of the file advances that time too.
-        let has_other_names = now.links > 1 || node.names.len() > 1;
-        !now.is_file()
-            || has_other_names
+        now.is_empty()
+            || now.links > 1
+            || self.is_rolling_back
             || time <= node.version.changed.max(node.renamed_until)
             || self.is_during_change(node, time)
     }
@@ -361,6 +364,7 @@ impl ChangeSet {
 
     fn on_changing(&mut self, id: NodeId, change: Change) {
         let node = &mut self.nodes[id.0];
+        self.is_rolling_back |= change.kind == ChangeKind::Undo && node.is_directory();
         node.has_new_attributes |= change.kind == ChangeKind::Attributes;
         node.access = node.access.max(match change.kind {
             ChangeKind::Attributes | ChangeKind::Undo => Access::None,

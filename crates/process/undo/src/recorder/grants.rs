@@ -33,6 +33,12 @@ impl Recorder {
         &self.journal.table
     }
 
+    /// Returns whether a thread has used the grant of file `id` since its changes were recorded.
+    pub(super) fn has_unrecorded_changes(&self, id: FileId) -> bool {
+        let mut slots = GrantTable::candidates(id).map(|it| self.journal.table.slot(it));
+        slots.any(|it| key(it) == id.key() && it.get(slot::USE) != 0)
+    }
+
     /// Ends the grant of a reserved file, and records its writes. Other threads wait for the
     /// returned slot instead of making requests of their own.
     pub(super) fn revoke(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {

@@ -471,16 +471,33 @@ impl Recorder {
             _ if Mutant::UncheckedVersion.is_active() => return,
             Some(node) if !node.explains(stat.version) => Event::Foreign(stat.version),
             Some(node) if node.change.is_some() => Event::Changed(stat.version),
-            Some(node) if !node.is_unattributed && !state.changes.explains_status(node, stat) => {
-                Event::Unattributed
+            _ => {
+                drop(state);
+                return self.verify_status(stat);
             }
-            _ => return,
         };
         drop(state);
         if matches!(event, Event::Foreign(_)) {
             self.find_last_append(stat);
         }
         self.record_event(stat.id, event);
+    }
+
+    /// Records that another process may have overwritten a file without changing its version. Call
+    /// this before the job advances the file's status change time.
+    fn verify_status(&self, stat: &Stat) {
+        let is_suspect = |changes: &ChangeSet| {
+            changes.get(stat.id).is_some_and(|node| {
+                node.is_tracked()
+                    && !node.is_unattributed
+                    && node.version.has_same_contents(stat.version)
+                    && !changes.explains_status(node, stat)
+            })
+        };
+        // A grant's changes move to the change set in this order.
+        if !self.has_unrecorded_changes(stat.id) && is_suspect(&self.state().changes) {
+            self.record_event(stat.id, Event::Unattributed);
+        }
     }
 
     /// Records where a granted append has ended up, now that another process has written too.

@@ -85,7 +85,7 @@ impl Volatile {
 
     /// Reverts the latest `count` of `changes`. Directories keep a prefix of theirs.
     pub(super) fn lose(changes: Vec<Self>, count: usize) {
-        let mut is_committed = false;
+        let (mut is_committed, mut reverted) = (false, Vec::new());
         for change in changes.into_iter().rev().take(count) {
             is_committed |= matches!(change.former, Former::Committed);
             match change.former {
@@ -99,11 +99,13 @@ impl Volatile {
                 }
                 _ => continue,
             }
-            for (file, version) in change.objects {
-                set_times(&file, None, Some(version.modified));
-                let real = Stat::of(&file).unwrap();
-                REVERTED.with_borrow_mut(|it| it.push((real.id.inode, real.version, version)));
-            }
+            reverted.extend(change.objects);
+        }
+        // Reverting a link or a rename changes the real status of its file once more.
+        for (file, version) in reverted {
+            set_times(&file, None, Some(version.modified));
+            let real = Stat::of(&file).unwrap();
+            REVERTED.with_borrow_mut(|it| it.push((real.id.inode, real.version, version)));
         }
     }
 }

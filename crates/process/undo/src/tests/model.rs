@@ -124,6 +124,8 @@ struct Model<'a> {
     calls: Vec<Option<Call>>,
     /// The tree at the latest checkpoint, and the number of `calls` before it.
     checkpoint: (Tree, usize),
+    /// Whether a later checkpoint is captured, but not committed.
+    is_checkpoint_pending: bool,
     volatile: Vec<Volatile>,
     /// The unique strings that the second writer has written.
     tokens: Vec<String>,
@@ -202,7 +204,10 @@ impl Model<'_> {
                     }
                 }
             }
-            Event::Capture => _ = self.job.capture()?,
+            Event::Capture => {
+                self.is_checkpoint_pending = true;
+                self.job.capture()?;
+            }
             Event::Commit { trims_log } => self.commit(trims_log)?,
             Event::FailedCommit => {
                 FAILS_NEXT_SYNC.set(true);
@@ -237,7 +242,9 @@ impl Model<'_> {
             Foreign::HiddenOverwrite => {
                 let file = File::options().write(true).open(path)?;
                 let before = file.metadata()?;
-                if before.nlink() > 1 || before.len() < token.len() as u64 {
+                // The guide lists these two exceptions.
+                let is_exception = before.nlink() > 1 || self.is_checkpoint_pending;
+                if is_exception || before.len() < token.len() as u64 {
                     return write(file, 1);
                 }
                 // The status change time must differ from that of the job's latest rename.
@@ -254,8 +261,9 @@ impl Model<'_> {
     }
 
     fn commit(&mut self, trims_log: bool) -> Result<()> {
-        self.job.open = None;
+        (self.job.open, self.is_checkpoint_pending) = (None, true);
         let snapshot = self.job.capture()?;
+        self.is_checkpoint_pending = false;
         if trims_log {
             Files::delete_backups(self.job.recorder().take_backups(snapshot.log_position));
             self.job.log.state().trimmed = snapshot.log_position as usize;
@@ -281,6 +289,7 @@ impl Model<'_> {
             result = self.job.roll_back();
         }
         result?;
+        self.is_checkpoint_pending = false;
         assert_eq!(fs::read(self.job.work.join(SHARED)).unwrap(), shared);
         if self.is_alone() {
             assert_eq!(self.private_tree(), self.checkpoint.0);
@@ -317,6 +326,7 @@ fn check(scenario: &Scenario) {
         job,
         calls: Vec::new(),
         checkpoint: Default::default(),
+        is_checkpoint_pending: false,
         volatile: Vec::new(),
         tokens: Vec::new(),
     };

@@ -110,7 +110,7 @@ impl Recorder {
         let Some(name) = self.name(caller, entry)?.filter(|it| it.occupant.is_none()) else {
             return Ok(Outcome::Proceed);
         };
-
+        self.verify_status(&stat);
         self.claim_directory(&name)?;
         self.announce_target(&name)?;
         if !self.state().changes[node].is_new() {

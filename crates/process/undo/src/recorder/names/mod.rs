@@ -132,6 +132,7 @@ impl Recorder {
         let Some(occupant) = name.occupant else {
             return Ok(false);
         };
+        self.verify_status(&occupant);
         let state = &mut *self.state();
         let known = state.changes.binding(name.node, &name.entry.name).current;
         if known.is_none() || known != state.changes.find(occupant.id) {
