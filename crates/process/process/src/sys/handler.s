@@ -166,6 +166,7 @@
     xor r10d, r10d
     mov eax, .LFUTEX
     syscall
+    mov byte ptr [r9 + {mail_is_sleeping}], 0
     jmp 2b
 3:
 .endm

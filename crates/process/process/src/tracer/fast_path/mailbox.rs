@@ -219,7 +219,9 @@ impl Shared {
 
     fn reply(&self, state: u64) {
         self.word(word::STATE).store(state, SeqCst);
-        if self.word(word::IS_SLEEPING).swap(0, SeqCst) != 0 {
+        // Only the thread clears this flag. It may have seen this reply already, and have set the
+        // flag in order to wait for the next one.
+        if self.word(word::IS_SLEEPING).load(SeqCst) != 0 {
             self.words.wake(OFFSET as usize / 8 + word::STATE);
         }
     }
