@@ -142,7 +142,7 @@ impl JobDirectory {
 
 /// Returns whether `file` belongs to the SQLite, DuckDB or LMDB `database`. Rolling back only one
 /// of the two would corrupt the database.
-fn is_journal_of(file: &Path, database: &Path) -> bool {
+pub(crate) fn is_journal_of(file: &Path, database: &Path) -> bool {
     let [file, database] = [file, database].map(|it| it.as_os_str().as_bytes());
     matches!(
         file.strip_prefix(database),

@@ -110,6 +110,19 @@ impl Inputs {
         }
     }
 
+    /// Stops comparing the files at and below the `shared` paths, which other processes change.
+    pub(crate) fn ignore(&mut self, shared: &[PathBuf]) {
+        let shared = Vec::from_iter(shared.iter().flat_map(fs::canonicalize));
+        let is_shared = |path: PathBuf| shared.iter().any(|it| path.starts_with(it));
+        self.modified.retain(|(name, path, _)| {
+            let is_ignored = name != STDIN && path.canonicalize().is_ok_and(is_shared);
+            if is_ignored {
+                self.files.remove(name);
+            }
+            !is_ignored
+        });
+    }
+
     /// Replaces the number of workers with that of the `original` run.
     pub(crate) fn adopt_workers(&mut self, original: &Self) {
         let [theirs, ours] = [original, self].map(|it| it.values.get(OPTIONS)?.split_once(' '));
@@ -174,7 +187,7 @@ impl Inputs {
         let before = (stored.files.len(), stored.changed_stdin.is_some());
         self.modified.retain(|(name, path, modified)| {
             let now = fs::metadata(path).and_then(|metadata| metadata.modified());
-            let is_unchanged = now.is_ok_and(|now| now == *modified);
+            let is_unchanged = now.is_ok_and(|now| now == *modified) && !has_write_ahead_log(path);
             if !is_unchanged && name == STDIN {
                 // The command does not name this file, so its checksum still identifies it.
                 (stored.changed_stdin).get_or_insert_with(|| path.display().to_string());
@@ -185,6 +198,13 @@ impl Inputs {
         });
         (stored.files.len(), stored.changed_stdin.is_some()) != before
     }
+}
+
+/// Returns whether `path` is an SQLite database whose changes are still in another file.
+fn has_write_ahead_log(path: &Path) -> bool {
+    let mut log = path.as_os_str().to_owned();
+    log.push("-wal");
+    fs::metadata(log).is_ok_and(|it| it.len() > 0)
 }
 
 fn digest<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> String {

@@ -91,7 +91,8 @@ impl JobApp {
             start.submission(&options.command, stations, checkpoints, is_attached)?;
         let bytes = std::fs::read(&submission.path).unwrap_or_default();
         let input_file = native.as_ref().and_then(Native::input_file);
-        let inputs = Inputs::collect(&submission, &bytes, input_file, !start.is_temporary);
+        let mut inputs = Inputs::collect(&submission, &bytes, input_file, !start.is_temporary);
+        inputs.ignore(&start.shared);
         Ok(Self {
             options: options.clone(),
             stored: inputs.clone(),

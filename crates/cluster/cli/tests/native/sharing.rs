@@ -52,7 +52,13 @@ fn a_directory_that_stays_for_other_entries_is_absent_until_the_job_creates_it()
 }
 
 #[test]
-fn a_published_directory_with_other_entries_is_a_conflict() {
+fn a_directory_with_other_entries_is_a_conflict_if_its_name_is_needed() {
+    let sandbox = Sandbox::new();
+    let run = start(&sandbox, ":", "", "seq 2 >result; rm result; mkdir result");
+    sandbox.run("touch result/mine");
+    assert!(run.kill_program());
+    run.finish().assert_fails(1, "job/result: it has entries");
+
     let sandbox = Sandbox::new();
     let run = start(
         &sandbox,
@@ -62,8 +68,7 @@ fn a_published_directory_with_other_entries_is_a_conflict() {
     );
     sandbox.run("touch result/d/mine");
     assert!(run.kill_program());
-    run.finish()
-        .assert_fails(1, "job/result: the job has moved it there");
+    run.finish().assert_fails(1, "job/result: it has entries");
     let script =
         "touch ../2; $PLURIX resume ../heap --on-conflict roll-back && ls result result.*/d";
     let resumed = sandbox.run(&format!("{script} | grep -v : | xargs"));
@@ -92,13 +97,15 @@ run = sqlite3.connect(\"db\", isolation_level=None).execute";
     for statements in [&[query][..], &[update], &[query, update]] {
         let sandbox = Sandbox::new();
         let mut run = sandbox.start(&format!(
-            "exec $PLURIX run --dir ../heap /usr/bin/python3 -c '{OPEN}
-run(\"pragma journal_mode=wal\"); run(\"pragma synchronous=off\"); run(\"create table t(k)\")
+            "/usr/bin/python3 -c '{OPEN}
+run(\"pragma journal_mode=wal\"); run(\"create table t(k)\")'
+exec $PLURIX run --dir ../heap /usr/bin/python3 -c '{OPEN}
+run(\"pragma synchronous=off\")
 for i in range(400): run(\"insert into t values (1)\")
 os.write(2, b\"point 1\\n\")
 while not os.path.exists(\"../1\"): time.sleep(0.05)
 for i in range(400): run(\"insert into t values (1)\")
-print(*run(\"select sum(k) from t\").fetchone(), *run(\"pragma integrity_check\").fetchone())'"
+print(*run(\"select sum(k) from t\").fetchone(), *run(\"pragma integrity_check\").fetchone())' db"
         ));
         run.wait_for_log("point 1");
         run.preempt();
@@ -106,10 +113,14 @@ print(*run(\"select sum(k) from t\").fetchone(), *run(\"pragma integrity_check\"
             let script = format!("sleep 0.05; /usr/bin/python3 -c '{OPEN}\nrun(\"{statement}\")'");
             sandbox.run(&script).assert_fails(0, "");
         }
-        let resumed = sandbox.run("touch ../1; $PLURIX resume ../heap");
+        let resumed = sandbox.run("touch ../1; $PLURIX resume ../heap --on-conflict keep");
         match statements == [query] {
-            true => resumed.assert_prints("800 ok\n"),
-            false => resumed.assert_logs(RESTORED, false),
+            true => {
+                resumed.assert_prints("800 ok\n");
+                resumed.assert_logs("--on-conflict", false);
+                resumed.assert_logs("is missing", false);
+            }
+            false => resumed.assert_fails(1, "cannot resume the program's connection"),
         }
     }
 }

@@ -48,7 +48,7 @@ impl LockFiles {
     }
 }
 
-/// Returns a warning if the restored `processes` hold a lock file. It was free while they were down.
+/// Returns a warning if the restored `processes` hold a lock file, which was free in between.
 pub(crate) fn warn_of_held_lock_files(processes: &[Pid]) -> Option<String> {
     let is_lock_file = |it: &fs::DirEntry| {
         let is_empty = |it: fs::Metadata| it.is_dir() || it.len() == 0;

@@ -68,8 +68,8 @@ impl Process {
         Ok(self.files.recorder.revoke_grants()?)
     }
 
-    /// Returns the most critical transaction of the paused job. A lock file protects one too, unless
-    /// it has been held for long, as by a job that only excludes its own second instance.
+    /// Returns the most critical transaction of the paused job. A lock file protects one too,
+    /// unless it has been held for long, as by a job that only excludes its own second instance.
     fn find_transaction(&self) -> Option<Transaction> {
         let processes = self.ids();
         let lock_files = &self.file_calls.lock_files;

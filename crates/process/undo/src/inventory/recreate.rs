@@ -380,6 +380,10 @@ impl Recovery {
             entry.status.id = now.id;
             (entry.stored, entry.is_touched) = (None, true);
         }
+        if !self.applied_logs.is_empty() {
+            // Another rollback to this checkpoint could no longer account for the database.
+            files.recorder.state().neighbors.needs_checkpoint = true;
+        }
         if policy.on_conflict != OnConflict::Stop {
             self.catalog.unlisted.take_missing(root);
         }
@@ -420,7 +424,7 @@ impl Recovery {
             }
             inodes.push((file.clone(), Status::at(&path).unwrap_or_default().id));
             unsynced.add(&path);
-            if !entry.is_scratch {
+            if !entry.is_scratch && !self.is_part_of_applied(file) {
                 context.host.warn(format!(
                     "{name} is missing on this host, and is re-created from the checkpoint; unless \
                      it was deleted, its directory is not shared between the hosts"

@@ -208,6 +208,10 @@ impl Recovery {
         let Context { root, host, .. } = *context;
         self.warn_of_foreign_directories(root, host);
         let mut conflicts = self.check_outputs(context, scan)?;
+        if context.policy.on_conflict != OnConflict::RollBack {
+            let mut kept = plan.conflicting.iter();
+            kept.try_for_each(|it| self.check_write_ahead_log(root, it))?;
+        }
         let is_lost = |file: &Location| {
             !self.catalog.entries.contains_key(file)
                 && !self.is_moved(file)
@@ -271,7 +275,10 @@ impl Recovery {
                         name()
                     )));
                 }
-                Verdict::Refuse(reason) => conflicts.push(format!("{}: {reason}", name())),
+                Verdict::Refuse(reason) => {
+                    self.check_write_ahead_log(root, file)?;
+                    conflicts.push(format!("{}: {reason}", name()));
+                }
                 Verdict::Warn => warnings.push(name()),
             }
             changed.push(file.clone());
@@ -282,11 +289,18 @@ impl Recovery {
                 .entry(file)
                 .and_modify(|it| it.checksums.invalidate(&(0..u64::MAX).into()));
         }
-        if !warnings.is_empty() {
+        self.warn_of_changes(context, &warnings);
+        Ok(conflicts)
+    }
+
+    /// Warns of the `changed` files with which the program continues, and of a lost marker.
+    fn warn_of_changes(&self, context: &Context<'_>, changed: &[String]) {
+        let Context { root, host, .. } = *context;
+        if !changed.is_empty() {
             host.warn(format!(
                 "files of the job were modified or removed after the checkpoint, and stay as \
                  they are: {}",
-                summarize(&warnings)
+                summarize(changed)
             ));
         }
         if self.has_lost_marker {
@@ -296,7 +310,6 @@ impl Recovery {
                 root.describe(&root.history.marker())
             ));
         }
-        Ok(conflicts)
     }
 
     /// Decides about a file that exists.

@@ -4,13 +4,16 @@
 //! that log. Each checkpoint therefore links the log among the backups. A writer appends to the log
 //! first, so if the log is unchanged and the database has not changed after its deletion, the
 //! database has only received the job's own pages. SQLite may copy these a second time.
+//!
+//! After any other change to the database, the job must not continue. Its log would override the
+//! pages of the other process, and corrupt the database.
 
 use std::fs;
 use std::path::PathBuf;
 
 use super::{Catalog, Entry, RangeLock, Recovery, Status, Usage};
 use crate::log::change_set::ChangeSet;
-use crate::{FileId, Files, Location, Result, Root};
+use crate::{Error, FileId, Files, Location, Result, Root};
 
 /// A write-ahead log that another process has copied into its database and deleted.
 #[derive(Debug)]
@@ -56,6 +59,27 @@ impl Files {
 }
 
 impl Recovery {
+    /// Fails if `file`, which stays as another process has left it, is an open database in WAL mode
+    /// or its log.
+    pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
+        let mut pairs = self.catalog.write_ahead_logs();
+        let Some([database, _]) = pairs.find(|pair| pair.iter().any(|it| it.0 == file)) else {
+            return Ok(());
+        };
+        Err(Error::Incompatible(format!(
+            "cannot resume the program's connection to {}, because another process has that \
+             database open or has changed it, and continuing would corrupt it; close it or put it \
+             back as it was, or start over with a new --dir",
+            root.describe(database.0)
+        )))
+    }
+
+    /// Returns whether `file` belongs to the database of an [`AppliedLog`].
+    pub(super) fn is_part_of_applied(&self, file: &Location) -> bool {
+        let mut databases = self.applied_logs.iter().map(|it| it.database.path());
+        databases.any(|it| crate::policy::is_journal_of(file.path(), it))
+    }
+
     pub(super) fn find_applied_logs(&self, root: &Root, changes: &ChangeSet) -> Vec<AppliedLog> {
         let examine = |[database, log]: [(&Location, &Entry); 2]| {
             let (then, name) = (log.1.status, backup_name(log.1.status.id));

@@ -17,7 +17,7 @@ use crate::backup::BeforeImage;
 use crate::stat::{MILLISECOND, Time, Version};
 use crate::{Creation, FileId, Location, Stat};
 
-/// Maximum time by which the timestamps of a local file system lag behind the clock.
+/// Maximum time by which the timestamps of a local file system precede the clock.
 const TIMESTAMP_LAG: Time = 10 * MILLISECOND;
 /// No path has more components. Renames by other processes can make the known names cyclic.
 pub(crate) const DEPTH_MAX: usize = 2048;
@@ -233,7 +233,7 @@ impl ChangeSet {
                 });
                 self.identify(node, id);
             }
-            // The job can go on writing a new file after it has deleted the file.
+            // The job can continue to write a new file after it has deleted the file.
             Record::Object(id, event) => {
                 if let Some(node) = self.find(id) {
                     self.on_event(node, event);
@@ -414,7 +414,9 @@ impl ChangeSet {
             // Creating the first name again would not find the object.
             *creation = Creation::Other;
         }
-        self.bind(place, occupant).is_pending = false;
+        let binding = self.bind(place, occupant);
+        binding.was_vacated |= previous.is_some() && previous != occupant;
+        binding.is_pending = false;
     }
 
     /// Notes that the entry at `place` refers to `occupant` without the job having changed it.

@@ -189,7 +189,7 @@ impl Journal {
         queue.synced < queue.required
     }
 
-    /// Waits until the ring has room for a large record.
+    /// Waits until the ring has space for a large record.
     pub(crate) fn make_room(&self) -> Result<()> {
         let queue = lock(&self.queue);
         let is_full = queue.end > queue.synced + RING_BYTES / 2;

@@ -22,6 +22,8 @@ pub(crate) struct Binding {
     pub(crate) current: Option<NodeId>,
     /// Whether the job has tried to change the entry.
     pub(crate) is_changed: bool,
+    /// Whether the job has taken the name from an object.
+    pub(crate) was_vacated: bool,
     /// Whether the result of the latest call is unknown.
     pub(crate) is_pending: bool,
 }

@@ -198,7 +198,7 @@ impl Recorder {
         self.state().on_written(id, 0..size, false);
         if target.node.is_some() {
             self.save_mapped(target)?;
-            self.state().activity.has_mappings = true;
+            self.state().load.has_mappings = true;
             self.announce(
                 id,
                 Event::Changing(Change {
@@ -388,7 +388,7 @@ impl Recorder {
     pub(crate) fn warn_of_different_appends(&self, file: &Location) {
         self.host.warn(format!(
             "after the rollback, the program appended different data to {} than before; the \
-             earlier data remains, because the file also has lines of Plurix or of other processes",
+             earlier data remains, because Plurix or other processes also write to the file",
             self.root.describe(file)
         ));
     }

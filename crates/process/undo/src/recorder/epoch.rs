@@ -34,7 +34,7 @@ const SYNC_DELAY_MAX: Time = 30 * SECOND;
 
 /// How busy the job is.
 #[derive(Debug)]
-pub(super) struct Activity {
+pub(super) struct Load {
     /// Number of requests in progress.
     pub(super) requests: usize,
     /// The level of a leaky bucket that each request fills by one.
@@ -46,7 +46,7 @@ pub(super) struct Activity {
     pub(super) has_mappings: bool,
 }
 
-impl Default for Activity {
+impl Default for Load {
     fn default() -> Self {
         let now = Instant::now();
         Self {
@@ -64,9 +64,9 @@ pub(super) struct Request<'a>(&'a Recorder);
 
 impl Drop for Request<'_> {
     fn drop(&mut self) {
-        let activity = &mut self.0.state().activity;
-        activity.requests -= 1;
-        activity.changed_at = Instant::now();
+        let load = &mut self.0.state().load;
+        load.requests -= 1;
+        load.changed_at = Instant::now();
     }
 }
 
@@ -78,19 +78,19 @@ impl Recorder {
     }
 
     pub(super) fn begin_request(&self) -> Request<'_> {
-        let activity = &mut self.state().activity;
+        let load = &mut self.state().load;
         if !self.is_lazy() {
             let leak_period = SYNC_SHARE * self.journal.sync_time().max(REQUEST_TIME);
-            let leaked = activity.changed_at.elapsed().div_duration_f64(leak_period);
-            activity.level = (activity.level - leaked).clamp(0.0, BURST) + 1.0;
-            let lazy_since = (activity.level > BURST).then(now);
+            let leaked = load.changed_at.elapsed().div_duration_f64(leak_period);
+            load.level = (load.level - leaked).clamp(0.0, BURST) + 1.0;
+            let lazy_since = (load.level > BURST).then(now);
             if lazy_since.is_some() || self.journal.lease().is_none() {
                 self.journal.renew(lazy_since);
                 self.journal.require();
                 self.flusher.get().inspect(|it| it.unpark());
             }
         }
-        activity.requests += 1;
+        load.requests += 1;
         Request(self)
     }
 
@@ -124,7 +124,7 @@ impl Recorder {
         }
         self.journal.heartbeat(SYNC_DELAY_MAX);
         let period = FLUSH_PERIOD.max(self.journal.sync_time() * SYNC_SHARE / 2);
-        let is_due = self.state().activity.flushed_at.elapsed() >= period;
+        let is_due = self.state().load.flushed_at.elapsed() >= period;
         if is_due {
             self.flush()?;
             self.enforce_budget()?;
@@ -139,20 +139,19 @@ impl Recorder {
     pub(crate) fn flush(&self) -> Result<()> {
         let collecting = lock(&self.collecting);
         let started_at = now();
-        let seems_idle = self.state().activity.changed_at.elapsed() >= IDLE_AFTER;
+        let seems_idle = self.state().load.changed_at.elapsed() >= IDLE_AFTER;
         if seems_idle {
             self.journal.suspend_grants();
         }
         let are_grants_used = self.is_lazy() && self.collect_grants()?;
         let mut state = self.state();
-        let activity = &mut state.activity;
-        activity.flushed_at = Instant::now();
+        let load = &mut state.load;
+        load.flushed_at = Instant::now();
         if are_grants_used {
-            activity.changed_at = activity.flushed_at;
+            load.changed_at = load.flushed_at;
         }
-        let is_idle =
-            seems_idle && activity.requests == 0 && activity.changed_at.elapsed() >= IDLE_AFTER;
-        if is_idle && !activity.has_mappings {
+        let is_idle = seems_idle && load.requests == 0 && load.changed_at.elapsed() >= IDLE_AFTER;
+        if is_idle && !load.has_mappings {
             self.journal.release();
         } else if self.is_lazy() {
             self.journal.renew((!is_idle).then_some(started_at));
@@ -176,7 +175,7 @@ impl Recorder {
         state.neighbors.end_epoch(&changes);
         state.space.end_epoch(self.journal.len());
         state.saved.clear();
-        state.activity.has_mappings = false;
+        state.load.has_mappings = false;
         let file_systems = state.file_systems.clone();
         drop(state);
         Ok((position, self.unsynced(&changes, &file_systems), changes))

@@ -74,7 +74,7 @@ pub(crate) struct State {
     waiting: usize,
     has_warned_of_container: bool,
     has_warned_of_protection: bool,
-    activity: epoch::Activity,
+    load: epoch::Load,
     pub(crate) space: space::Space,
     pub(crate) neighbors: sharing::Neighbors,
     file_systems: BTreeMap<u64, FileSystem>,

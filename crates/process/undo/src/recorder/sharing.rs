@@ -31,8 +31,8 @@ pub(crate) struct Neighbors {
     contended: FxHashMap<FileId, u32>,
     /// The files that the job has written under a lock.
     locked: FxHashMap<FileId, Locked>,
-    /// Whether the job has changed files in this epoch, and has then released a lock file.
-    has_unlocked: bool,
+    /// Whether this epoch should end early, as after the release of a lock file.
+    pub(crate) needs_checkpoint: bool,
     /// The files of this epoch that a rollback would refuse.
     conflicts: BTreeSet<NodeId>,
     /// The index of the next node to examine.
@@ -72,7 +72,7 @@ impl Neighbors {
             }
         }
         self.conflicts.clear();
-        self.has_unlocked = false;
+        self.needs_checkpoint = false;
     }
 }
 
@@ -156,7 +156,7 @@ impl Recorder {
         // Libraries such as HDF5 lock the file that they are about to write.
         let is_lock_file = state.changes.get(id).is_none_or(|it| it.size() == 0);
         let has_data = |it: &Node| it.is_tracked() && it.size() > 0 && !it.sharing.is_output;
-        state.neighbors.has_unlocked |=
+        state.neighbors.needs_checkpoint |=
             is_lock_file && state.changes.iter().any(|it| has_data(it.1));
     }
 
@@ -166,7 +166,7 @@ impl Recorder {
         let State {
             changes, neighbors, ..
         } = &mut *self.state();
-        let mut has_published = neighbors.has_unlocked;
+        let mut has_published = neighbors.needs_checkpoint;
         for (id, locked) in neighbors
             .locked
             .iter_mut()
@@ -240,7 +240,7 @@ impl Recorder {
             None => {
                 let state = &mut *self.state();
                 let is_unmoved =
-                    state.activity.requests == 0 && state.changes.location(node) == Some(location);
+                    state.load.requests == 0 && state.changes.location(node) == Some(location);
                 if is_unmoved && !state.changes[node].is_new() {
                     state.neighbors.conflicts.insert(node);
                 }

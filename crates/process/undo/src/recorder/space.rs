@@ -275,7 +275,7 @@ impl Recorder {
         let _collecting = crate::lock(&self.collecting);
         let mut state = self.state();
         if state.changes.is_forfeited
-            && state.activity.requests == 0
+            && state.load.requests == 0
             && state.changes.iter().len() > FORFEITED_NODES_MAX
         {
             let changes = std::mem::take(&mut state.changes);

@@ -450,17 +450,18 @@ impl Planner<'_> {
             return;
         };
         let location = scan.location_of(place).unwrap_or_default();
-        if scan.changes[directory].creation == Some(Creation::Directory) {
+        let is_first_use = !scan.changes.binding(place.0, &place.1).was_vacated;
+        if is_first_use && scan.changes[directory].creation == Some(Creation::Directory) {
             self.plan.kept_directories.push(place.clone());
             return;
         }
-        // The program will create the subdirectories under the first name.
+        // The repeated work needs the name for more than a `mkdir`.
         let is_inside = |it: &Place| {
             let inner = scan.location_of(it);
             inner.is_some_and(|it| it.is_within(&location))
         };
         self.plan.kept_directories.retain(|it| !is_inside(it));
-        let problem = "the job has moved it there, and it has entries of other processes";
+        let problem = "it has entries of other processes, and the job needs its name";
         if !self.exempt.contains(&location) && self.conflict(&location, problem) {
             self.plan.displaced.insert(place.clone());
         }
