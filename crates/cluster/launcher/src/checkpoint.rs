@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use plurix::team::request_checkpoint;
-use plurix::{Station, Status};
+use plurix::{Station, Status, Transaction};
 use plurix_jobs::{Job, State};
 
 use crate::clock::format_duration;
@@ -50,7 +50,7 @@ pub enum CheckpointError {
 pub fn take_if_running(cluster: &Cluster) -> Result<(), CheckpointError> {
     let is_computing = checkpoint_timings(&cluster.status()?).count() > 0;
     if is_computing || started_jobs(&mut cluster.join()?)? > 0 {
-        take(cluster, START_TIMEOUT, None)?;
+        take(cluster, request_checkpoint, START_TIMEOUT, None)?;
     }
     Ok(())
 }
@@ -70,10 +70,12 @@ pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
     Ok(is_running || station.task_counts()?.outstanding() > 0)
 }
 
-/// Requests a checkpoint, which must start within `start_timeout`, and waits until it has
-/// committed. Fails if the program is restarted meanwhile, or has been since the `earlier` status.
+/// Requests a checkpoint with `send_request`, and waits until it has committed. It must start
+/// within `start_timeout`. Fails if the program is restarted meanwhile, or has been since the
+/// `earlier` status.
 pub(crate) fn take(
     cluster: &Cluster,
+    send_request: fn(&mut Transaction<'_>) -> plurix::Result<u64>,
     start_timeout: Duration,
     earlier: Option<&Status>,
 ) -> Result<(), CheckpointError> {
@@ -81,7 +83,7 @@ pub(crate) fn take(
     let mut options = observer_options(cluster.credentials.clone());
     options.connect_timeout = START_TIMEOUT;
     let mut station = Station::join(&cluster.address(), options)?;
-    let request = station.transaction(request_checkpoint)?;
+    let request = station.transaction(send_request)?;
     let (mut requested_at, mut timeout) = (Instant::now(), start_timeout);
     let computing = |status: &Status| -> (BTreeSet<_>, Vec<_>) {
         let connected = status.stations.iter().filter(|it| it.connected);
@@ -128,7 +130,7 @@ pub(crate) fn take(
             timeout = timeout.max(start_timeout + cost * COST_MARGIN);
         }
         if requested_at.elapsed() >= REQUEST_PERIOD {
-            station.transaction(request_checkpoint)?;
+            station.transaction(send_request)?;
             requested_at = Instant::now();
         }
         sleep(POLL_PERIOD);

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use plurix::team::request_checkpoint;
 use plurix::{ErrorKind, Interrupt, Status};
 use plurix_jobs::app::{self, App, AppError};
+use plurix_jobs::native::request_final_checkpoint;
 use signal_hook::consts::SIGINT;
 
 use crate::checkpoint::{self, CheckpointError, EXTENDED_TIMEOUT, START_TIMEOUT};
@@ -307,7 +309,8 @@ impl Run<'_> {
             Some(UserRequest::Checkpoint(id)) => {
                 let (cluster, inputs) = (cluster.clone(), self.remote.inputs.clone());
                 spawn("plurix-request", move || {
-                    let result = checkpoint::take(&cluster, EXTENDED_TIMEOUT, None);
+                    let result =
+                        checkpoint::take(&cluster, request_checkpoint, EXTENDED_TIMEOUT, None);
                     let status = cluster.status();
                     let has_ended = |it| checkpoint_timings(it).count() == 0;
                     let result = result.and(match status.as_ref().is_ok_and(has_ended) {
@@ -335,7 +338,12 @@ impl Run<'_> {
             let earlier = self.program.status.take();
             let timeout = START_TIMEOUT.saturating_sub(waited);
             spawn("plurix-preempt", move || {
-                let result = checkpoint::take(&cluster, timeout, earlier.as_deref());
+                let result = checkpoint::take(
+                    &cluster,
+                    request_final_checkpoint,
+                    timeout,
+                    earlier.as_deref(),
+                );
                 if result.is_ok() {
                     inputs(Input::status_of(&cluster));
                 }

@@ -126,6 +126,17 @@ print(*run(\"select sum(k) from t\").fetchone(), *run(\"pragma integrity_check\"
 }
 
 #[test]
+fn a_stopped_job_has_not_changed_its_files_after_its_checkpoint() {
+    let sandbox = Sandbox::new();
+    let script = "echo point 1 >&2; until [ -e ../1 ]; do echo x >>log; done; echo end >>log";
+    let mut run = sandbox.start(&format!("exec $PLURIX run --dir ../heap sh -c '{script}'"));
+    run.wait_for_log("point 1");
+    run.preempt();
+    let script = "n=$(wc -l <log); touch ../1; $PLURIX resume ../heap; [ $(wc -l <log) -gt $n ]";
+    sandbox.run(script).assert_fails(0, RESTORED);
+}
+
+#[test]
 fn a_checkpoint_avoids_a_short_lock_and_a_restore_reports_a_long_one() {
     let sandbox = Sandbox::new();
     let script = "flock short sh -c \"echo point 1 >&2; sleep 0.3; touch left\"

@@ -286,7 +286,12 @@ impl Driver {
         let finished = move |is_ok| Input::Event(Event::Finished(task, is_ok));
         let run = move || match task {
             Task::Checkpoint => matches!(
-                checkpoint::take(&cluster, HANDOVER_TIMEOUT, None),
+                checkpoint::take(
+                    &cluster,
+                    plurix::team::request_checkpoint,
+                    HANDOVER_TIMEOUT,
+                    None
+                ),
                 Ok(()) | Err(CheckpointError::JobFailed)
             ),
             Task::Rebalance => cluster

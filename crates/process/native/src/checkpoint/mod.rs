@@ -13,7 +13,7 @@ use bytes::Bytes;
 use plurix::Ptr;
 use plurix::checkpoint::{CheckpointPolicy, CheckpointStore};
 use plurix::platform::{IDLE_PERIOD, until_tick};
-use plurix_jobs::native::{NativeState, tag};
+use plurix_jobs::native::{NativeState, final_request, tag};
 use plurix_process::{
     Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, PageIndex, RangeSet, Result, Tracker,
     Unsynced,
@@ -43,6 +43,9 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// averaged over the second value.
 const OUTPUT_COMMIT_SHARE: u32 = 30;
 const OUTPUT_COMMIT_WINDOW: Duration = Duration::from_secs(30);
+/// Time for which the program stays paused after a final checkpoint. It continues if the command
+/// that wanted to stop it has been killed.
+const FINAL_PAUSE: Duration = Duration::from_secs(15);
 /// Number of bytes that are read and sent together.
 const BATCH_BYTES: u64 = 256 << 10;
 /// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
@@ -113,6 +116,8 @@ pub(crate) struct Checkpointer {
     buffered_bytes: u64,
     /// Whether the last upload has failed, possibly because its copies ran out of memory.
     has_failed: bool,
+    /// Whether the job is stopped after the next checkpoint.
+    is_final: bool,
     /// How long the next obstacle must last to be reported.
     warn_after: Duration,
     obstacles: Obstacles,
@@ -153,6 +158,7 @@ impl Checkpointer {
             previous_pages: (0, 0),
             buffered_bytes: 0,
             has_failed: false,
+            is_final: false,
             warn_after: WARN_AFTER,
             obstacles,
             report_at: Instant::now(),
@@ -198,6 +204,7 @@ impl Checkpointer {
         let (mut resident, mut measure_at) = (0, Instant::now());
         let is_frequent = self.policy.schedule.interval(Duration::ZERO) < 10 * IDLE_PERIOD;
         let (mut period, mut polled_bytes) = (POLL_PERIOD, 0);
+        let mut served_final = self.final_request()?;
         loop {
             self.store
                 .idle(until_tick(period), &[])
@@ -253,7 +260,12 @@ impl Checkpointer {
             }) {
                 self.drop_fallback();
             }
+            self.is_final = self.final_request()? > served_final;
             let result = self.checkpoint(resident);
+            if std::mem::take(&mut self.is_final) && result.is_ok() {
+                self.await_stop()?;
+                served_final = self.final_request()?;
+            }
             if commits_output {
                 self.output_commit_at =
                     self.output_commit_at.max(now) + now.elapsed() * OUTPUT_COMMIT_SHARE;
@@ -273,6 +285,26 @@ impl Checkpointer {
             }
             period = POLL_PERIOD;
         }
+    }
+
+    fn final_request(&self) -> Result<u64> {
+        self.shared.heap.transaction(|tx, _| final_request(tx))
+    }
+
+    /// Reports a final checkpoint, and waits for the end of this process.
+    fn await_stop(&mut self) -> Result<()> {
+        let start = Instant::now();
+        while start.elapsed() < FINAL_PAUSE {
+            self.store
+                .report(|it| (it.transfer, it.obstacle) = (None, None));
+            self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the program stays paused while its checkpoint is uploaded.
+    fn is_blocking(&self) -> bool {
+        self.is_final || self.policy.is_blocking()
     }
 
     /// Publishes the obstacle and the processes for `plurix status` and `plurix top`.
@@ -445,7 +477,9 @@ impl Checkpointer {
         }
         self.unsynced.sync().map_err(Error::from)?;
         let rewrite = self.store.commit().map_err(host_error)?.ok_or(NotStored)?;
-        self.main.call(|process, _| process.resume())?;
+        if !self.is_final {
+            self.main.call(|process, _| process.resume())?;
+        }
         lock(&self.shared.output).release(state.output.accepted());
         self.stored = state.index.pages;
         self.map.obsolete.clear();

@@ -41,7 +41,7 @@ impl Checkpointer {
     /// Uploads and commits a checkpoint of a program that probably runs on this many `nodes`.
     pub(super) fn upload(&mut self, nodes: usize) -> Uploaded {
         let mut ticket = self.store.begin(nodes as u16);
-        let (start, is_blocking) = (Instant::now(), self.policy.is_blocking());
+        let (start, is_blocking) = (Instant::now(), self.is_blocking());
         self.tracker.iter_mut().for_each(Tracker::survey_files);
         let mut early = RangeSet::default();
         let precopied = match is_blocking || nodes > 1 {
@@ -179,7 +179,7 @@ impl Checkpointer {
             self.tracker()?.read(&pages, &mut bytes)?;
             sent += self.send(&pages, bytes.into())?;
         }
-        let is_blocking = self.policy.is_blocking();
+        let is_blocking = self.is_blocking();
         self.main.call(move |process, _| {
             process.check_paused()?;
             if is_blocking {

@@ -194,7 +194,11 @@ impl ChangeSet {
         let recorded = node.version;
         // A power failure can return a file to an earlier version.
         let is_earlier = (now.changed, now.size) <= (recorded.changed, recorded.size);
-        if now.has_same_contents(recorded) || is_earlier {
+        // It can also preserve a later rename, but lose data whose blocks were not allocated yet.
+        let lacks_data = now.size < recorded.size
+            && now.modified <= recorded.modified
+            && now.changed <= node.renamed_until;
+        if now.has_same_contents(recorded) || is_earlier || lacks_data {
             return Author::Job;
         }
         // The program can set the first time, and `ln` or `chmod` advance the second.

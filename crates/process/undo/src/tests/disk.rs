@@ -34,6 +34,16 @@ pub(crate) fn as_after_power_cut(inode: u64, real: Version) -> Version {
     })
 }
 
+/// Empties a file, but keeps its timestamps, as a power cut does with delayed allocation.
+pub(super) fn lose_unallocated_blocks(path: &Path) {
+    let file = File::options().write(true).open(path).unwrap();
+    let version = Stat::of(&file).unwrap().version;
+    file.set_len(0).unwrap();
+    let real = Stat::of(&file).unwrap();
+    let left = Version { size: 0, ..version };
+    REVERTED.with_borrow_mut(|it| it.push((real.id.inode, real.version, left)));
+}
+
 /// A change that has not reached the disk.
 pub(super) struct Volatile {
     /// The changed file or directories, with their former versions.

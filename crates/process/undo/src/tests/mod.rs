@@ -51,6 +51,20 @@ fn a_file_that_is_published_with_a_link_has_one_name() {
 }
 
 #[test]
+fn a_power_cut_may_keep_a_rename_but_lose_the_data() {
+    let mut job = Job::start(0);
+    let before = tree(&job.work);
+    job.run([Call::Open("draft", O_CREAT), Call::Write(Some(0), 3, 1)]);
+    std::thread::sleep(std::time::Duration::from_millis(20));
+    job.run([Call::Rename("draft", "c", 0)]);
+    job.recorder().flush().unwrap();
+    job.lose_host();
+    disk::lose_unallocated_blocks(&job.work.join("c"));
+    job.roll_back().unwrap();
+    assert_eq!(tree(&job.work), before);
+}
+
+#[test]
 fn independent_changes_do_not_block_a_rollback() {
     let mut job = Job::start(0);
     let write = Call::Write(Some(0), 3, b'x');
