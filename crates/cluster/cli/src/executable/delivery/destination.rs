@@ -109,7 +109,9 @@ impl Destination {
         let pipe = (metadata.file_type().is_fifo())
             .then(|| rustix::fs::open(&link, flags, Mode::empty()).ok());
         let link = metadata.is_file().then_some(link);
-        let path = link.as_ref().map(fs::read_link).transpose()?;
+        // Two unnamed files have the same path if the second reuses the inode of the first.
+        let named = link.as_ref().filter(|_| metadata.nlink() > 0);
+        let path = named.map(fs::read_link).transpose()?;
         let mut destination = Self {
             pipe: pipe.flatten(),
             id: (metadata.dev(), metadata.ino()),
