@@ -413,10 +413,6 @@ plurix_process_handler:
     je .Lfind_range
     test byte ptr [r9 + {flags}], {may_seek}
     jz .Lrefuse
-    # Programs do not combine pwrite with O_APPEND. If one did, the next call would report a
-    # change by another process, and no old byte would be lost.
-    cmp dword ptr [rsp - .Lnumber], .LPWRITE
-    je .Lfind_range
     jmp .Lcheck_flags
 .Lappend:
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
