@@ -131,8 +131,6 @@ impl Recorder {
 pub(crate) fn refill(output: &Output, former: &[u8]) -> io::Result<()> {
     // The job's description may have `O_APPEND`.
     let mut file = open(&procfs::path_of(&output.file), OFlags::RDWR)?;
-    // Other jobs may be refilling the same file. Some file systems have no locks.
-    let _ = file.lock();
     let mut present = Vec::new();
     file.read_to_end(&mut present)?;
     let mut common = former
