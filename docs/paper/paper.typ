@@ -460,7 +460,7 @@ for each page.
 #let default-runs = select(applications, system: "plurix").filter(it => it.program in third-party)
 #let checkpoint-count(run) = run.checkpoints.len()
 #let unprotected = default-runs.filter(it => checkpoint-count(it) == 0)
-#let native-variation(program) = {
+#let executable-variation(program) = {
   let times = select(applications, program: program, system: "native").map(it => it.time_s)
   100 * (calc.max(..times) / calc.min(..times) - 1)
 }
@@ -500,7 +500,7 @@ reset. DMTCP does not detect failures, so we kill its program and restart it imm
 With default settings, the first three programs take #span(overheads(single-host, "plurix"), 2)
 times their native time under Plurix, and #span(overheads(single-host, "dmtcp"), 2) times under
 DMTCP. Two rounds cannot separate these figures from each other or from 1, because even the two
-native runs of a program differ by #span(third-party.map(native-variation), 0)~%. The pauses differ
+native runs of a program differ by #span(third-party.map(executable-variation), 0)~%. The pauses differ
 clearly, because DMTCP stops the program while it writes. The distributed programs take
 #span(overheads(distributed, "plurix"), 2) times as long as with two native threads. By default,
 Plurix spaces checkpoints so that they cost 3~% of the run time. Programs with much memory can

@@ -1,5 +1,5 @@
 //! Tests on one thread, without a cluster. A recovery is a save followed by a restore on a new
-//! device. The tests with real failures are in `crates/cluster/cli/tests/gpu.rs`.
+//! device. The tests with real failures are in `crates/cli/tests/gpu.rs`.
 
 use bytemuck::cast_slice;
 use plurix::team::{ExternalState, Phase, Program, Registry, Setup, Worker, run_on_threads};

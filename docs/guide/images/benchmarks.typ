@@ -22,11 +22,11 @@
   ..bars(
     "Protected jobs against native runs",
     (
-      "bwa | samtools": benchmark("native-jobs-bwa"),
-      "make -j2": benchmark("native-jobs-make"),
-      "awk writes a file": benchmark("native-writes-file"),
-      "SQLite transactions": benchmark("native-writes-sqlite"),
-      "tar extracts small files": benchmark("native-writes-tar"),
+      "bwa | samtools": benchmark("executable-jobs-bwa"),
+      "make -j2": benchmark("executable-jobs-make"),
+      "awk writes a file": benchmark("executable-writes-file"),
+      "SQLite transactions": benchmark("executable-writes-sqlite"),
+      "tar extracts small files": benchmark("executable-writes-tar"),
     ),
     (0, 0.5, 1, 1.5, 2, 2.5, 3),
     "running time (1 = native; lower is better)",

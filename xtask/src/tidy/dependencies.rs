@@ -9,6 +9,12 @@ use cargo_metadata::{DependencyKind, Metadata, NodeDep, Package};
 
 use super::{PURE_CRATES, Violation};
 
+/// The folders of `crates`, lowest layer first. A crate depends only on its own and lower layers,
+/// except in its tests.
+const LAYERS: [&str; 9] = [
+    "base", "core", "storage", "dsm", "process", "cluster", "research", "cli", "testing",
+];
+
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
@@ -26,7 +32,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("server", "sys wire protocol memory store net"),
     ("coherence", "wire prefetch"),
     ("undo", "sys wire"),
-    ("process", "sys wire net coherence undo"),
+    ("checkpointer", "sys wire net coherence undo"),
     ("derive", ""),
     (
         "plurix",
@@ -35,8 +41,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("jobs", "plurix"),
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix"),
-    ("native", "undo process plurix jobs"),
-    ("launcher", "plurix jobs native netns"),
+    ("companion", "undo checkpointer plurix jobs"),
+    ("launcher", "plurix jobs companion netns"),
     ("trace", "plurix"),
     ("apps", "plurix jobs trace"),
     // `estimate` replays recorded traces directly on the protocol state machines.
@@ -45,7 +51,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("compare", "estimate netns"),
     (
         "cli",
-        "plurix jobs launcher native netns apps backup compare estimate trace",
+        "plurix jobs launcher companion netns apps backup compare estimate trace",
     ),
     // Examples may use only the public API.
     ("examples", "plurix"),
@@ -55,10 +61,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     ("chaos", "wire store netns plurix sim skip"),
     ("skip", ""),
-    (
-        "bench",
-        "sys netns wire protocol memory store plurix apps sim",
-    ),
+    ("bench", "sys netns wire protocol memory store plurix apps"),
     ("fuzz", "wire protocol memory store server plurix apps"),
     ("xtask", "skip"),
 ];
@@ -97,12 +100,18 @@ pub(crate) fn check(metadata: &Metadata) -> Vec<Violation> {
         if allowed_dependencies(user).is_none() {
             reject(format!("unknown crate; add it to {}", file!()));
         }
+        if user.starts_with("crates/") && layer(user).is_none() {
+            reject(format!("unknown layer; add it to {}", file!()));
+        }
         for dependency in &package.dependencies {
             let Some(used) = dependency.path.as_deref().map(relative) else {
                 continue;
             };
             if !is_allowed(user, &used, dependency.kind) {
                 reject(format!("{user} must not depend on {used}"));
+            }
+            if dependency.kind != DependencyKind::Development && is_upward(user, &used) {
+                reject(format!("{used} is in a higher layer than {user}"));
             }
             let is_required =
                 !dependency.optional && dependency.kind != DependencyKind::Development;
@@ -126,6 +135,16 @@ pub(crate) fn check(metadata: &Metadata) -> Vec<Violation> {
 /// Returns the last component of a crate's directory, such as `wire`.
 fn short_name(directory: &str) -> &str {
     directory.rsplit('/').next().unwrap_or(directory)
+}
+
+/// Returns the index in [`LAYERS`] of the crate in `directory`, if it is below `crates`.
+fn layer(directory: &str) -> Option<usize> {
+    let folder = directory.strip_prefix("crates/")?.split('/').next()?;
+    LAYERS.iter().position(|layer| *layer == folder)
+}
+
+fn is_upward(user: &str, used: &str) -> bool {
+    layer(user).is_some_and(|own| layer(used) > Some(own))
 }
 
 fn allowed_dependencies(directory: &str) -> Option<&'static str> {
@@ -220,9 +239,19 @@ mod tests {
     }
 
     #[test]
+    fn a_crate_must_not_depend_on_a_higher_layer() {
+        let (server, library) = ("crates/storage/server", "crates/dsm/plurix");
+        assert!(is_upward(server, library));
+        assert!(is_upward("crates/research/apps", "crates/cli"));
+        assert!(!is_upward(library, server));
+        assert!(!is_upward(server, "crates/storage/store"));
+        assert!(!is_upward("fuzz", library));
+    }
+
+    #[test]
     fn the_product_must_not_require_a_research_crate() {
         let apps = "crates/research/apps";
-        assert!(must_be_optional("crates/cluster/cli", apps));
+        assert!(must_be_optional("crates/cli", apps));
         assert!(!must_be_optional("crates/research/bench", apps));
     }
 

@@ -16,15 +16,16 @@ use super::{PURE_CRATES, Violation};
 use crate::repository::Repository;
 
 /// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 5] = [
+const UNSAFE_CRATES: [&str; 6] = [
     "crates/base/sys/",
-    "crates/process/process/src/sys/",
+    "crates/process/checkpointer/src/arch/",
+    "crates/process/checkpointer/src/sys/",
     "crates/process/undo/src/sys.rs",
-    "crates/dsm/memory/",
+    "crates/core/memory/",
     "crates/dsm/capi/",
 ];
 
-const CLI: &str = "crates/cluster/cli/src/";
+const CLI: &str = "crates/cli/src/";
 const RESEARCH_CRATES: [&str; 4] = ["apps", "compare", "estimate", "trace"];
 
 const LIBRARY: &str = "crates/dsm/plurix/src/";
@@ -185,11 +186,11 @@ mod tests {
         for (path, source, expected) in [
             ("base/wire/src/a.rs", "fn f() {", &[1][..]),
             ("base/net/src/a.rs", unsafe_code, &[2, 3]),
-            ("dsm/memory/src/a.rs", unsafe_code, &[]),
-            ("cluster/cli/src/station.rs", research, &[1]),
-            ("cluster/cli/src/research/demo.rs", research, &[]),
+            ("core/memory/src/a.rs", unsafe_code, &[]),
+            ("cli/src/station.rs", research, &[1]),
+            ("cli/src/research/demo.rs", research, &[]),
             ("base/net/src/a.rs", "use std::net::TcpStream;", &[]),
-            ("dsm/protocol/tests/a.rs", "use std::fs;", &[1]),
+            ("core/protocol/tests/a.rs", "use std::fs;", &[1]),
             // An exception holds for one name in one file.
             ("base/wire/src/mutant.rs", thread_local, &[]),
             ("base/wire/src/ids.rs", thread_local, &[1]),
@@ -240,7 +241,7 @@ mod tests {
             "fn f() { println!() }",
         ] {
             let source = format!("//! Why.\n\n{bad}\n");
-            let found = lines("dsm/protocol/src/a.rs", &source);
+            let found = lines("core/protocol/src/a.rs", &source);
             assert!(!found.is_empty(), "{bad}");
             assert!(found.iter().all(|line| *line == 3), "{bad}: {found:?}");
         }
@@ -254,6 +255,6 @@ mod tests {
             /// See std::net.
             fn f(time: u64, net: u8) -> &'static str { "std::fs println!" }
         "#;
-        assert!(lines("dsm/protocol/src/a.rs", source).is_empty());
+        assert!(lines("core/protocol/src/a.rs", source).is_empty());
     }
 }

@@ -16,10 +16,10 @@ use crate::{markdown, metadata};
 
 /// The pure (sans-I/O) crates, which must not depend on the operating system.
 const PURE_CRATES: [&str; 4] = [
-    "crates/dsm/prefetch",
+    "crates/core/prefetch",
     "crates/base/wire",
-    "crates/dsm/protocol",
-    "crates/dsm/coherence",
+    "crates/core/protocol",
+    "crates/core/coherence",
 ];
 
 /// A violation of a rule.

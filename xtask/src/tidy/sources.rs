@@ -13,8 +13,8 @@ const MAX_PROSE_WIDTH: usize = 100;
 /// Crates that must be deterministic, although some of them do file I/O. Each needs its own
 /// clippy.toml that bans clocks and randomness.
 const DETERMINISTIC_CRATES: [&str; 4] = [
-    "dsm/protocol",
-    "dsm/coherence",
+    "core/protocol",
+    "core/coherence",
     "storage/store",
     "testing/sim",
 ];
@@ -56,7 +56,7 @@ pub(crate) fn check_clippy_configs(repository: &Repository) -> Vec<Violation> {
         let path = format!("crates/{name}/clippy.toml");
         let text = repository.text(&path).unwrap_or_default();
         let is_configured = text.contains("Instant::now") && text.contains("HashMap");
-        let message = "determinism lints are missing; link to crates/dsm/protocol/clippy.toml";
+        let message = "determinism lints are missing; link to crates/core/protocol/clippy.toml";
         (!is_configured).then(|| Violation::new(&path, 1, message))
     };
     DETERMINISTIC_CRATES.iter().filter_map(check).collect()
@@ -143,11 +143,11 @@ mod tests {
 
     #[test]
     fn missing_determinism_lints_are_reported() {
-        const LINTS: &str = include_str!("../../../crates/dsm/protocol/clippy.toml");
+        const LINTS: &str = include_str!("../../../crates/core/protocol/clippy.toml");
         let lax = "allow-unwrap-in-tests = true";
         let repository = Repository::from_files([
-            ("crates/dsm/protocol/clippy.toml", LINTS),
-            ("crates/dsm/coherence/clippy.toml", LINTS),
+            ("crates/core/protocol/clippy.toml", LINTS),
+            ("crates/core/coherence/clippy.toml", LINTS),
             ("crates/storage/store/clippy.toml", lax),
         ]);
         let found = check_clippy_configs(&repository);

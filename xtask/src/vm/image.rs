@@ -20,7 +20,7 @@ const TOOLS: [(&str, &str); 8] = [
     ("faketime", "faketime"),
 ];
 const GUEST_FILES: &str = "xtask/guest";
-const TEST_PROGRAMS: &str = "crates/cluster/cli/tests/native/programs";
+const TEST_PROGRAMS: &str = "crates/cli/tests/executables/programs";
 
 /// The files from which guests boot.
 pub(super) struct Images {

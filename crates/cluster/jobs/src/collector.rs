@@ -19,7 +19,7 @@ use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
 use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
 use crate::record::{Record, load, record, root, team_name};
 use crate::submit::Invocation;
-use crate::{LauncherOptions, native, slots};
+use crate::{SlotRunnerOptions, slots, unmodified};
 
 /// Number of finished jobs whose records and output are retained.
 pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
@@ -53,7 +53,7 @@ impl Collector {
     pub(crate) fn poll(
         &mut self,
         station: &mut Station,
-        options: &LauncherOptions,
+        options: &SlotRunnerOptions,
     ) -> Result<Option<String>> {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             match thread.join() {
@@ -234,7 +234,7 @@ fn free(station: &mut Station, block: Block) -> Result<()> {
 fn retire(station: &mut Station, job: &Record) -> Result<()> {
     let number = job.number;
     team::remove(station, &team_name(number))?;
-    native::retire(station, number)?;
+    unmodified::retire(station, number)?;
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
         let index = active.iter().position(|other| *other == number);
@@ -255,7 +255,7 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
         let mut retained = catalog::retained(tx)?;
         let bytes = job.output_tail.len() as u64
             + team::job::State::output_bytes(tx, number)?
-            + native::output_bytes(tx, number)?;
+            + unmodified::output_bytes(tx, number)?;
         retained.push(Retained { number, bytes });
         for expired in retained.drain(..excess(&retained)) {
             expire(tx, expired.number)?;
@@ -282,7 +282,7 @@ fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     let job = *tx.get(at)?;
     catalog::release(tx, job.output_tail)?;
     team::job::State::remove(tx, number)?;
-    native::remove(tx, number, job.workers as usize)?;
+    unmodified::remove(tx, number, job.workers as usize)?;
     tx.free(job.invocation)?;
     tx.free(job.failure)?;
     tx.free(job.progress)?;

@@ -29,8 +29,8 @@ const MACHINES: [(u16, &str); 5] = [
 pub enum Language {
     /// The Rust library, entered through [`plurix::team::launch`].
     Rust,
-    /// None. The executable runs unmodified, as a [`native`](crate::native) job.
-    Native,
+    /// None. The executable runs unmodified, as an [`unmodified`](crate::unmodified) job.
+    Unmodified,
 }
 
 /// Checks that `bytes` is an executable that can run as a job, and returns its language.
@@ -45,7 +45,7 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
         // Like a shell, take a file for a script unless its first line is binary.
         return match bytes.iter().find(|it| b"\n\0".contains(it)) {
             Some(0) if !bytes.starts_with(b"#!") => Err(JobError::NotExecutable(path)),
-            _ => Ok(Language::Native),
+            _ => Ok(Language::Unmodified),
         };
     };
     let found = match MACHINES.iter().find(|known| known.0 == machine) {
@@ -61,7 +61,7 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
         });
     }
     match text_after(bytes, RUST_MARKER) {
-        None => Ok(Language::Native),
+        None => Ok(Language::Unmodified),
         Some(found) if found == INTERFACE => Ok(Language::Rust),
         Some(found) => Err(JobError::WrongInterfaceVersion { path, found }),
     }
@@ -96,18 +96,18 @@ mod tests {
     #[test]
     fn each_defect_is_reported_with_its_own_error() {
         use JobError::*;
-        let native = MACHINES.iter().find(|it| it.1 == std::env::consts::ARCH);
-        let native = native.unwrap().0;
+        let unmodified = MACHINES.iter().find(|it| it.1 == std::env::consts::ARCH);
+        let unmodified = unmodified.unwrap().0;
         let script = check(Path::new("x"), b"#!/bin/sh");
-        assert_eq!(script.unwrap(), Language::Native);
+        assert_eq!(script.unwrap(), Language::Unmodified);
         let binary = check(Path::new("x"), b"MZ\0");
         assert!(matches!(binary, Err(NotExecutable(_))));
         let check = |machine, marker: &str| check(Path::new("x"), &elf_file(machine, marker));
         assert!(matches!(check(999, ""), Err(WrongArchitecture { .. })));
-        assert_eq!(check(native, "").unwrap(), Language::Native);
+        assert_eq!(check(unmodified, "").unwrap(), Language::Unmodified);
         let rust = format!("plurix-rust-interface={INTERFACE}\0");
-        assert_eq!(check(native, &rust).unwrap(), Language::Rust);
-        let outdated = check(native, "plurix-rust-interface=0\0");
+        assert_eq!(check(unmodified, &rust).unwrap(), Language::Rust);
+        let outdated = check(unmodified, "plurix-rust-interface=0\0");
         assert!(matches!(outdated, Err(WrongInterfaceVersion { .. })));
     }
 }

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! A job runs as one process per *worker slot*. A Rust program forms its team by calling
-//! [`plurix::team::launch`]. Any other executable runs as a [`native`] job.
+//! [`plurix::team::launch`]. Any other executable runs as an [`unmodified`] job.
 
 pub mod app;
 mod catalog;
@@ -21,22 +21,21 @@ mod collector;
 mod error;
 mod executable;
 mod journal;
-mod launcher;
-pub mod native;
 mod obstacle;
 mod output;
 mod record;
 pub mod restart;
 mod rust_job;
+mod slot_runner;
 mod slots;
 mod submit;
 mod supervisor;
+pub mod unmodified;
 mod worker;
 
 pub use collector::{RETAINED_BYTES, RETAINED_JOBS, cancel_with, collect_now};
 pub use error::JobError;
 pub use executable::{INTERFACE, Language, check as check_executable};
-pub use launcher::{Launcher, LauncherOptions, rebalance};
 pub use obstacle::Obstacle;
 pub use output::{Entry, OutputReader, Stream};
 pub use plurix::cgroup::OomWatch;
@@ -44,6 +43,7 @@ pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment
 pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, set_checkpoint_policy,
 };
+pub use slot_runner::{SlotRunner, SlotRunnerOptions, rebalance};
 pub use slots::{WaitReporter, await_predecessor, is_registered, register_process};
 pub use submit::{Submission, submit};
 pub use supervisor::is_suspended;

@@ -1,6 +1,6 @@
 //! Reads a job's output incrementally from the heap.
 //!
-//! A running job publishes its output as [`rust_job`] or [`native`]
+//! A running job publishes its output as [`rust_job`] or [`unmodified`]
 //! describes. The output that a Rust job has not published when it ends is stored as the *tail*:
 //!
 //! ```text
@@ -9,7 +9,7 @@
 
 use plurix::{Result, Station};
 
-use crate::{native, record, rust_job};
+use crate::{record, rust_job, unmodified};
 
 /// The sequence number of the first entry of a tail.
 const TAIL: u64 = 1 << 63;
@@ -72,7 +72,7 @@ impl Entry {
 pub struct OutputReader {
     number: u64,
     /// Number of chunks of a Rust job's published output that were read, or the position in a
-    /// native job's output.
+    /// unmodified job's output.
     chunks: u64,
     omits_recoveries: bool,
     is_finished: bool,
@@ -98,7 +98,7 @@ impl OutputReader {
         }
     }
 
-    /// Makes the reader skip the reports of a native job's recoveries.
+    /// Makes the reader skip the reports of an unmodified job's recoveries.
     pub fn omit_recoveries(&mut self) {
         self.omits_recoveries = true;
     }
@@ -121,7 +121,7 @@ impl OutputReader {
         Ok(self.read_some(station, u64::MAX)?.0)
     }
 
-    /// Like [`read`](Self::read), but stops after about `bytes_max` of a native job's output. Also
+    /// Like [`read`](Self::read), but stops after about `bytes_max` of an unmodified job's output. Also
     /// returns whether those are all of the new entries.
     pub fn read_some(
         &mut self,
@@ -136,7 +136,7 @@ impl OutputReader {
         let (mut next, recoveries) = (self.chunks, !self.omits_recoveries);
         rust_job::read_output(station, number, &mut next, &mut entries)?;
         let (more, is_all) =
-            native::read_output(station, number, &mut next, recoveries, bytes_max)?;
+            unmodified::read_output(station, number, &mut next, recoveries, bytes_max)?;
         entries.extend(more);
         if is_all && !job.output_tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(job.output_tail).collect();

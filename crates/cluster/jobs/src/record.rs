@@ -253,7 +253,7 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         state: record.state(),
         language: match job::State::find(tx, record.number)? {
             Some(_) => Language::Rust,
-            None => Language::Native,
+            None => Language::Unmodified,
         },
         exit_code: record.exit_code as i32,
         failure,

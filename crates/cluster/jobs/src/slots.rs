@@ -193,8 +193,8 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
     if !record.is_running() {
         return Ok(None);
     }
-    if crate::native::awaits_station(tx, record.number)? {
-        return Ok(Some(crate::native::NEW_STATION.to_owned()));
+    if crate::unmodified::awaits_station(tx, record.number)? {
+        return Ok(Some(crate::unmodified::NEW_STATION.to_owned()));
     }
     for slot in slots(tx, record.number)? {
         let note = slot.note(tx)?;
@@ -215,7 +215,7 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
         )));
     }
     let mut free = record.free_slots(tx);
-    if crate::native::NativeState::exists(tx, record.number)? {
+    if crate::unmodified::UnmodifiedState::exists(tx, record.number)? {
         free.retain(|slot_index| *slot_index == 0);
     }
     let free = free.len();

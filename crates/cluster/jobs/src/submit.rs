@@ -10,8 +10,8 @@ use plurix::zerocopy::FromZeros;
 use plurix::{ErrorKind, Result, Station, Transaction};
 
 use crate::catalog::{self, ACTIVE, Block};
-use crate::native::NativeState;
 use crate::record::{Record, directory_mut, root, since_epoch};
+use crate::unmodified::UnmodifiedState;
 use crate::{JobError, Language, SLOTS_MAX, executable};
 
 /// Maximum number of sessions in which a submission is attempted.
@@ -24,7 +24,7 @@ pub struct Submission {
     pub path: PathBuf,
     /// The program's name as the user gave it, which becomes `argv[0]`.
     pub name: OsString,
-    /// For a [native](crate::native) job, the executable together with its libraries.
+    /// For an [unmodified](crate::unmodified) job, the executable together with its libraries.
     pub bundle: Option<Vec<u8>>,
     /// The program's arguments.
     pub arguments: Vec<OsString>,
@@ -125,7 +125,7 @@ pub fn submit(
     };
     let path = submission.path.canonicalize().map_err(file_error)?;
     let (bytes, language) = match &submission.bundle {
-        Some(bundle) => (Cow::Borrowed(&bundle[..]), Language::Native),
+        Some(bundle) => (Cow::Borrowed(&bundle[..]), Language::Unmodified),
         None => {
             let bytes = std::fs::read(&path).map_err(file_error)?;
             let language = executable::check(&submission.path, &bytes)?;
@@ -139,7 +139,7 @@ pub fn submit(
     let on_create = |tx: &mut Transaction<'_>, number| {
         match language {
             Language::Rust => job::State::create(tx, number, workers)?,
-            Language::Native => NativeState::create(tx, number, &submission.directory)?,
+            Language::Unmodified => UnmodifiedState::create(tx, number, &submission.directory)?,
         }
         on_create(tx, number)
     };

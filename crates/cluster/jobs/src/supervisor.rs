@@ -11,8 +11,8 @@
 //! A Rust process does not record the end of its job. Unless it asks for a restart, its exit ends
 //! the job, with its exit code and its remaining output.
 //!
-//! The job also fails when restarts reach a [limit](crate::restart). A native job that can be
-//! resumed is [suspended](crate::native::NativeState::suspend) instead of failing.
+//! The job also fails when restarts reach a [limit](crate::restart). An unmodified job that can be
+//! resumed is [suspended](crate::unmodified::UnmodifiedState::suspend) instead of failing.
 
 use std::io::{self, PipeReader, Read};
 use std::os::unix::process::ExitStatusExt;
@@ -45,7 +45,7 @@ const STABLE: Duration = Duration::from_secs(30);
 /// How a worker process communicates with its supervisor.
 #[derive(Debug)]
 pub(crate) enum Channel {
-    /// The worker of a native job sends its messages through a pipe.
+    /// The worker of an unmodified job sends its messages through a pipe.
     Pipe(PipeReader),
     /// A Rust process writes to files, which are read after it has exited.
     Files(Capture),

@@ -13,12 +13,12 @@ use plurix::team::job::{self, environment};
 use plurix::{Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use crate::LauncherOptions;
-use crate::native::{NativeState, WORKER_COMMAND};
+use crate::SlotRunnerOptions;
 use crate::record::Record;
 use crate::rust_job::Capture;
 use crate::submit::Invocation;
 use crate::supervisor::Channel;
+use crate::unmodified::{UnmodifiedState, WORKER_COMMAND};
 
 /// A job's executable, invocation and input, as available on this machine.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ impl Executable {
     /// Opens the executable at its submitted path if its checksum matches, and otherwise downloads
     /// it from the heap.
     pub(crate) fn load(station: &mut Station, record: &Record) -> Result<Self> {
-        if station.transaction(|tx| NativeState::exists(tx, record.number))? {
-            return Ok(Self::native_worker());
+        if station.transaction(|tx| UnmodifiedState::exists(tx, record.number))? {
+            return Ok(Self::companion());
         }
         let mut read = |from| -> Result<Vec<u8>> {
             let chunks: Result<Vec<_>> = station.read_chunks(from).collect();
@@ -71,8 +71,8 @@ impl Executable {
         })
     }
 
-    /// Returns the worker of a native job, which fetches the job's program automatically.
-    fn native_worker() -> Self {
+    /// Returns the worker of an unmodified job, which fetches the job's program automatically.
+    fn companion() -> Self {
         let path = PathBuf::from("/proc/self/exe");
         let variable = |(name, value)| [name, value].join(OsStr::new("="));
         let invocation = Invocation {
@@ -94,7 +94,7 @@ impl Executable {
     /// Starts a worker process.
     pub(crate) fn start(
         &self,
-        options: &LauncherOptions,
+        options: &SlotRunnerOptions,
         (number, slot_index): (u64, usize),
     ) -> io::Result<(Child, Channel)> {
         use environment::{JOB, JOIN, PARENT, SLOT};

@@ -31,7 +31,7 @@ pub struct Config {
     /// The credentials for a local page server. Other runs generate their own.
     pub credentials: Credentials,
     /// Whether the program is an unmodified executable, which depends on its first CPU.
-    pub is_native: bool,
+    pub is_unmodified: bool,
     /// Time after which the run fails.
     pub timeout: Option<Duration>,
     /// The part of the configuration that agents receive.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use plurix::team::request_checkpoint;
 use plurix::{ErrorKind, Interrupt, Status};
 use plurix_jobs::app::{self, App, AppError};
-use plurix_jobs::native::request_final_checkpoint;
+use plurix_jobs::unmodified::request_final_checkpoint;
 use signal_hook::consts::SIGINT;
 
 use crate::checkpoint::{self, CheckpointError, EXTENDED_TIMEOUT, START_TIMEOUT};
@@ -359,7 +359,7 @@ impl Run<'_> {
             _ if self.preemption.stage == Stage::Finish => {}
             Some(report) if report.is_fault => self.view.warning(report.text),
             // An executable reports no progress between its checkpoints.
-            Some(_) if self.config.is_native => {}
+            Some(_) if self.config.is_unmodified => {}
             Some(report) => self.view.print(Level::Progress, report.text),
             None => {}
         }
@@ -402,7 +402,7 @@ impl Run<'_> {
         // run repeat that output, so first wait for the coordinator to stop.
         self.program.should_stop.store(true, Ordering::Release);
         let is_working = self.preemption.stage == Stage::Work;
-        let deletes_backups = is_working && self.config.is_native && self.config.dir.is_none();
+        let deletes_backups = is_working && self.config.is_unmodified && self.config.dir.is_none();
         if self.preemption.is_saved() || deletes_backups {
             self.await_coordinator(OUTPUT_GRACE);
         } else if is_working {

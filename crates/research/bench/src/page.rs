@@ -35,7 +35,7 @@ This page is generated from one run of `cargo xtask bench`. Add `--scale full` f
 a larger heap, or `--profile dev` to reuse the development build, which has assertions enabled and
 is slower than the default `dist` profile. `cargo xtask bench NAME...` updates only the rows of the
 named benchmarks, which then state their own commit. The `team-checkpoint-slowdown-*`,
-`native-speed`, `native-jobs` and `native-writes` benchmarks take minutes, and run only if named.
+`executable-speed`, `executable-jobs` and `executable-writes` benchmarks take minutes, and run only if named.
 Afterward, rebuild the charts from [their source](guide/images/benchmarks.typ).
 
 Values and ratios are medians over the rounds, with the 10th and 90th percentiles in parentheses.

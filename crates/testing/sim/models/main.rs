@@ -24,7 +24,7 @@ mod copy_on_write;
 mod invariants;
 mod membership;
 mod memory;
-#[path = "../../../dsm/protocol/tests/harness/mock_view.rs"]
+#[path = "../../../core/protocol/tests/harness/mock_view.rs"]
 mod mock_view;
 mod page_server;
 mod sequential;

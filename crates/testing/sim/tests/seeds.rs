@@ -3,7 +3,7 @@
 //!
 //! Any change to plan generation changes what a seed does, so seeds make poor regression tests.
 //! Bugs that seeds have found are covered by tests of the state machines instead: session, stream,
-//! cache and team bugs in `crates/dsm/protocol/tests/leader_and_station.rs`, `team.rs` and
+//! cache and team bugs in `crates/core/protocol/tests/leader_and_station.rs`, `team.rs` and
 //! `leader/update_streams/`, and the generation that was started twice in
 //! `crates/storage/store/tests/crash.rs`.
 

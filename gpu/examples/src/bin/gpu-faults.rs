@@ -1,4 +1,4 @@
-//! Runs an example with one injected fault, for `crates/cluster/cli/tests/gpu.rs`.
+//! Runs an example with one injected fault, for `crates/cli/tests/gpu.rs`.
 //!
 //! Up to the fault, each phase waits until a checkpoint is due, so a checkpoint precedes the next
 //! one. The last worker fails at the end of a phase, when all devices are ahead of the checkpoint.

@@ -82,7 +82,7 @@ fn platform() -> String {
 /// Tries the kernel's features in this process, which must exit afterwards.
 #[cfg(target_arch = "x86_64")]
 pub fn probe() -> Vec<Check> {
-    let probes = plurix_native::probe_host().into_iter();
+    let probes = plurix_companion::probe_host().into_iter();
     Vec::from_iter(probes.map(|it| match it.problem {
         None => Check::new(it.name, Status::Ok, ""),
         Some(problem) if it.is_required => Check::new(it.name, Status::Failed, problem),

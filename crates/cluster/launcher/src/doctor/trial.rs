@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use flate2::read::{GzDecoder, GzEncoder};
 #[cfg(target_arch = "x86_64")]
-use plurix_native::TEST_PROGRAM;
+use plurix_companion::TEST_PROGRAM;
 use rustix::fs::{Access, access};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;

@@ -148,7 +148,7 @@ impl Link {
                 #[cfg(target_arch = "x86_64")]
                 if let (LinkEvent::Opened(_), Some(srun)) = (&event, srun) {
                     let _ = spawn("plurix-srun", move || {
-                        drop(plurix_native::redirect_stop_signals(srun))
+                        drop(plurix_companion::redirect_stop_signals(srun))
                     });
                 }
                 events(event);

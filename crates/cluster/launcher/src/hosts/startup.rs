@@ -443,7 +443,7 @@ impl Startup<'_, '_> {
         job.dir = self.run.remote.dir.clone().map(OsString::from);
         (job.voter_count, job.is_resumed, job.lease) = (chosen.len(), seed.is_some(), self.lease);
         let cpu = |index: &usize| Some(&infos.iter().find(|it| it.0 == *index)?.1.cpu);
-        if config.is_native
+        if config.is_unmodified
             && seed.is_none()
             && let Some(text) =
                 job.start_on_portable_cpu(&Vec::from_iter(up.iter().filter_map(cpu)))

@@ -13,7 +13,7 @@ pub(crate) type Cpu = BTreeSet<String>;
 
 pub(crate) fn of_host() -> Cpu {
     #[cfg(target_arch = "x86_64")]
-    return plurix_native::CpuFeatures::of_host().into_names();
+    return plurix_companion::CpuFeatures::of_host().into_names();
     #[cfg(not(target_arch = "x86_64"))]
     Cpu::new()
 }

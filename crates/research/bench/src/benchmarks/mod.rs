@@ -6,9 +6,9 @@ mod checkpoint;
 mod collections;
 pub(crate) mod counters;
 mod durable;
+mod executables;
 pub(crate) mod heap_layout;
 pub(crate) mod latency;
-mod native;
 mod postgres;
 mod programs;
 pub(crate) mod recovery;
@@ -39,7 +39,10 @@ impl Benchmark {
     /// Returns whether the benchmark takes so long that it runs only if it is named.
     pub(crate) fn is_long(&self) -> bool {
         self.name.starts_with("team-checkpoint-slowdown")
-            || matches!(self.name, "native-speed" | "native-writes" | "native-jobs")
+            || matches!(
+                self.name,
+                "executable-speed" | "executable-writes" | "executable-jobs"
+            )
     }
 }
 
@@ -112,19 +115,19 @@ benchmarks! {
             "added run time with a checkpoint of 1% of the pages at every barrier"
     }
     "Unmodified executables" {
-        "native-speed" native::speed:
+        "executable-speed" executables::speed:
             "run time with default checkpoints vs. a native run (3 minutes; runs only if named)"
-        "native-startup" native::startup: "added start-up and exit time"
-        "native-checkpoints" native::checkpoints: "longest pause and peak memory with 1 GiB"
-        "native-large" native::large::run: "pause, time to stop and disk space with 4 GiB"
-        "native-jobs" native::writes::run_jobs:
+        "executable-startup" executables::startup: "added start-up and exit time"
+        "executable-checkpoints" executables::checkpoints: "longest pause and peak memory with 1 GiB"
+        "executable-large" executables::large::run: "pause, time to stop and disk space with 4 GiB"
+        "executable-jobs" executables::writes::run_jobs:
             "a parallel build and a pipeline, against native runs (runs only if named)"
-        "native-writes" native::writes::run:
+        "executable-writes" executables::writes::run:
             "tools that write files and streams (needs Python; runs only if named)"
-        "native-recovery" native::recovery: "time from a kill until the program computes again"
-        "native-sharing" native::trees::sharing: "checkpoint size and memory of forked readers"
-        "native-tree-pause" native::trees::pause: "longest pause with 32 processes"
-        "native-threads" native::threads::run: "OpenMP operations across two stations"
+        "executable-recovery" executables::recovery: "time from a kill until the program computes again"
+        "executable-sharing" executables::trees::sharing: "checkpoint size and memory of forked readers"
+        "executable-tree-pause" executables::trees::pause: "longest pause with 32 processes"
+        "executable-threads" executables::threads::run: "OpenMP operations across two stations"
     }
     "Startup and recovery" {
         "station-startup" recovery::station::startup: "time from spawning a station to its first commit"

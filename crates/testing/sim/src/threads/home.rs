@@ -1,4 +1,4 @@
-//! Drives the cache of memory in the same way as `distributed/home` in `plurix-process`.
+//! Drives the cache of memory in the same way as `distributed/home` in `plurix-checkpointer`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

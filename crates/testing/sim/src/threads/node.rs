@@ -1,4 +1,4 @@
-//! Drives the caches in the same way as `distributed/node` in `plurix-process`.
+//! Drives the caches in the same way as `distributed/node` in `plurix-checkpointer`.
 
 use plurix_coherence::Message::{self as PageMessage, Invalidated, Request, Supply};
 use plurix_coherence::{

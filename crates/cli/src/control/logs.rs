@@ -1,0 +1,85 @@
+//! `plurix logs`: prints the copy of a job's recent output.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use clap::Args;
+use plurix_jobs::unmodified::output_copies;
+
+use super::directory::{Directory, OUTPUT, POLL_PERIOD};
+use crate::{Exit, output};
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    job: Directory,
+    /// Print new output until the job stops.
+    #[arg(long, short)]
+    follow: bool,
+}
+
+/// Maximum number of bytes that are printed of what an output file already has.
+const TAIL_BYTES: u64 = 4 << 20;
+
+pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
+    let directory = &options.job;
+    // The inode that was read last, and the offset in it. The files are opened again each time,
+    // because an NFS client would not notice their growth.
+    let mut position = None::<(u64, u64)>;
+    let mut output_files = output_copies(&directory.dir).map(|it| (it, None));
+    loop {
+        let is_last = !directory.record()?.state.is_active() || !options.follow;
+        for (path, offset) in &mut output_files {
+            if !output::print_bytes(&read_output_file(path, offset)?) {
+                return Ok(Exit::Done);
+            }
+        }
+        let files = Vec::from_iter(directory.open_log(OUTPUT).into_iter().flatten());
+        let inode = |it: &File| it.metadata().map_or(0, |it| it.ino());
+        let last_inode = position.map(|it| it.0);
+        let known = files.iter().position(|it| Some(inode(it)) == last_inode);
+        if position.is_none() && files.len() > 1 {
+            output::eprint_line("warning: the directory keeps only the most recent output");
+        }
+        for file in &files[known.unwrap_or(0)..] {
+            let previous = position.filter(|it| it.0 == inode(file));
+            let offset = previous.map_or(0, |it| it.1);
+            let bytes = read_from(file, offset)?;
+            if !output::print_bytes(&bytes) {
+                return Ok(Exit::Done);
+            }
+            position = Some((inode(file), offset + bytes.len() as u64));
+        }
+        if is_last {
+            return Ok(Exit::Done);
+        }
+        std::thread::sleep(POLL_PERIOD);
+    }
+}
+
+/// Returns the new bytes of a file that the job writes itself, and advances `offset`.
+fn read_output_file(path: &mut PathBuf, offset: &mut Option<u64>) -> io::Result<Vec<u8>> {
+    // A copy with other offsets replaces the link when the job ends.
+    if let Ok(target) = path.read_link() {
+        *path = target;
+    }
+    let Ok(file) = File::open(path) else {
+        return Ok(Vec::new());
+    };
+    let start = offset.unwrap_or(file.metadata()?.len().saturating_sub(TAIL_BYTES));
+    if offset.is_none() && start > 0 {
+        output::eprint_line("warning: printing only the most recent output");
+    }
+    let bytes = read_from(&file, start)?;
+    *offset = Some(start + bytes.len() as u64);
+    Ok(bytes)
+}
+
+fn read_from(mut file: &File, offset: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.seek(io::SeekFrom::Start(offset))?;
+    file.read_to_end(&mut bytes).map(|_| bytes)
+}

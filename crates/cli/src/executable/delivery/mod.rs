@@ -1,0 +1,343 @@
+//! Writes a job's output to this process's standard streams, exactly once across runs.
+//!
+//! The heap has a [`Record`] of what each destination has received. A resumed run compares it with
+//! the file that it finds, because a shell or a scheduler may have truncated that file, and a crash
+//! may have left it shorter or longer.
+
+mod destination;
+mod overlap;
+mod revision;
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::{Duration, Instant};
+
+use plurix::envelope::Format;
+use plurix::{ErrorKind, Station, Transaction};
+use plurix_jobs::app::AppError;
+use plurix_jobs::unmodified::UnmodifiedState;
+use plurix_jobs::{Entry, OutputReader, Stream};
+use serde::{Deserialize, Serialize};
+
+use crate::control::OutputTail;
+use crate::output;
+use destination::{Destination, History, Position};
+use revision::RevisionStore;
+
+/// The heap root of the [`Record`], encoded as JSON.
+const ROOT: &str = "program/delivered";
+const FORMAT: Format = Format::new("delivery record", 2);
+/// Time after which writing yields, so that a slow reader cannot delay a shutdown.
+const WRITE_SLICE: Duration = Duration::from_millis(100);
+/// Output is written after this many bytes have been read, while they are in the CPU's cache.
+const READ_BYTES: u64 = 512 << 10;
+/// Files are synced after this time or this many bytes. The latter is below the backlog at which
+/// the program's writes wait.
+const SYNC_PERIOD: Duration = Duration::from_secs(10);
+const SYNC_BYTES: u64 = 8 << 20;
+/// Minimum time between two revisions within a run. Each costs a durable commit.
+const REVISION_PERIOD: Duration = Duration::from_secs(1);
+const NAMES: [&str; 2] = ["standard output", "standard error"];
+
+/// What earlier runs have delivered.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Record {
+    /// One history for each of the `Delivery::destinations`.
+    histories: Vec<History>,
+    /// Set if no destination has received more than its history records.
+    is_exact: bool,
+    /// Set once a run has delivered the end of the output.
+    is_complete: bool,
+    /// Increases when a run starts or ends, and after it has printed. A [`RevisionStore`] gets the
+    /// number once it is durable, so a higher number there proves that the heap is an older copy.
+    revision: u64,
+}
+
+/// The point in a run at which the [`Record`] is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Attached,
+    Printing,
+    Closed,
+}
+
+impl Record {
+    fn load(tx: &mut Transaction<'_>) -> plurix::Result<Self> {
+        let Some(json) = tx.find_root::<[u8]>(ROOT)? else {
+            return Ok(Self::default());
+        };
+        super::load_json(tx, FORMAT, json)
+    }
+
+    fn store(&self, tx: &mut Transaction<'_>) -> plurix::Result<()> {
+        if let Some(old) = tx.find_root::<[u8]>(ROOT)? {
+            tx.free(old)?;
+            tx.remove_root(ROOT)?;
+        }
+        let json = super::store_json(tx, FORMAT, self)?;
+        tx.set_root(ROOT, json)
+    }
+}
+
+/// Moves the output of one job from the heap to the standard streams.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    pub(super) reader: OutputReader,
+    /// The job's standard output, if it is captured instead of being written.
+    pub(super) captured: Option<Vec<u8>>,
+    pub(super) tail: Option<OutputTail>,
+    /// The entries that have been read, but not completely written.
+    queue: VecDeque<Entry>,
+    /// Standard output, followed by standard error unless that is the same file.
+    destinations: Vec<Destination>,
+    /// The record in the heap, or `None` if no later run continues this output.
+    record: Option<Record>,
+    revisions: Vec<RevisionStore>,
+    /// When the record has first changed since its latest revision.
+    changed_at: Option<Instant>,
+    synced_at: Instant,
+}
+
+impl Delivery {
+    /// Inspects the standard streams. Call this before anything is printed.
+    pub(super) fn new(options: &super::Options) -> Result<Self, AppError> {
+        let (is_captured, is_temporary) = (options.keeps_output, options.start.is_temporary);
+        let mut destinations = vec![
+            Destination::open(io::stdout()).map_err(AppError::file(NAMES[0]))?,
+            Destination::open(io::stderr()).map_err(AppError::file(NAMES[1]))?,
+        ];
+        destinations.dedup_by_key(|it| it.id);
+        Ok(Self {
+            reader: OutputReader::new(0),
+            captured: is_captured.then(Vec::new),
+            tail: options.tail.clone(),
+            queue: VecDeque::new(),
+            destinations,
+            record: (!is_captured && !is_temporary).then(Record::default),
+            revisions: Vec::new(),
+            changed_at: None,
+            synced_at: Instant::now(),
+        })
+    }
+
+    /// Stops tracking the contents of the streams that the job writes itself. They then receive
+    /// only the messages of Plurix.
+    pub(super) fn leave_to_job(&mut self, is_written_by_job: [bool; 2]) {
+        let destinations = self.destinations.iter_mut().zip(is_written_by_job);
+        destinations
+            .filter(|it| it.1)
+            .for_each(|it| it.0.leave_to_job());
+    }
+
+    /// Continues the output of job `number` with the first byte that the destinations lack.
+    ///
+    /// # Errors
+    /// If standard output lacks a part that the heap no longer has.
+    pub(super) fn attach(&mut self, station: &mut Station, number: u64) -> Result<(), AppError> {
+        if let Some(record) = &mut self.record {
+            *record = station.transaction(Record::load)?;
+            let stored_revision = record.revision;
+            let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
+            let retained =
+                station.transaction(|tx| match UnmodifiedState::exists(tx, number)? {
+                    true => Ok(UnmodifiedState::get(tx, number)?.output.start),
+                    false => Ok(0),
+                })?;
+            let stderr_index = self.destinations.len() - 1;
+            for (index, destination) in self.destinations.iter_mut().enumerate() {
+                let store = destination.revisions(job.submitted);
+                let revision = store.as_ref().and_then(RevisionStore::load);
+                self.revisions.extend(store);
+                let Some(old) = record.histories.get(index).or(record.histories.first()) else {
+                    continue;
+                };
+                if destination.is_written_by_job {
+                    destination
+                        .start_at(old.written)
+                        .map_err(AppError::file(NAMES[index]))?;
+                    continue;
+                }
+                let updated = destination.catch_up(old, index == stderr_index);
+                updated.map_err(AppError::file(NAMES[index]))?;
+                record.revision = record.revision.max(revision.unwrap_or(0));
+                let is_outdated = revision > Some(stored_revision);
+                let resumed = destination.resume(old, record, retained, is_outdated);
+                let is_possible = resumed.map_err(AppError::file(NAMES[index]))?;
+                if index == 0 && !is_possible {
+                    return Err(AppError::Input(describe_loss(record.is_complete)));
+                }
+                let is_continued = destination.history.has_output && !destination.is_exact();
+                if index == 0 && revision.is_none() && is_continued {
+                    output::eprint_line(
+                        "warning: cannot check whether a newer copy of --dir has written the end \
+                         of the output file; set XDG_STATE_HOME to a directory that all hosts share",
+                    );
+                }
+                if index == 0 && destination.lacks_start() {
+                    warn_of_rest(old, retained == 0);
+                }
+            }
+            if let ([_], [stdout, stderr]) = (&record.histories[..], &mut self.destinations[..]) {
+                let split = stderr.split_from(&stdout.history);
+                split.map_err(AppError::file(NAMES[1]))?;
+            }
+        }
+        self.store(station, number, Stage::Attached)?;
+        let start = self.destinations.iter().map(|it| it.history.written.entry);
+        let start = start.min().unwrap_or(0);
+        self.tail.iter().for_each(|it| it.on_start(start));
+        self.reader = OutputReader::at(number, start);
+        Ok(())
+    }
+
+    /// Whether the job has ended, and all of its output has been written.
+    fn is_finished(&self) -> bool {
+        self.reader.is_finished() && self.queue.is_empty()
+    }
+
+    /// Writes some of the new output, and returns whether that was all. After an error, a later run
+    /// writes the rest.
+    pub(super) fn print(&mut self, station: &mut Station) -> Result<bool, AppError> {
+        let deadline = Instant::now() + WRITE_SLICE;
+        loop {
+            let mut is_all = false;
+            if self.queue.is_empty() {
+                let (entries, is_at_end) = self.reader.read_some(station, READ_BYTES)?;
+                (self.queue, is_all) = (entries.into(), is_at_end);
+            }
+            let mut written = self.write_queue(deadline);
+            let has_much = |it: &Destination| it.history.unsynced() >= SYNC_BYTES;
+            if self.synced_at.elapsed() >= SYNC_PERIOD || self.destinations.iter().any(has_much) {
+                written = written.and_then(|()| self.sync());
+            }
+            self.store(station, self.reader.number(), Stage::Printing)?;
+            written?;
+            if is_all || !self.queue.is_empty() || Instant::now() >= deadline {
+                return Ok(is_all && self.queue.is_empty());
+            }
+        }
+    }
+
+    /// Records that this run writes nothing more.
+    pub(super) fn close(&mut self, station: &mut Station) -> Result<(), AppError> {
+        self.sync()?;
+        Ok(self.store(station, self.reader.number(), Stage::Closed)?)
+    }
+
+    /// Fails if standard output has lost a part of the output, or mixes two executions.
+    pub(super) fn check_intact(&self) -> Result<(), AppError> {
+        let history = &self.destinations[0].history;
+        let problem = if history.is_damaged {
+            "was truncated or overwritten meanwhile; repeat the command to write it again"
+        } else if history.has_diverged {
+            "also has data that this older copy of --dir has not reproduced; repeat the command \
+             with a new output file"
+        } else {
+            return Ok(());
+        };
+        let path = history.path.as_deref().unwrap_or(NAMES[0]);
+        let text = format!("the job has finished, but {path} {problem}");
+        Err(AppError::Input(text))
+    }
+
+    fn write_queue(&mut self, deadline: Instant) -> Result<(), AppError> {
+        while let Some(entry) = self.queue.front() {
+            let index = (entry.stream as usize).min(self.destinations.len() - 1);
+            if self.captured.is_none() || entry.stream == Stream::Stderr {
+                let written = self.destinations[index].write(entry, deadline);
+                if !written.map_err(AppError::file(NAMES[index]))? {
+                    break;
+                }
+            } else if let Some(captured) = self.captured.as_mut().filter(|_| !entry.is_diagnostic) {
+                captured.extend_from_slice(&entry.bytes);
+            }
+            for Destination { history, .. } in &mut self.destinations {
+                history.written = history.written.max(Position::after(entry));
+            }
+            self.tail.iter().for_each(|it| it.push(entry));
+            self.queue.pop_front();
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), AppError> {
+        for (destination, name) in self.destinations.iter_mut().zip(NAMES) {
+            let synced = destination.sync(self.record.is_some());
+            synced.map_err(AppError::file(name))?;
+        }
+        self.synced_at = Instant::now();
+        Ok(())
+    }
+
+    /// Updates the record, and allows the job's worker to free the output that has been synced.
+    fn store(&mut self, station: &mut Station, number: u64, stage: Stage) -> plurix::Result<()> {
+        let is_closed = stage == Stage::Closed;
+        let is_old = |it: Instant| it.elapsed() >= REVISION_PERIOD;
+        let is_due = self.changed_at.is_some_and(is_old);
+        let is_new_revision = (stage != Stage::Printing || is_due) && self.record.is_some();
+        let histories = || self.destinations.iter().map(|it| &it.history);
+        let synced = histories().map(|it| it.synced.position.entry);
+        let synced = synced.min().unwrap_or(0);
+        let record = self.record.as_ref().map(|old| Record {
+            histories: histories().cloned().collect(),
+            is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),
+            is_complete: old.is_complete || (is_closed && self.is_finished()),
+            revision: old.revision + u64::from(is_new_revision),
+        });
+        let stored = station.transaction(|tx| {
+            if is_new_revision {
+                tx.durable();
+            }
+            if UnmodifiedState::exists(tx, number)?
+                && UnmodifiedState::get(tx, number)?.output_printed != synced
+            {
+                UnmodifiedState::update(tx, number, |_, state| {
+                    state.output_printed = synced;
+                    Ok(())
+                })?;
+            }
+            let changed = record.as_ref().filter(|_| record != self.record);
+            changed.map_or(Ok(()), |it| it.store(tx))
+        });
+        match stored {
+            // A full log must not stop the job.
+            Err(error) if matches!(error.kind(), ErrorKind::LogFull) => return Ok(()),
+            stored => stored?,
+        }
+        if is_new_revision && let Some(record) = &record {
+            self.revisions
+                .iter()
+                .for_each(|it| it.store(record.revision));
+            self.changed_at = None;
+        } else if record != self.record && !self.revisions.is_empty() {
+            self.changed_at.get_or_insert_with(Instant::now);
+        }
+        self.record = record;
+        Ok(())
+    }
+}
+
+fn describe_loss(is_complete: bool) -> String {
+    let remedy = match is_complete {
+        true => "use a new --dir to compute it again",
+        false => {
+            "put the earlier file back and resume with >>, redirect to another file to get only \
+             the rest, or use a new --dir to start over"
+        }
+    };
+    format!(
+        "standard output lacks what the job has printed, which was too large to retain; {remedy}"
+    )
+}
+
+fn warn_of_rest(old: &History, is_retained: bool) {
+    let place = old.path.as_deref().unwrap_or("a pipe or a device");
+    let remedy = match is_retained {
+        true => "; to get all of it, repeat the command after the job has finished",
+        false => "",
+    };
+    output::eprint_line(format_args!(
+        "warning: this run prints only the rest of the job's output, which last went to \
+         {place}{remedy}"
+    ));
+}

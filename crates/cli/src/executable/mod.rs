@@ -1,0 +1,359 @@
+//! Runs a user's executable: one that is linked with Plurix, or an unmodified one.
+//!
+//! The executable is submitted to the heap as a job and run by the stations. Its output is
+//! forwarded to this process.
+
+mod delivery;
+mod inputs;
+mod options;
+mod stdin;
+#[cfg_attr(not(target_arch = "x86_64"), path = "unsupported.rs")]
+pub(crate) mod unmodified;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use plurix::envelope::Format;
+use plurix::{Ptr, Station, Transaction, plain};
+use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
+use plurix_jobs::unmodified::{UnmodifiedState, make_resumable, suspension};
+use plurix_jobs::{
+    JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy, submit,
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::control::OutputTail;
+use crate::output::eprint_line;
+use delivery::Delivery;
+use inputs::Inputs;
+pub(crate) use options::{ConflictAction, Intent, Options, StartOptions, find_program};
+use unmodified::Unmodified;
+
+/// The heap root of the [`JobRecord`].
+const NAME: &str = "program";
+/// The streams count as fast for some time after this many bytes have passed between two polls.
+const STREAMING_BYTES: u64 = 256 << 10;
+const STREAMING_PERIOD: Duration = Duration::from_millis(50);
+
+/// The heap record that identifies the job of this run.
+#[plain]
+struct JobRecord {
+    number: u64,
+    /// The job's [`Inputs`], encoded as JSON.
+    inputs: Ptr<[u8]>,
+}
+
+const INPUTS: Format = Format::new("job description", 1);
+
+fn store_json(
+    tx: &mut Transaction<'_>,
+    format: Format,
+    value: &impl Serialize,
+) -> plurix::Result<Ptr<[u8]>> {
+    let json = serde_json::to_vec(value).map_err(|error| tx.abort(error))?;
+    tx.alloc_slice_from(&format.wrap(&json))
+}
+
+fn load_json<T: DeserializeOwned>(
+    tx: &Transaction<'_>,
+    format: Format,
+    stored: Ptr<[u8]>,
+) -> plurix::Result<T> {
+    let json = format.payload(tx.get(stored)?).map_err(|it| tx.abort(it))?;
+    serde_json::from_slice(json).map_err(|error| tx.abort(error))
+}
+
+/// The [`App`] that submits an executable as a job and monitors it.
+pub(crate) struct JobApp {
+    options: Options,
+    submission: Submission,
+    /// The inputs of this command.
+    inputs: Inputs,
+    /// The inputs as the heap records them.
+    stored: Inputs,
+    number: u64,
+    output: Delivery,
+    waits: WaitReporter,
+    /// Set if the executable is not linked with Plurix.
+    unmodified: Option<Unmodified>,
+    shared_directory: Option<PathBuf>,
+    /// The size of the streams at the latest poll, and the time until which they count as fast.
+    streamed: (u64, Instant),
+}
+
+impl JobApp {
+    pub(crate) fn new(options: &Options, placement: Placement) -> Result<Self, AppError> {
+        let stations = placement.stations.min(plurix_jobs::SLOTS_MAX as u32) as u16;
+        let start = &options.start;
+        let (checkpoints, is_attached) = (placement.checkpoints, !options.keeps_output);
+        let (submission, unmodified) =
+            start.submission(&options.command, stations, checkpoints, is_attached)?;
+        let bytes = std::fs::read(&submission.path).unwrap_or_default();
+        let input_file = unmodified.as_ref().and_then(Unmodified::input_file);
+        let mut inputs = Inputs::collect(&submission, &bytes, input_file, !start.is_temporary);
+        inputs.ignore(&start.shared);
+        Ok(Self {
+            options: options.clone(),
+            stored: inputs.clone(),
+            inputs,
+            submission,
+            number: 0,
+            output: Delivery::new(options)?,
+            waits: WaitReporter::default(),
+            unmodified,
+            shared_directory: None,
+            streamed: (0, Instant::now()),
+        })
+    }
+
+    fn spool(&self, station: &mut Station, number: u64) -> plurix::Result<()> {
+        let is_wanted = !self.options.start.has_backups;
+        let mut directory = self.shared_directory.iter();
+        directory.try_for_each(|it| UnmodifiedState::spool(station, number, it, is_wanted))
+    }
+
+    /// Cancels the job, and deletes the backups of its files.
+    fn discard(&self, station: &mut Station) -> Result<(), AppError> {
+        let clean_up = |it: &mut Station| match self.unmodified {
+            Some(_) => unmodified::clean_up(it, self.number),
+            None => Ok(()),
+        };
+        plurix_jobs::cancel_with(station, self.number, clean_up)?.transpose()?;
+        Ok(())
+    }
+
+    fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
+        match self.options.start.is_temporary && self.unmodified.is_some() {
+            true => self.discard(station),
+            false => Ok(()),
+        }
+    }
+
+    /// Adds the job's output to `report`, if that output was captured.
+    fn add_output(&mut self, report: Report) -> Report {
+        match self.output.captured.take().map(String::from_utf8) {
+            Some(Ok(text)) => report.with("output", text),
+            Some(Err(it)) => report.with("output_base64", BASE64_STANDARD.encode(it.as_bytes())),
+            None => report,
+        }
+    }
+}
+
+fn to_app_error(error: JobError) -> AppError {
+    match error {
+        JobError::Heap(error) => error.into(),
+        error => AppError::Input(error.to_string()),
+    }
+}
+
+impl App for JobApp {
+    fn root(&self) -> &'static str {
+        // A job that is discarded does not count as resumed.
+        match self.options.intent {
+            Intent::Discard => "",
+            _ => NAME,
+        }
+    }
+
+    fn set_shared_directory(&mut self, path: PathBuf) {
+        self.shared_directory = Some(path).filter(|_| self.unmodified.is_some());
+    }
+
+    fn is_streaming(&self) -> bool {
+        Instant::now() < self.streamed.1
+    }
+
+    fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
+        station.latest()?;
+        let existing = station.transaction(|tx| {
+            let Some(record) = tx.find_root::<JobRecord>(NAME)? else {
+                return Ok(None);
+            };
+            let record = tx.get(record)?;
+            let inputs: Inputs = load_json(tx, INPUTS, record.inputs)?;
+            Ok(Some((record.number, inputs)))
+        })?;
+        if self.options.intent == Intent::Discard {
+            self.number = existing.as_ref().map_or(0, |it| it.0);
+            return existing.map_or(Ok(()), |_| self.discard(station));
+        }
+        let mut has_finished = false;
+        self.number = match existing {
+            Some((number, original)) => {
+                let job = find(station, number).map_err(to_app_error)?;
+                let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
+                has_finished = ended.is_some();
+                let workers = self.options.start.workers;
+                if workers.is_none_or(|it| usize::from(it) == job.workers) {
+                    self.inputs.adopt_workers(&original);
+                }
+                if self.options.intent == Intent::Resume {
+                    self.inputs.adopt_variables(&original);
+                }
+                let is_resumable =
+                    job.language == Language::Unmodified && job.state == State::Running;
+                let mut changed = Vec::new();
+                if is_resumable {
+                    changed.extend(self.inputs.adopt_script(&original, &self.submission));
+                    if self.inputs.adopt_executable(&original) {
+                        changed.push(self.submission.path.display().to_string());
+                    }
+                }
+                for path in changed {
+                    eprint_line(format_args!(
+                        "warning: {path} has changed since the job started; the job continues with \
+                         its stored copy, so use a new --dir to run the new one"
+                    ));
+                }
+                if let Some(input) = self.inputs.difference(&original, ended) {
+                    return Err(AppError::Input(format!(
+                        "the directory holds a job that differs from this command in {input}; repeat \
+                         the original command to resume it, or use a new --dir"
+                    )));
+                }
+                if is_resumable && usize::from(self.submission.workers) > job.workers {
+                    eprint_line(format_args!(
+                        "warning: the job was started for {} station(s), and uses the others only \
+                         as spares; use a new --dir to run it on more",
+                        job.workers
+                    ));
+                }
+                self.spool(station, number)?;
+                if let Some(unmodified) = &mut self.unmodified {
+                    unmodified.resume(station, number, &self.submission.directory)?;
+                }
+                self.stored = original;
+                number
+            }
+            None if self.options.intent == Intent::Resume => {
+                let text = "the job's data is missing; start it again with 'plurix run'";
+                return Err(AppError::Input(text.to_owned()));
+            }
+            None => {
+                self.output.tail.iter().for_each(OutputTail::on_new_job);
+                self.stored = self.inputs.clone();
+                let save_record = |tx: &mut Transaction<'_>, number| {
+                    if let Some(unmodified) = &self.unmodified {
+                        unmodified.on_create(tx, number)?;
+                    }
+                    let inputs = store_json(tx, INPUTS, &self.stored)?;
+                    let record = tx.alloc(JobRecord { number, inputs })?;
+                    tx.set_root(NAME, record)
+                };
+                submit(station, &self.submission, save_record).map_err(to_app_error)?
+            }
+        };
+        // When `setup` is repeated after a lost session, keep the read position, so that no output
+        // is printed twice.
+        if self.output.reader.number() != self.number {
+            if !self.options.start.is_temporary {
+                station.transaction(|tx| make_resumable(tx, self.number))?;
+            }
+            self.spool(station, self.number)?;
+            if let Some(unmodified) = &self.unmodified {
+                let is_written_by_job =
+                    unmodified.attach_output(station, self.number, has_finished)?;
+                self.output.leave_to_job(is_written_by_job);
+            }
+            self.output.attach(station, self.number)?;
+            if self.options.is_quiet {
+                self.output.reader.omit_recoveries();
+            }
+        }
+        Ok(())
+    }
+
+    fn resume(&mut self, station: &mut Station, _: u32) -> Result<Option<u64>, AppError> {
+        if self.options.intent == Intent::Discard {
+            return Ok(None);
+        }
+        // The stations spread the job's workers among themselves.
+        let is_running = set_checkpoint_policy(station, self.number, self.submission.checkpoints)?;
+        let job = poll(station, self.number).map_err(to_app_error)?;
+        Ok(is_running.then_some(job.workers as u64))
+    }
+
+    fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
+        if self.options.intent == Intent::Discard {
+            return Ok(Progress::default());
+        }
+        let job = poll(station, self.number).map_err(to_app_error)?;
+        let suspension = station.transaction(|tx| suspension(tx, self.number))?;
+        let printed = self.output.print(station);
+        if let Err(AppError::File { .. }) = printed {
+            self.discard_if_temporary(station)?;
+        }
+        let is_printed = printed?;
+        if let Some(unmodified) = &mut self.unmodified {
+            unmodified.forward(station, self.number, job.state == State::Running)?;
+            let state = station.transaction(|tx| UnmodifiedState::get(tx, self.number))?;
+            let size = state.input.end + state.output.end;
+            if size >= std::mem::replace(&mut self.streamed.0, size) + STREAMING_BYTES {
+                self.streamed.1 = Instant::now() + STREAMING_PERIOD;
+            }
+        }
+        if self.inputs.forget_outputs(&mut self.stored) {
+            station.transaction(|tx| {
+                let record = tx.root::<JobRecord>(NAME)?;
+                let inputs = store_json(tx, INPUTS, &self.stored)?;
+                let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
+                tx.free(old)
+            })?;
+        }
+        if let Some(report) = self.waits.report(self.number, job.waiting.as_deref()) {
+            eprint_line(report);
+        }
+        let checkpoints = job.progress_count;
+        let has_ended = job.state != State::Running || suspension.is_some();
+        Ok(Progress {
+            done: checkpoints + u64::from(has_ended && is_printed),
+            total: checkpoints + 1,
+            unit: match job.language {
+                Language::Unmodified => "checkpoints plus exit",
+                Language::Rust => "phases plus exit",
+            },
+        })
+    }
+
+    fn interrupt(&mut self, station: &mut Station) -> Result<(), AppError> {
+        self.discard_if_temporary(station)?;
+        self.output.close(station)
+    }
+
+    fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
+        if self.options.intent == Intent::Discard {
+            return Ok(Report::default());
+        }
+        self.output.close(station)?;
+        if let Some(code) = station.transaction(|tx| suspension(tx, self.number))? {
+            let mut report = Report::default()
+                .with("exit_code", code)
+                .with("state", "suspended");
+            report.exit_code = Some(code);
+            return Ok(self.add_output(report));
+        }
+        let job = find(station, self.number).map_err(to_app_error)?;
+        if let Some(failure) = &job.failure {
+            eprint_line(failure);
+        } else if job.exit_code == 0 {
+            self.output.check_intact()?;
+        }
+        let mut report = Report::default()
+            .with("exit_code", job.exit_code)
+            .with("state", job.state.name())
+            .with("workers", job.workers)
+            .with("program_seconds", job.elapsed.as_secs_f64());
+        // Report a checkpoint count except for a Rust job, whose `progress_count` is a phase
+        // number.
+        if job.language != Language::Rust {
+            report = report.with("checkpoints", job.progress_count);
+        }
+        report.exit_code = Some(job.exit_code);
+        if job.language == Language::Unmodified && !self.options.start.is_temporary {
+            // A failure costs only disk space.
+            report.final_commit = plurix_jobs::collect_now(station, self.number).ok();
+        }
+        Ok(self.add_output(report))
+    }
+}

@@ -1,0 +1,283 @@
+//! The client of a job that runs an unmodified executable. It forwards standard input and signals.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use plurix::{Station, Transaction};
+pub(crate) use plurix_companion::run_worker;
+use plurix_companion::{
+    BundleOptions, ClientError, ClientFiles, Input, Invalidation, OnConflict, OutputAccess, Policy,
+};
+use plurix_jobs::Submission;
+use plurix_jobs::app::AppError;
+use plurix_jobs::unmodified::UnmodifiedState;
+use signal_hook::consts::{SIGUSR1, SIGUSR2};
+
+use super::options::{ConflictAction, InvalidationPolicy, StartOptions};
+use crate::output;
+use crate::signals::IS_STOPPING;
+
+/// Time after which `plurix cluster submit` explains that it waits for its input.
+const INPUT_NOTICE_AFTER: Duration = Duration::from_secs(2);
+/// Time for which the end of a resumable job's input is held back. A stop signal also kills the
+/// writer of a pipe, and may reach it first.
+const END_DELAY: Duration = Duration::from_secs(1);
+
+/// What this process passes on to an unmodified job.
+#[derive(Debug)]
+pub(crate) struct Unmodified {
+    input: Input,
+    files: ClientFiles,
+    end_delay: Duration,
+    /// Set when this process has received SIGUSR1 and SIGUSR2.
+    signals: [Arc<AtomicBool>; 2],
+}
+
+impl Unmodified {
+    /// Completes the `submission` of an unmodified job. `executable` is `None` if the file is
+    /// missing.
+    pub(super) fn prepare(
+        submission: &mut Submission,
+        executable: Option<&[u8]>,
+        is_attached: bool,
+        start: &StartOptions,
+    ) -> Result<Self, AppError> {
+        let descriptor =
+            |it: &OsString| it.to_str()?.rsplit_once("/dev/fd/")?.1.parse::<u32>().ok();
+        let mut arguments = submission.arguments.iter();
+        if let Some(argument) = arguments.find(|it| descriptor(it) > Some(2)) {
+            return Err(AppError::Input(format!(
+                "{} names a file descriptor, but a job inherits only the standard streams; use a \
+                 file or standard input instead of process substitution",
+                argument.display()
+            )));
+        }
+        check_mpi_rank(start.require_checkpoints)?;
+        let (input, stored) =
+            Input::open(start.is_local).map_err(AppError::file("standard input"))?;
+        let options = BundleOptions {
+            is_attached,
+            holds_output: start.hold_output,
+            requires_checkpoints: start.require_checkpoints,
+            is_temporary: start.is_temporary,
+            is_profiling: start.profile,
+            always_distributes: start.always_distribute
+                || start.profile
+                || start.invalidation.is_some(),
+            invalidation: match start.invalidation {
+                Some(InvalidationPolicy::Delayed) => Invalidation::Delayed,
+                Some(InvalidationPolicy::Immediate) => Invalidation::Immediate,
+                None => Invalidation::Adaptive,
+            },
+        };
+        if let Some(executable) = executable {
+            let bundle = plurix_companion::bundle(&submission.path, executable, &input, options);
+            submission.bundle = Some(bundle.map_err(|it| AppError::Input(it.to_string()))?);
+        }
+        submission.input = stored;
+        submission.workers = start.workers.or(start.stations).unwrap_or(1);
+        let signals = [SIGUSR1, SIGUSR2].map(|signal| {
+            let flag = Arc::default();
+            // Registration fails only for signals that cannot be caught.
+            let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
+            flag
+        });
+        let access = match start {
+            _ if !is_attached || start.hold_output => OutputAccess::None,
+            // A copy of the heap must contain the output.
+            _ if start.is_replicated || start.has_backups => OutputAccess::None,
+            StartOptions { is_local: true, .. } => OutputAccess::Inherited,
+            StartOptions {
+                is_own_node: true, ..
+            } => OutputAccess::Reopened,
+            _ => OutputAccess::None,
+        };
+        let files = ClientFiles::new(file_policy(start, &submission.directory), access);
+        files
+            .message_prefix()
+            .inspect(|it| output::set_message_prefix(it));
+        Ok(Self {
+            input,
+            files,
+            end_delay: END_DELAY * u32::from(!start.is_temporary),
+            signals,
+        })
+    }
+
+    /// Returns the path of the file on standard input, if it has one, and the offset to start at.
+    pub(super) fn input_file(&self) -> Option<&(PathBuf, u64)> {
+        self.input.file()
+    }
+
+    /// Call this in the transaction that creates job `number`.
+    pub(crate) fn on_create(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
+        self.files.on_create(tx, number)?;
+        self.input.on_create(tx, number)
+    }
+
+    /// Attaches to the existing job `number` from the working `directory`.
+    pub(super) fn resume(
+        &mut self,
+        station: &mut Station,
+        number: u64,
+        directory: &Path,
+    ) -> Result<(), AppError> {
+        plurix_companion::adopt_directory(station, number, directory).map_err(to_app_error)?;
+        station.transaction(|tx| self.files.on_resume(tx, number))?;
+        let resumed = self.input.resume(station, number);
+        if matches!(resumed, Err(ClientError::Mismatch(_))) && self.input.ended_at().is_some() {
+            // An input that a stop signal has cut short is verified by the next run.
+            std::thread::sleep(self.end_delay);
+            let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
+            if IS_STOPPING.load(Ordering::Relaxed) && job.state == plurix_jobs::State::Running {
+                return Ok(());
+            }
+        }
+        resumed.map_err(to_app_error)
+    }
+
+    /// Returns whether job `number` writes the files on standard output and standard error itself.
+    /// If it `has_finished` before this command, prints them again.
+    pub(super) fn attach_output(
+        &self,
+        station: &mut Station,
+        number: u64,
+        has_finished: bool,
+    ) -> Result<[bool; 2], AppError> {
+        let attached = self.files.attach(station, number, has_finished);
+        let (is_written_by_job, former) = attached.map_err(to_app_error)?;
+        if let Some(path) = former {
+            output::eprint_line(format_args!(
+                "warning: this run prints only the rest of the job's output, which first went to {}",
+                path.display()
+            ));
+        }
+        Ok(is_written_by_job)
+    }
+
+    /// Passes the available input and the received signals to a job that `is_running`.
+    pub(super) fn forward(
+        &mut self,
+        station: &mut Station,
+        number: u64,
+        is_running: bool,
+    ) -> Result<(), AppError> {
+        if !is_running {
+            if self.input.take_outdated() {
+                output::eprint_line(
+                    "warning: the file on standard input has changed, but the program has read a \
+                     copy from the start of the job; to read the changes, put it on a shared file \
+                     system",
+                );
+            }
+            // The program may have ended while the end of its input was held back.
+            return Ok(self.input.close_after(station, number, Duration::ZERO)?);
+        }
+        for (index, flag) in self.signals.iter().enumerate() {
+            if flag.swap(false, Ordering::Relaxed) {
+                station.transaction(|tx| {
+                    UnmodifiedState::update(tx, number, |_, it| {
+                        let _: () = it.signals[index] += 1;
+                        Ok(())
+                    })
+                })?;
+            }
+        }
+        if IS_STOPPING.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.input.close_after(station, number, self.end_delay)?;
+        let forwarded = self.input.forward(station, number, Duration::ZERO, true);
+        forwarded.map_err(to_app_error)
+    }
+
+    /// Uploads the whole input of a job that outlives this process, or until that job has ended.
+    pub(crate) fn upload_all(&mut self, station: &mut Station, number: u64) -> anyhow::Result<()> {
+        self.input.close_terminal(station, number)?;
+        let mut start = Some(Instant::now());
+        while self.input.is_open()
+            && plurix_jobs::poll(station, number)?.state == plurix_jobs::State::Running
+        {
+            let is_due = |it: &mut Instant| it.elapsed() >= INPUT_NOTICE_AFTER;
+            if start.take_if(is_due).is_some() {
+                output::eprint_line(
+                    "passing standard input to the job until it ends; use </dev/null if there is \
+                     none",
+                );
+            }
+            self.input
+                .forward(station, number, Duration::from_millis(100), false)?;
+            self.input.close_after(station, number, Duration::ZERO)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the rules for the files of a job whose working directory is `directory`.
+fn file_policy(start: &StartOptions, directory: &Path) -> Policy {
+    let shared = start.shared.iter().map(|it| {
+        let path = canonicalize_existing(&directory.join(it));
+        path.strip_prefix(directory).unwrap_or(&path).into()
+    });
+    Policy {
+        shared: shared.collect(),
+        on_conflict: match start.on_conflict {
+            None | Some(ConflictAction::Stop) => OnConflict::Stop,
+            Some(ConflictAction::Keep) => OnConflict::Keep,
+            Some(ConflictAction::RollBack) => OnConflict::RollBack,
+        },
+        job_directory: start
+            .job_directory
+            .as_ref()
+            .map(|it| canonicalize_existing(&directory.join(it)).into()),
+    }
+}
+
+/// Resolves the symbolic links in the part of an absolute `path` that exists.
+fn canonicalize_existing(path: &Path) -> PathBuf {
+    let resolve = |it: &Path| {
+        Some(
+            it.canonicalize()
+                .ok()?
+                .iter()
+                .chain(path.strip_prefix(it).ok()?)
+                .collect(),
+        )
+    };
+    path.ancestors()
+        .find_map(resolve)
+        .unwrap_or_else(|| path.to_owned())
+}
+
+/// Warns or fails if an MPI launcher has started this process as one of several ranks.
+fn check_mpi_rank(is_fatal: bool) -> Result<(), AppError> {
+    let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+    let size = number("OMPI_COMM_WORLD_SIZE").or(number("PMI_SIZE"));
+    let Some(size @ 2..) = size.or(number("PMIX_RANK").and(number("SLURM_STEP_NUM_TASKS"))) else {
+        return Ok(());
+    };
+    let text = format!(
+        "this is one of {size} MPI ranks, which cannot be restored separately if they communicate; \
+         MPI across hosts is not supported, so use 'plurix run mpirun -np {size} PROGRAM' on one host"
+    );
+    if is_fatal {
+        return Err(AppError::Input(text));
+    }
+    output::eprint_line(format_args!("warning: {text}"));
+    Ok(())
+}
+
+/// Deletes the hidden backups of the files of a job that will not be resumed.
+pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppError> {
+    plurix_companion::clean_up(station, number).map_err(to_app_error)
+}
+
+fn to_app_error(error: ClientError) -> AppError {
+    match error {
+        ClientError::Heap(error) => error.into(),
+        error => AppError::Input(error.to_string()),
+    }
+}

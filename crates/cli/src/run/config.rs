@@ -1,0 +1,225 @@
+//! Turns the options of `plurix run` into an effective configuration, before any process starts.
+//!
+//! An explicit option either takes effect or is rejected. Only defaults adapt to other options.
+//! Rules that also apply to library users are in [`ServerOptions::validate`] and
+//! [`TeamOptions::validate`]. `docs/guide/reference/compatibility.md` lists all rules.
+
+use std::path::PathBuf;
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use plurix::ServerOptions;
+use plurix::net::Address;
+use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamError, TeamOptions};
+use plurix_jobs::app::{App, Placement};
+use plurix_launcher::{MemberId, Recovery, Settings};
+
+use super::chaos::{ChaosSchedule, RECOVERY_TAIL};
+use super::kill_spec::Victim;
+use super::options::Options;
+use super::workload::Workload;
+use crate::UsageError;
+use crate::server_settings::CheckpointInterval;
+
+/// The validated configuration of a run.
+pub(super) struct Config {
+    pub(super) app: Box<dyn App>,
+    pub(super) cluster: plurix_launcher::Config,
+    pub(super) chaos: Option<ChaosSchedule>,
+}
+
+/// Fills in the defaults that depend on other options, and rejects unsupported combinations.
+pub(super) fn resolve(
+    mut app: impl Workload,
+    options: &mut Options,
+    matches: &ArgMatches,
+) -> anyhow::Result<Config> {
+    let has_dir = options.dir.is_some();
+    let is_unmodified = app.executable().is_some_and(|it| it.is_unmodified(has_dir));
+    if is_unmodified && !options.forwarded.has_stations {
+        options.stations = 1;
+    }
+    let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    // The log of an unmodified job has no pages. A page server needs space for three segments.
+    if is_unmodified && !is_given("segment_bytes") {
+        (options.forwarded.settings).push("--segment-bytes=17MiB".into());
+    }
+    let hosts = super::hosts::resolve(options)?;
+    // Such a job ends with its host, and syncs would only delay the program's own writes.
+    if is_unmodified && !has_dir && hosts.is_none() && !is_given("durability") {
+        options.forwarded.settings.push("--temporary".into());
+    }
+    check_kill_targets(options)?;
+    let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
+    if let Some(time) = options.chaos.chaos {
+        app.set_default_duration(time + RECOVERY_TAIL);
+    }
+
+    // The addresses are not known yet, and validation needs only their number.
+    let placeholder = Address::Unix(PathBuf::new());
+    let mut server = ServerOptions::new("", placeholder.clone());
+    if options.page_servers > 1 {
+        server.servers = vec![placeholder; options.page_servers as usize];
+    }
+    server.restore = options.restore.point;
+    options.settings.resolve(&mut server, matches)?;
+    (options.settings).check_servers(server.servers.len(), "--page-servers 3")?;
+    options.restore.check(options.dir.as_deref())?;
+
+    let mut placement = Placement::new(options.stations);
+    placement.shrink_on_failure = options.shrinks_on_failure();
+    let (team, snoops) = (app.team(), options.settings.is_snooping());
+    let model = team.as_ref().map(|it| it.consistency.unwrap_or_default());
+    let is_executable = app.executable().is_some();
+    let mut team_size = options.stations as u16;
+    if let Some(program) = app.executable() {
+        program.keeps_output = options.json;
+        program.start.is_replicated = options.page_servers > 1;
+        program.start.has_backups = options.backup.backup_to.is_some();
+        program.is_quiet = options.quiet;
+        program.start.stations = options.forwarded.has_stations.then_some(team_size);
+        let dir = options.dir.as_deref();
+        program.start.is_temporary = dir.is_none();
+        program.start.job_directory = dir.map(Into::into);
+        program.start.is_local = hosts.is_none();
+        program.start.is_own_node = hosts.as_ref().is_some_and(|it| it.is_own_node());
+        program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
+        // Validate the job's own size rather than the default station count. That default is one
+        // station per host, which may be more than a job can use.
+        if is_unmodified || program.start.workers.is_some() || !options.forwarded.has_stations {
+            team_size = program.start.workers.unwrap_or(1);
+        }
+    }
+    if let Some((team, model)) = team.zip(model) {
+        placement.checkpoints = team_checkpoints(options, &server, model)?;
+        check_team(team, team_size, placement)?;
+    }
+    placement.checkpoints = options.team_checkpoints.apply(placement.checkpoints)?;
+
+    let exchanges_pages = model.is_some_and(|it| it != Consistency::Transactional);
+    let message = if options.page_servers > 1 && options.listen.is_some() {
+        "--listen requires --page-servers 1; use --hosts, or start the servers manually"
+    } else if options.team_checkpoint_interval.is_some() && placement.checkpoints.is_none() {
+        "--team-checkpoint-interval requires a team and cannot be combined with --checkpoint none"
+    } else if server.checkpoint.is_none() && (is_given("keep_checkpoints") || is_given("compress"))
+    {
+        "--keep-checkpoints and --compress cannot be combined with --checkpoint none"
+    } else if snoops && (is_unmodified || !exchanges_pages) {
+        "--snoop requires a team with --model weak or sequential, because other stations \
+         exchange no pages"
+    } else if snoops && placement.checkpoints.is_none() {
+        "--snoop cannot be combined with --checkpoint none, because only checkpoints use its pages"
+    } else if snoops && options.stations == 1 && !is_executable {
+        "--snoop requires --stations 2 or more, because a single station exchanges no pages"
+    } else if options.station_cache_bytes.is_some() && (exchanges_pages || is_executable) {
+        "--station-cache-bytes does not limit executables or teams with --model weak or \
+         sequential; remove it"
+    } else {
+        let app = app.into_app(placement)?;
+        let mut cluster = cluster_config(options)?;
+        (cluster.hosts, cluster.is_unmodified) = (hosts, is_unmodified);
+        cluster.settings.recovery = match placement.checkpoints {
+            Some(_) => Recovery::Checkpoint,
+            None if exchanges_pages => Recovery::Restart,
+            None => Recovery::Heap,
+        };
+        return Ok(Config {
+            app,
+            cluster,
+            chaos,
+        });
+    };
+    Err(UsageError::new(message).into())
+}
+
+/// Returns the part of the launcher's configuration that does not depend on the program.
+fn cluster_config(options: &Options) -> anyhow::Result<plurix_launcher::Config> {
+    let (forwarded, settings) = (&options.forwarded, &options.settings);
+    let mut station_arguments = [&forwarded.security[..], &forwarded.logging].concat();
+    let cache = options.station_cache_bytes;
+    station_arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
+    Ok(plurix_launcher::Config {
+        dir: options.dir.clone(),
+        stations: options.stations,
+        page_servers: options.page_servers,
+        may_run_standalone: !forwarded.has_page_servers && settings.check_servers(1, "").is_ok(),
+        shard_servers: options.hosts.shard_servers,
+        listen: options.listen.clone(),
+        emulated_link: options.hosts.emulate_network,
+        credentials: settings.credentials()?,
+        timeout: options.timeout,
+        settings: Settings {
+            failure_timeout: settings.failure_timeout,
+            shrinks_on_failure: options.shrinks_on_failure(),
+            station_arguments,
+            server_arguments: [&forwarded.settings[..], &forwarded.logging].concat(),
+            restore_arguments: forwarded.restore.clone(),
+            backup: options.backup.forwarded(),
+            ..Settings::default()
+        },
+        ..Default::default()
+    })
+}
+
+/// Returns the team's checkpoint policy, which by default follows that of the page server.
+fn team_checkpoints(
+    options: &Options,
+    server: &ServerOptions,
+    model: Consistency,
+) -> Result<Option<CheckpointPolicy>, UsageError> {
+    let Some(heap) = server.checkpoint else {
+        return Ok(None);
+    };
+    let mut policy = CheckpointPolicy::default().strategy(heap.strategy);
+    let heap_interval = options.settings.checkpoint_interval;
+    policy.schedule = match (options.team_checkpoint_interval, heap_interval) {
+        // A transactional team commits to the heap, so the page server's checkpoints cover it.
+        (None, _) if model == Consistency::Transactional => return Ok(None),
+        (Some(schedule), _) => schedule,
+        (None, CheckpointInterval::Auto) => Schedule::default(),
+        (None, CheckpointInterval::Time(interval)) => Schedule::Every(interval),
+        (None, CheckpointInterval::ChangedBytes(bytes)) => {
+            return Err(UsageError(format!(
+                "--checkpoint-interval {bytes}B cannot apply to a team, because no station knows \
+                 how much the team has changed; use a time, or with 'plurix demo', add \
+                 --team-checkpoint-interval 1s"
+            )));
+        }
+    };
+    Ok(Some(policy))
+}
+
+/// Applies the library's rules to the team that the stations will form.
+fn check_team(team: TeamOptions, size: u16, placement: Placement) -> Result<(), UsageError> {
+    let mut team = team.stations(size);
+    team.checkpoints = placement.checkpoints;
+    team.shrink_on_failure = placement.shrink_on_failure;
+    team.validate().map_err(|error| match error {
+        TeamError::InvalidSize => UsageError(format!("--stations {size}: {error}")),
+        error => UsageError::new(error),
+    })
+}
+
+fn check_kill_targets(options: &Options) -> Result<(), UsageError> {
+    let (stations, servers) = (options.stations, options.page_servers);
+    for kill in &options.kill {
+        let available = match kill.target {
+            Victim::Member(MemberId::Station(number)) if !(1..=stations).contains(&number) => {
+                format!("stations 1 to {stations}")
+            }
+            Victim::Member(MemberId::Server(0)) if servers > 1 => {
+                format!("{servers} page servers; use leader, or server1 to server{servers}")
+            }
+            Victim::Member(MemberId::Server(1..)) if servers == 1 => {
+                "one page server; use server".to_owned()
+            }
+            Victim::Member(MemberId::Server(number)) if number > servers => {
+                format!("page servers server1 to server{servers}")
+            }
+            _ => continue,
+        };
+        let message = format!("--kill {kill}: the run has {available}");
+        return Err(UsageError(message));
+    }
+    Ok(())
+}

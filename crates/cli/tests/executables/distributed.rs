@@ -1,0 +1,350 @@
+//! Programs whose threads run on several stations.
+
+use std::fs;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{HOSTS, Outcome, RESTORED, RUN, Run, Sandbox};
+use crate::common::cgroup::Cgroup;
+use crate::common::{
+    all_processes, assert_contains, concurrently, proc_file, proc_status, wait_for,
+};
+use crate::launcher::sshd::Cluster;
+
+/// Most programs here communicate so much that their threads would soon return to one station.
+const ON: &str = "--always-distribute --stations";
+const STENCIL: &str = "-fopenmp -cpp -DSTEPS=200";
+
+/// Returns whether `pid` is a shadow process in which at least two threads have been started.
+fn runs_threads(pid: Pid) -> bool {
+    proc_file(pid, "comm").trim() == "plurix-threads" && proc_status(pid, "Threads:") > Some(2)
+}
+
+fn context_switches(pid: Pid) -> u64 {
+    let tasks = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()));
+    let count = |task: fs::DirEntry| {
+        let tid = Pid::from_raw(task.file_name().to_str()?.parse().ok()?)?;
+        proc_status(tid, "voluntary_ctxt_switches:")
+    };
+    tasks.map_or(0, |tasks| tasks.flatten().filter_map(count).sum())
+}
+
+impl Run<'_> {
+    /// After the first checkpoint, makes a host that runs threads vanish: the one that has the
+    /// process itself if `is_home` is set, and otherwise another one.
+    fn crash_host_with_threads(&mut self, cluster: &Cluster, is_home: bool) {
+        self.wait_for_remote_checkpoint(cluster);
+        let victim = wait_for("threads on the host", || {
+            assert!(!self.has_exited(), "{}", self.log());
+            let program = self.program()?;
+            cluster.network.hosts().iter().position(|host| {
+                let processes = host.processes();
+                processes.contains(&program) == is_home && processes.into_iter().any(runs_threads)
+            })
+        });
+        cluster.network.crash(victim);
+    }
+
+    /// Kills the shadow process of one of two stations, and waits for the end of the program.
+    fn kill_shadow_and_finish(mut self, victim: usize) -> Outcome {
+        kill_process(self.shadows(2)[victim], Signal::KILL).unwrap();
+        self.wait_for_log(RESTORED);
+        self.sandbox.release(2);
+        self.finish()
+    }
+
+    /// Waits until `count` stations of a local job run threads, and returns their shadow processes.
+    fn shadows(&mut self, count: usize) -> Vec<Pid> {
+        let plurix = self.sandbox.0.join("plurix");
+        let is_own = |pid: &Pid| {
+            let worker = proc_status(*pid, "PPid:").unwrap_or(0);
+            fs::read_link(format!("/proc/{worker}/exe")).is_ok_and(|it| it == *plurix)
+        };
+        let mut before = u64::MAX;
+        wait_for("threads on every station", || {
+            assert!(!self.has_exited(), "{}", self.log());
+            let own = all_processes().filter(is_own);
+            let shadows = Vec::from_iter(own.filter(|it| runs_threads(*it)));
+            // The shadows also exist while the threads are gathered, but are idle then.
+            let switches = shadows.iter().map(|it| context_switches(*it)).sum();
+            let is_active = std::mem::replace(&mut before, switches) < switches;
+            (shadows.len() == count && is_active).then_some(shadows)
+        })
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_threads_roll_back_when_one_station_loses_its_memory() {
+    let cases = [
+        ("openmp.c", "-fopenmp", 0),
+        ("pipeline.cc", "-fopenmp", 1),
+        ("process.c", "-DSHARING=MAP_PRIVATE -static", 1),
+    ];
+    concurrently(cases, |(source, flags, victim)| {
+        let Some(sandbox) = Sandbox::with_any_program(source, flags) else {
+            return;
+        };
+        let program = format!("../{}", source.split('.').next().unwrap());
+        let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 {program}"));
+        run.advance();
+        let outcome = run.kill_shadow_and_finish(victim);
+        let native = sandbox.native(&format!("OMP_NUM_THREADS=4 {program}"));
+        outcome.assert_equals(&native);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_threads_survive_kills_of_any_station_at_arbitrary_moments() {
+    let cases = [("openmp.c", "-fopenmp"), ("stencil.f90", STENCIL)];
+    concurrently(cases, |(source, flags)| {
+        let Some(sandbox) = Sandbox::with_any_program(source, flags) else {
+            return;
+        };
+        let program = format!("../{}", source.split('.').next().unwrap());
+        let kill = |it| format!(" --kill {}@{}ms", it % 4 + 1, it * 570);
+        let kills = String::from_iter((1..=4).map(kill));
+        let prefix = "ulimit -s unlimited; OMP_NUM_THREADS=8";
+        let script = format!("{prefix} STEPS_DELAY=5000 {RUN} {ON} 4 {kills} {program}");
+        let outcome = sandbox.run_freely(&script);
+        outcome.assert_equals(&sandbox.native(&format!("{prefix} {program}")));
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_threads_survive_the_silent_loss_of_a_host() {
+    let static_stencil = format!("{STENCIL} -fno-automatic -w");
+    // Each case has the number of stations, and whether the host of the process itself is lost.
+    for (source, flags, stations, loses_home) in [
+        ("openmp.c", "-fopenmp", 4, true),
+        ("pipeline.cc", "-fopenmp", 2, false),
+        ("stencil.f90", &static_stencil, 4, false),
+    ] {
+        let (Some(sandbox), Some(cluster)) = (
+            Sandbox::with_any_program(source, flags),
+            Cluster::start(None),
+        ) else {
+            return;
+        };
+        let program = format!("../{}", source.split('.').next().unwrap());
+        let threads = 2 * stations;
+        let line = format!("{ON} {stations} {program}");
+        let mut command = sandbox.command_on(&cluster, "node0,node1,node2,node3", &line);
+        command.env("OMP_NUM_THREADS", threads.to_string());
+        let mut run = sandbox.spawn(command);
+        run.crash_host_with_threads(&cluster, loses_home);
+        (1..=2).for_each(|point| sandbox.release(point));
+        let outcome = run.finish();
+        outcome.assert_equals(&sandbox.native(&format!("OMP_NUM_THREADS={threads} {program}")));
+        assert_contains(&outcome.log, RESTORED);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_readme_example_prints_its_native_result_although_a_host_crashes() {
+    let source = "../../../../../examples/openmp/nbody.c";
+    for options in [ON, "--stations"] {
+        let sandbox = Sandbox::with_program(source, "-fopenmp");
+        let Some(cluster) = Cluster::start(None) else {
+            return;
+        };
+        let line = format!("{options} 3 ../nbody 2048 600");
+        let mut command = sandbox.command_on(&cluster, HOSTS, &line);
+        command.env("OMP_NUM_THREADS", "6");
+        let mut run = sandbox.spawn(command);
+        if options == ON {
+            run.crash_host_with_threads(&cluster, false);
+        } else {
+            // With default settings, only the program's own host is certain to run threads.
+            run.wait_for_remote_checkpoint(&cluster);
+            run.crash_host(&cluster);
+        }
+        let outcome = run.finish();
+        outcome.assert_equals(&sandbox.native("../nbody 2048 600"));
+        assert_contains(&outcome.log, RESTORED);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_atomics_have_no_forbidden_outcomes() {
+    let sandbox = Sandbox::with_program("litmus.c", "");
+    let native = sandbox.native("../litmus");
+    assert_eq!(native.text().matches(": 0 forbidden").count(), 6);
+    for options in [
+        "2",
+        "4",
+        "2 --invalidation delayed",
+        "2 --invalidation immediate",
+    ] {
+        let outcome = sandbox.native(&format!("$PLURIX demo run {ON} {options} ../litmus"));
+        outcome.assert_equals(&native);
+        outcome.assert_logs("one station", false);
+    }
+}
+
+#[test]
+fn openmp_constructs_work_with_the_replaced_synchronization() {
+    let sandbox = Sandbox::with_program("constructs.c", "-fopenmp");
+    assert_eq!(sandbox.native("../constructs").text(), "replaced: 0\n");
+    for options in [format!("{ON} 3"), "--stations 2".to_owned()] {
+        let line = format!("$PLURIX run {options} --checkpoint-interval 500ms ../constructs");
+        let outcome = sandbox.native(&line);
+        outcome.assert_prints("replaced: 1\n");
+    }
+}
+
+#[test]
+fn posix_barriers_are_messages_and_roll_back() {
+    let sandbox = Sandbox::with_program("barriers.c", "");
+    assert_eq!(sandbox.native("../barriers").text(), "bypassed: 0\n");
+    let mut run = sandbox.start(&format!("STEPS_DELAY=5000 exec {RUN} {ON} 2 ../barriers"));
+    run.advance();
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_prints("bypassed: 1\n");
+}
+
+#[test]
+fn threads_of_a_job_script_are_distributed_and_roll_back() {
+    let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp");
+    let script =
+        "sh -c '(unset STEPS_CONTROL; ../large_stencil 1); ../large_stencil 8 20; echo $?'";
+    let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 {script}"));
+    run.advance();
+    // The second station has uploaded its own pages.
+    assert_ne!(sandbox.native("find ../heap -name '*-1.shard'").text(), "");
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_equals(&sandbox.native(script));
+}
+
+#[test]
+fn serial_code_follows_its_pages_and_rolls_back() {
+    let sandbox = Sandbox::with_program("serial.c", "-fopenmp");
+    let native = sandbox.native("../serial 4");
+    // The sweeps dominate the computation, and half of each is on the second station.
+    let follows_pages = |_| {
+        let profiled = sandbox.native("$PLURIX run --stations 2 --profile ../serial 4");
+        assert_eq!(profiled.text(), native.text(), "{}", profiled.log);
+        let computed = |station| -> Option<f64> {
+            let row = profiled.log.lines().find(|it| it.contains(station))?;
+            row.split_whitespace().next()?.parse().ok()
+        };
+        let [home, other] = ["worker 0 on", "worker 1 on"].map(|it| computed(it).unwrap());
+        eprintln!("{}", profiled.log);
+        other > home / 4.0
+    };
+    // On a busy machine, a move can appear not to pay, which keeps the thread at home for a while.
+    assert!((0..3).any(follows_pages));
+
+    let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 ../serial 4"));
+    run.advance();
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_equals(&native);
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_program_that_fits_on_no_host_survives_the_loss_of_one() {
+    let create = |host| Cgroup::create(&format!("host{host}"), 512 << 20);
+    let cgroups: Result<Vec<_>, _> = (0..4).map(create).collect();
+    let cgroups = plurix_skip::or_skip("cgroups", cgroups);
+    let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp");
+    let (Some(cgroups), Some(cluster)) = (&cgroups, Cluster::start(None)) else {
+        return;
+    };
+    for (host, cgroup) in cluster.network.hosts().iter().zip(cgroups) {
+        for pid in host.processes() {
+            fs::write(cgroup.0.join("cgroup.procs"), pid.to_string()).unwrap();
+        }
+    }
+    let start = || {
+        let line = "--checkpoint-interval 1h --stations 4 ../large_stencil 600";
+        let mut command = sandbox.command_on(&cluster, "node0,node1,node2,node3", line);
+        command.env("OMP_NUM_THREADS", "8");
+        sandbox.spawn(command)
+    };
+    // The final checkpoint is certain to have all pages.
+    let mut run = start();
+    run.wait_for_log("point 1");
+    run.signal(Signal::TERM);
+    let stopped = run.finish();
+    assert_eq!(stopped.code, Some(85), "{}", stopped.log);
+    fs::write(sandbox.0.join("started"), "").unwrap();
+    sandbox.release(1);
+    let mut run = start();
+    run.wait_for_log("point 2");
+    run.crash_host_with_threads(&cluster, false);
+    sandbox.release(2);
+    let mut outcome = run.finish();
+    outcome.output.splice(..0, stopped.output);
+    outcome.assert_equals(&sandbox.native("../large_stencil 600"));
+    assert_eq!(outcome.log.matches(RESTORED).count(), 2, "{}", outcome.log);
+}
+
+#[test]
+fn interrupted_writes_and_cpu_timers_behave_as_in_a_native_run() {
+    let sandbox = Sandbox::with_program("deputies.c", "");
+    let script = format!("$PLURIX run {ON} 2 --server-option checkpoint=none ../deputies");
+    let outcome = sandbox.native(&script);
+    outcome.assert_equals(&sandbox.native("../deputies"));
+    assert_contains(&outcome.log, "has a timer for CPU time");
+}
+
+#[test]
+fn handlers_run_on_the_stations_of_their_threads() {
+    let sandbox = Sandbox::with_program("handlers.c", "-lm");
+    let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 ../handlers"));
+    outcome.assert_prints("handled\n");
+}
+
+#[test]
+fn spin_loops_yield_on_a_station_with_one_core() {
+    let sandbox = Sandbox::with_program("spinning.c", "");
+    let pin = "taskset -c $(taskset -cp $$ | sed 's/.*[ ,-]//')";
+    let outcome = sandbox.native(&format!("{pin} $PLURIX run --stations 2 ../spinning"));
+    outcome.assert_prints("changed\n");
+}
+
+#[test]
+fn threads_that_mostly_communicate_return_to_one_station() {
+    // Without libgomp, the program would end before it is distributed.
+    let flags = "-DROUNDS=1000 -Wl,--no-as-needed -lgomp";
+    let sandbox = Sandbox::with_program("sharing.c", flags);
+    for (options, returns) in [("--stations", true), (ON, false)] {
+        let outcome = sandbox.native(&format!("$PLURIX run {options} 2 ../sharing"));
+        outcome.assert_prints("8000\n");
+        outcome.assert_logs("one station is faster", returns);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_threads_that_exit_concurrently_cause_no_rollback() {
+    let sandbox = Sandbox::with_program("joins.c", "");
+    let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 ../joins"));
+    outcome.assert_prints("600 joined\n");
+    outcome.assert_logs("the program from", false);
+    outcome.assert_logs("restarted", false);
+}
+
+#[test]
+fn only_a_hard_limit_on_the_address_space_prevents_distribution() {
+    let sandbox = Sandbox::new();
+    for (option, warns) in [("-Sv", false), ("-v", true)] {
+        let script = format!("ulimit {option} 8000000; $PLURIX run --stations 2 echo ok");
+        let outcome = sandbox.native(&script);
+        outcome.assert_prints("ok\n");
+        outcome.assert_logs("runs on one station", warns);
+    }
+}
+
+#[test]
+fn program_that_cannot_be_distributed_runs_on_one_station_with_a_warning() {
+    let sandbox = Sandbox::with_program("process.c", "");
+    let outcome = sandbox.native(&format!("STEPS_DELAY=2000 $PLURIX run {ON} 2 ../process"));
+    outcome.assert_prints(sandbox.native("../process").text());
+    assert_contains(&outcome.log, "runs on one station while it maps memory");
+}

@@ -1,0 +1,184 @@
+//! Launcher tests with a real Slurm. The controller runs in the bridge's network namespace, and
+//! four nodes each run in their own.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use plurix_skip::require_program;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::{JACOBI, assert_clean, path_with, start_long_job};
+use crate::common::network::{Host, Network};
+use crate::common::signals::{process_tree, signal_all};
+use crate::common::{
+    KillOnDrop, Logged, PLURIX, TestPath, assert_succeeds, job, proc_file, require_root, set_mode,
+    wait_until, write_file,
+};
+
+const NODES: usize = 4;
+
+struct Slurm {
+    network: Network,
+    daemons: Vec<KillOnDrop>,
+}
+
+impl Slurm {
+    /// Starts the Slurm daemons. Returns `None` if the test must be skipped.
+    fn start() -> Option<Self> {
+        require_root("slurmd needs root").then_some(())?;
+        let programs = ["munged", "slurmctld", "slurmd"];
+        let has_programs = programs.iter().all(|it| require_program(it, &["-V"]));
+        has_programs.then_some(())?;
+        let network = Network::new(NODES)?;
+        let path = network.dir().to_owned();
+        let (dir, controller) = (path.display(), &network.switch().ip);
+        let hostname = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+        let hostname = hostname.trim().split('.').next().unwrap();
+        let mut config = format!(
+            "ClusterName=test\nSlurmctldHost={hostname}({controller})\nSlurmUser=root\n\
+             AuthInfo=socket={dir}/munge.socket,cred_expire=5\nStateSaveLocation={dir}/state\n\
+             SlurmdSpoolDir={dir}/spool-%n\nSlurmctldPidFile={dir}/slurmctld.pid\n\
+             SlurmdPidFile={dir}/%n.pid\nSlurmctldLogFile={dir}/slurmctld.log\n\
+             SlurmdLogFile={dir}/%n.log\nProctrackType=proctrack/linuxproc\n\
+             TaskPlugin=task/none\nMpiDefault=none\nSelectType=select/cons_tres\n\
+             SlurmdParameters=config_overrides\nSchedulerParameters=batch_sched_delay=0,sched_interval=2\n"
+        );
+        for (number, host) in network.hosts().iter().enumerate() {
+            config += &format!("NodeName=node{number} NodeAddr={} CPUs=1\n", host.ip);
+        }
+        config += "PartitionName=all Nodes=ALL Default=YES State=UP\n";
+        write_file(&path, "slurm.conf", config.as_bytes());
+        let key = write_file(&path, "munge.key", &[7; 32]);
+        set_mode(&key, 0o600);
+        let mut slurm = Self {
+            network,
+            daemons: Vec::new(),
+        };
+        fs::create_dir(slurm.tmp()).unwrap();
+        let munge = format!(
+            "--foreground --force --socket={dir}/munge.socket --key-file={dir}/munge.key \
+             --pid-file={dir}/munge.pid --seed-file={dir}/munge.seed"
+        );
+        slurm.daemon(None, "munged", &munge);
+        wait_until("munged", || path.join("munge.socket").exists());
+        slurm.daemon(None, "slurmctld", "-D");
+        (0..NODES).for_each(|it| slurm.daemon(Some(it), "slurmd", &format!("-D -N node{it}")));
+        wait_until("idle nodes", || {
+            let states = slurm.client("sinfo", "--noheader --format=%D-%t").output();
+            states.unwrap().stdout == format!("{NODES}-idle\n").as_bytes()
+        });
+        Some(slurm)
+    }
+
+    fn tmp(&self) -> TestPath {
+        self.network.dir().join("tmp")
+    }
+
+    fn command(&self, host: &Host, program: &str, arguments: &str) -> Command {
+        let (mut command, dir) = (host.command(program, arguments), self.network.dir());
+        command.env("SLURM_CONF", dir.join("slurm.conf"));
+        command.env("PATH", path_with(Path::new(PLURIX).parent().unwrap()));
+        command.env("TMPDIR", self.tmp()).current_dir(dir);
+        command
+    }
+
+    fn client(&self, program: &str, arguments: &str) -> Command {
+        self.command(self.network.switch(), program, arguments)
+    }
+
+    fn is_idle(&self) -> bool {
+        let jobs = self.client("squeue", "--noheader").output().unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+        jobs.status.success() && jobs.stdout.is_empty()
+    }
+
+    fn daemon(&mut self, node: Option<usize>, program: &str, arguments: &str) {
+        let host = node.map_or(self.network.switch(), |it| self.network.host(it));
+        let mut command = self.command(host, program, arguments);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        self.daemons.push(KillOnDrop(command.spawn().unwrap()));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
+    let Some(slurm) = Slurm::start() else {
+        return;
+    };
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/slurm/plurix.sbatch");
+    let mut sbatch = slurm.client("sbatch", "--output=batch.out --error=batch.err");
+    let job = format!("--json {} fill 4 x", job::program());
+    sbatch.arg(script).args(job.split(' '));
+    assert!(sbatch.output().unwrap().status.success());
+    wait_until("the end of the batch job", || slurm.is_idle());
+    let read = |name| fs::read_to_string(slurm.network.dir().join(name)).unwrap();
+    let sample = serde_json::from_str::<Value>(&read("batch.out"));
+    let sample = sample.unwrap_or_else(|_| panic!("{}", read("batch.err")));
+    assert_eq!(sample["facts"]["output"], "filled\nx\n");
+    assert_eq!(sample["stations"], NODES);
+    assert_clean(&slurm.tmp());
+
+    let allocate = format!("--nodes={NODES} --no-kill --no-shell");
+    assert_succeeds(&mut slurm.client("salloc", &allocate));
+    let launch = |line: &str| {
+        let mut command = slurm.client(PLURIX, &format!("demo {line}"));
+        command.env("SLURM_JOB_ID", "2");
+        command.env("SLURM_JOB_NODELIST", "node[0-3]");
+        Logged::spawn(command)
+    };
+    let mut first = launch(&format!("--dir stopped {JACOBI} 1000000"));
+    first.wait_for_log(" phases,");
+    let mut steps = process_tree(first.pid());
+    steps.retain(|it| proc_file(*it, "cmdline").starts_with("srun"));
+    signal_all(&steps, Signal::TERM);
+    first.assert_exits(85);
+
+    let (first, line) = start_long_job(launch);
+    drop(first);
+    let mut run = launch(&line);
+    run.wait_for_log("attaching");
+    slurm.network.crash(1);
+    // Mark the crashed node as down, because Slurm itself would notice only after `SlurmdTimeout`.
+    let down = "update NodeName=node1 State=DOWN Reason=test";
+    assert!(slurm.client("scontrol", down).status().unwrap().success());
+    run.summary();
+}
+
+/// Tasks 1 and 2 of an array need three minutes. Task 3 holds a device that prevents checkpoints.
+#[test]
+#[ignore = "takes four minutes"]
+fn requeued_array_tasks_outlast_their_time_limit_or_stop_without_progress() {
+    let Some(slurm) = Slurm::start() else {
+        return;
+    };
+    let dir = slurm.network.dir();
+    let script = r#"#!/bin/bash
+        echo >>allocations-$SLURM_ARRAY_TASK_ID
+        plurix run --requeue bash -c '[ $0 != 3 ] || exec 9</dev/fuse
+            for i in $(seq 180); do echo $i; echo $i >>file-$0; sleep 1; done' $SLURM_ARRAY_TASK_ID
+        echo "exit $?""#;
+    write_file(dir, "job.sh", script.as_bytes());
+    let options = "--array=1-3 --time=1 --output=out-%a --error=err-%a job.sh";
+    assert_succeeds(&mut slurm.client("sbatch", options));
+    let read = |name: &str, task| fs::read_to_string(dir.join(format!("{name}-{task}")));
+    // Each step must make progress within the timeout.
+    let progress = || [1, 2].map(|it| read("file", it).unwrap_or_default().len());
+    while !slurm.is_idle() {
+        let before = progress();
+        wait_until("progress", || progress() != before || slurm.is_idle());
+    }
+    let numbers = String::from_iter((1..=180).map(|it| format!("{it}\n")));
+    for task in [1, 2] {
+        let errors = read("err", task).unwrap();
+        let printed = read("out", task).unwrap();
+        assert_eq!(printed, format!("{numbers}exit 0\n"), "{errors}");
+        assert_eq!(read("file", task).unwrap(), numbers, "{errors}");
+        assert!(read("allocations", task).unwrap().len() >= 4);
+    }
+    assert!(read("err", 3).unwrap().contains("is not requeued"));
+    assert_eq!(read("allocations", 3).unwrap().len(), 1);
+}

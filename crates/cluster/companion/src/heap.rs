@@ -1,0 +1,113 @@
+//! The worker's session with the cluster.
+
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use plurix::error::TeamError;
+use plurix::{Station, Transaction};
+use plurix_checkpointer::Result;
+use plurix_jobs::unmodified::{Journal, UnmodifiedState};
+use plurix_jobs::{LEASE_VARIABLE, is_registered};
+use plurix_undo::MESSAGE_PREFIX;
+
+use crate::{WorkerError, host_error, lock};
+
+/// Access to the state of one job, which all threads of its worker share.
+///
+/// **Invariant**: every transaction fails once another worker has registered for the job, or the
+/// cluster has declared this one failed.
+#[derive(Debug)]
+pub(crate) struct Heap {
+    pub(crate) number: u64,
+    station: Mutex<Station>,
+    /// The time after which the cluster declares a silent worker failed.
+    pub(crate) failure_timeout: Duration,
+    /// The time of the last round trip to the leader. The lease lasts half of the failure timeout.
+    lease_start: Mutex<Instant>,
+}
+
+impl Heap {
+    pub(crate) fn new(station: Station, number: u64, failure_timeout: Duration) -> Self {
+        Self {
+            number,
+
+            station: Mutex::new(station),
+            failure_timeout,
+            lease_start: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(crate) fn station(&self) -> MutexGuard<'_, Station> {
+        lock(&self.station)
+    }
+
+    /// Returns the job's state.
+    pub(crate) fn state(&self) -> Result<UnmodifiedState> {
+        self.transaction(|_, state| Ok(*state))
+    }
+
+    /// Runs a transaction that gets the job's state, and may change other parts of the heap.
+    pub(crate) fn transaction<T>(
+        &self,
+        mut body: impl FnMut(&mut Transaction<'_>, &UnmodifiedState) -> plurix::Result<T>,
+    ) -> Result<T> {
+        let result = self.station().transaction(|tx| {
+            if !is_registered(tx, self.number, 0)? {
+                return Err(TeamError::Fenced.into());
+            }
+            let state = UnmodifiedState::get(tx, self.number)?;
+            body(tx, &state)
+        });
+        result.map_err(host_error)
+    }
+
+    /// Runs a transaction that changes the job's state.
+    pub(crate) fn update<T>(
+        &self,
+        mut body: impl FnMut(&mut Transaction<'_>, &mut UnmodifiedState) -> plurix::Result<T>,
+    ) -> Result<T> {
+        self.transaction(|tx, _| UnmodifiedState::update(tx, self.number, &mut body))
+    }
+
+    /// Waits until all commits so far would survive a power failure of all page servers.
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.transaction(|tx, _| {
+            tx.durable();
+            Ok(())
+        })
+    }
+
+    /// Removes the entries of a journal that end at or before `position`.
+    pub(crate) fn trim(
+        &self,
+        journal: fn(&mut UnmodifiedState) -> &mut Journal,
+        position: u64,
+    ) -> Result<()> {
+        UnmodifiedState::trim(&mut self.station(), self.number, journal, position)
+            .map_err(host_error)
+    }
+
+    /// Fails if the job may have moved to another host. Blocks while the leader is unreachable.
+    pub(crate) fn check_lease(&self) -> Result<()> {
+        let mut start = lock(&self.lease_start);
+        if start.elapsed() >= self.failure_timeout / 2 {
+            let now = Instant::now();
+            // The page server of a run that was suspended and taken over may still answer.
+            if let Some(Err(error)) = std::env::var_os(LEASE_VARIABLE).map(std::fs::File::open)
+                && plurix::private::is_gone(&error)
+            {
+                return Err(host_error(WorkerError::TakenOver));
+            }
+            self.station().latest().map_err(host_error)?;
+            self.state()?;
+            *start = now;
+        }
+        Ok(())
+    }
+
+    /// Adds a message from Plurix with the given [tag](plurix_jobs::unmodified::tag) to the output.
+    pub(crate) fn notify(&self, tag: u8, text: &str) -> Result<()> {
+        let entry = [&[tag], format!("{MESSAGE_PREFIX}{text}\n").as_bytes()].concat();
+        self.update(|tx, state| state.output.push(tx, &entry).map(drop))
+    }
+}

@@ -1,0 +1,306 @@
+//! Publishes the program's standard output and standard error in the heap, exactly once.
+//!
+//! A checkpoint records how many bytes of each stream the program has written, and contains those
+//! that are not published yet. After a rollback, the published bytes beyond that point are passed
+//! to a [`Replay`] filter.
+
+use std::collections::VecDeque;
+use std::mem::take;
+
+use bytes::{Bytes, BytesMut};
+use plurix_checkpointer::{Replay, Result};
+use plurix_jobs::unmodified::tag;
+use serde::{Deserialize, Serialize};
+
+use crate::heap::Heap;
+use crate::{WorkerError, host_error, lock};
+
+/// Maximum size of an entry in the heap.
+pub(crate) const ENTRY_BYTES: usize = 1 << 20;
+/// The approximate space that an entry takes in a commit, in addition to its bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+/// Maximum number of bytes that share a sync of the spool.
+const BATCH_BYTES: usize = 8 << 20;
+/// A write of a multiple of this size is assumed to flush a full stdio buffer.
+const BUFFER_BYTES: usize = 1024;
+pub(crate) const REMEDY: &str = "use --hold-output for a program whose output is not reproducible";
+
+/// The output of a job, as far as it is not in the heap yet. It is part of each checkpoint.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Output {
+    streams: [Stream; 2],
+    /// The unpublished entries, each starting with its tag.
+    queue: VecDeque<Bytes>,
+    /// The entry that follows those, and that can still grow. It may be empty.
+    open: BytesMut,
+    /// Number of bytes of the two streams that may be published, if the rest is held back.
+    released: Option<[u64; 2]>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Stream {
+    /// Number of bytes that are published or queued.
+    accepted: u64,
+    /// Number of bytes that have left the queue.
+    dequeued: u64,
+    replay: Replay,
+    /// The end of a full stdio buffer. It waits for the rest of its line, so that a [`Replay`] can
+    /// compare whole lines.
+    partial_line: Vec<u8>,
+    /// Set if the order of the lines may differ between two executions.
+    is_concurrent: bool,
+}
+
+impl Output {
+    /// Continues after the output that is in the heap, for a program that is at this state.
+    pub(crate) fn resume(mut self, heap: &Heap, holds_output: bool) -> Result<Self> {
+        let state = heap.state()?;
+        // Drop the queued bytes that were published after the checkpoint.
+        self.seal();
+        for entry in &mut self.queue {
+            if let Some(stream) = self.streams.get_mut(usize::from(entry[0])) {
+                let published =
+                    state.output_bytes[usize::from(entry[0])].saturating_sub(stream.dequeued);
+                let count = (entry.len() - 1).min(published as usize);
+                stream.dequeued += count as u64;
+                *entry = skip(entry, count);
+            }
+        }
+        self.queue
+            .retain(|entry| entry.len() > 1 && entry[0] <= tag::STDERR);
+        let mut missing = [0, 1]
+            .map(|it| state.output_bytes[it].saturating_sub(self.streams[it].accepted) as usize);
+        let (mut end, mut repeated) = (state.output.end, Vec::new());
+        while missing != [0, 0] {
+            let entry = heap.transaction(|tx, state| state.output.last(tx, 0..end))?;
+            let (position, mut bytes) =
+                entry.ok_or_else(|| host_error(WorkerError::Lost("the job's output")))?;
+            let index = usize::from(bytes[0]);
+            if let Some(missing) = missing.get_mut(index) {
+                let part = bytes.split_off(bytes.len().saturating_sub(*missing).max(1));
+                *missing -= part.len();
+                repeated.push((index, part));
+            }
+            end = position;
+        }
+        for (index, bytes) in repeated.into_iter().rev() {
+            self.streams[index].replay.expect(&bytes);
+        }
+        for (index, stream) in self.streams.iter_mut().enumerate() {
+            stream.accepted = stream.accepted.max(state.output_bytes[index]);
+            stream.dequeued = state.output_bytes[index];
+            stream.is_concurrent |= state.is_concurrent[index] != 0;
+        }
+        self.released = holds_output.then(|| self.accepted());
+        Ok(self)
+    }
+
+    /// Returns the number of bytes of each stream so far.
+    pub(crate) fn accepted(&self) -> [u64; 2] {
+        self.streams.each_ref().map(|it| it.accepted)
+    }
+
+    /// Returns the number of unpublished bytes.
+    pub(crate) fn queued(&self) -> u64 {
+        let unpublished = self.streams.iter().map(|it| it.accepted - it.dequeued);
+        unpublished.sum()
+    }
+
+    /// Returns whether all output is in the heap.
+    pub(crate) fn is_published(&self) -> bool {
+        self.queue.is_empty() && self.open.is_empty()
+    }
+
+    /// Returns whether output is held back until a checkpoint contains it.
+    pub(crate) fn is_held(&self) -> bool {
+        self.released.is_some()
+    }
+
+    /// Allows the held output up to the given [`accepted`](Self::accepted) counts to be published.
+    pub(crate) fn release(&mut self, accepted: [u64; 2]) {
+        if let Some(released) = &mut self.released {
+            *released = [0, 1].map(|it| released[it].max(accepted[it]));
+        }
+    }
+
+    /// Queues what the program has written to a stream, unless it has written it before.
+    pub(crate) fn write(&mut self, index: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
+        let stream = &mut self.streams[index];
+        let last = bytes.rchunks(BUFFER_BYTES).next();
+        let is_buffer =
+            bytes.len().is_multiple_of(BUFFER_BYTES) && last.is_some_and(Replay::is_text);
+        // Even a single writer may print the results of other threads as they arrive.
+        stream.is_concurrent |= !is_alone;
+        let last_newline = bytes.iter().rposition(|it| *it == b'\n');
+        let last_newline = last_newline.filter(|_| is_buffer);
+        let (lines, partial) = bytes.split_at(last_newline.map_or(bytes.len(), |it| it + 1));
+        let earlier = std::mem::replace(&mut stream.partial_line, partial.to_vec());
+        if stream.replay.is_idle() {
+            self.push(index, &earlier);
+            self.push(index, lines);
+            return Ok(());
+        }
+        self.filter(index, |replay, is_ordered, output| {
+            replay.filter(&earlier, is_ordered, output)?;
+            replay.filter(lines, is_ordered, output)
+        })
+    }
+
+    /// Queues the remaining output of a program that has ended, and releases everything.
+    pub(crate) fn finish(&mut self) -> Result<()> {
+        self.released = None;
+        (0..2).try_for_each(|index| {
+            let rest = take(&mut self.streams[index].partial_line);
+            self.filter(index, |replay, is_ordered, output| {
+                replay.filter(&rest, is_ordered, output)?;
+                replay.finish(output)
+            })
+        })
+    }
+
+    fn filter(
+        &mut self,
+        index: usize,
+        apply: impl FnOnce(&mut Replay, bool, &mut Vec<u8>) -> Result<(), plurix_checkpointer::Diverged>,
+    ) -> Result<()> {
+        let (stream, mut new) = (&mut self.streams[index], Vec::new());
+        apply(&mut stream.replay, !stream.is_concurrent, &mut new).map_err(host_error)?;
+        // Standard error usually has timings, which always differ.
+        if stream.replay.take_difference() && index == usize::from(tag::STDOUT) {
+            let text = format!(
+                "plurix: warning: after the rollback, the program printed different text than \
+                 before the failure; the earlier text stands, and lines that differ only in \
+                 numbers or in their order are not printed again; {REMEDY}\n"
+            );
+            self.push(tag::WARNING.into(), text.as_bytes());
+        }
+        self.push(index, &new);
+        Ok(())
+    }
+
+    /// Queues `bytes` under a tag, which for a stream is its index.
+    fn push(&mut self, tag: usize, bytes: &[u8]) {
+        if let Some(stream) = self.streams.get_mut(tag) {
+            stream.accepted += bytes.len() as u64;
+        }
+        for part in bytes.chunks(ENTRY_BYTES) {
+            if self.open.first() != Some(&(tag as u8)) || self.open.len() + part.len() > ENTRY_BYTES
+            {
+                self.seal();
+                self.open.extend_from_slice(&[tag as u8]);
+            } else if self.open.len() > ENTRY_BYTES / 16 {
+                // Repeated growth would copy bulk output once more.
+                self.open.reserve(ENTRY_BYTES - self.open.len());
+            }
+            self.open.extend_from_slice(part);
+        }
+    }
+
+    fn seal(&mut self) {
+        if !self.open.is_empty() {
+            self.queue.push_back(take(&mut self.open).freeze());
+        }
+    }
+
+    /// Returns the next entries that may be published, up to about `bytes_max`.
+    fn peek(&mut self, bytes_max: usize) -> Vec<Bytes> {
+        let released = self.released.unwrap_or([u64::MAX; 2]);
+        let mut allowed = [0, 1].map(|it| released[it].saturating_sub(self.streams[it].dequeued));
+        let (mut batch, mut size) = (Vec::new(), 0);
+        let last = self.queue.back();
+        if last.is_none_or(|it| it.len() < ENTRY_BYTES / 2) && allowed != [0, 0] {
+            self.seal();
+        }
+        for entry in &self.queue {
+            let mut length = entry.len() as u64 - 1;
+            if let Some(allowed) = allowed.get_mut(usize::from(entry[0])) {
+                length = length.min(*allowed);
+                *allowed -= length;
+            }
+            if length > 0 {
+                batch.push(entry.slice(..=length as usize));
+            }
+            size += entry.len() + ENTRY_OVERHEAD_BYTES;
+            if length + 1 < entry.len() as u64 || size > bytes_max {
+                break;
+            }
+        }
+        batch
+    }
+
+    /// Removes the entries that [`peek`](Self::peek) has returned. The last one may be partial.
+    fn consume(&mut self, batch: &[Bytes]) {
+        for published in batch {
+            if let Some(stream) = self.streams.get_mut(usize::from(published[0])) {
+                stream.dequeued += published.len() as u64 - 1;
+            }
+            if let Some(entry) = self.queue.pop_front()
+                && entry.len() > published.len()
+            {
+                self.queue.push_front(skip(&entry, published.len() - 1));
+            }
+        }
+    }
+}
+
+/// Returns `entry` without the first `count` bytes after its tag.
+fn skip(entry: &[u8], count: usize) -> Bytes {
+    [&entry[..1], &entry[1 + count..]].concat().into()
+}
+
+/// Moves the next released entries of `output` to the heap. Returns whether it should be called
+/// again without a delay. Only one thread may call this at a time.
+pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<bool> {
+    let mut spool = heap.transaction(|tx, it| it.output.spool(tx, it.is_resumable != 0))?;
+    let (batch, is_concurrent) = {
+        let mut output = lock(output);
+        let bytes_max = match spool.is_synced() {
+            true => BATCH_BYTES,
+            false => ENTRY_BYTES,
+        };
+        let is_concurrent = output.streams.each_ref().map(|it| it.is_concurrent.into());
+        (output.peek(bytes_max), is_concurrent)
+    };
+    if batch.is_empty() {
+        return Ok(false);
+    }
+    let staged = spool.stage(batch.iter().map(|it| &it[..]));
+    // The size of a commit is limited, and the heap may have to take the bytes.
+    let mut done = 0;
+    while done < batch.len() {
+        done += heap.update(|tx, state| {
+            state.is_concurrent = is_concurrent;
+            let (mut count, mut size) = (0, 0);
+            for (entry, staged) in batch.iter().zip(&staged).skip(done) {
+                state.output.push_staged(tx, staged)?;
+                if let Some(bytes) = state.output_bytes.get_mut(usize::from(entry[0])) {
+                    *bytes += entry.len() as u64 - 1;
+                }
+                (count, size) = (count + 1, size + entry.len() + ENTRY_OVERHEAD_BYTES);
+                if size > ENTRY_BYTES {
+                    break;
+                }
+            }
+            Ok(count)
+        })?;
+    }
+    let mut output = lock(output);
+    output.consume(&batch);
+    // Let small writes accumulate until the next call.
+    Ok(!output.queue.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_from_another_process_are_not_mistaken_for_timings() {
+        let mut output = Output::default();
+        output.streams[0].replay.expect(b"1 1\n1 2\n");
+        for line in ["2 1\n", "2 2\n", "1 1\n", "1 2\n"] {
+            output.write(0, line.as_bytes(), false).unwrap();
+        }
+        assert_eq!(output.peek(ENTRY_BYTES).last().unwrap(), "\x002 1\n2 2\n");
+    }
+}

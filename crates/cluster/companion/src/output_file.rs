@@ -1,0 +1,205 @@
+//! Passes regular files on the client's standard output and standard error to the program.
+//!
+//! The program then writes them itself, and the undo log rolls them back. That needs a worker on
+//! the client's host. Otherwise, the program gets pipes, and its [output](crate::output) passes
+//! through the heap.
+//!
+//! While the job runs, its `--dir` has a symbolic link to each file. A copy replaces the link when
+//! the job ends, so that repeating the command can print the output again.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use plurix::private;
+use plurix_checkpointer::path_of;
+use plurix_jobs::unmodified::output_copies;
+use plurix_undo::OUTPUT_BYTES_MAX;
+use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::io::{FdFlags, fcntl_setfd};
+use serde::{Deserialize, Serialize};
+
+use crate::ClientError;
+
+/// How a worker can get the files on the client's standard streams.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum OutputAccess {
+    /// It cannot, or the heap must contain the output.
+    #[default]
+    None,
+    /// It runs on the same host, and can open a file that is in append mode again.
+    Reopened,
+    /// It descends from the client.
+    Inherited,
+}
+
+/// A regular file on a standard stream, as the client has found it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OutputFile {
+    /// The absolute path, and the one that is relative to the job's directory if it can be.
+    path: OsString,
+    location: OsString,
+    /// The device and the inode.
+    id: [u64; 2],
+    /// The number of the descriptor that the client's descendants inherit.
+    descriptor: i32,
+    is_appending: bool,
+    /// The offset of the job's first byte, and whether that was the end of the file.
+    start: u64,
+    starts_at_end: bool,
+}
+
+fn id(metadata: &fs::Metadata) -> [u64; 2] {
+    [metadata.dev(), metadata.ino()]
+}
+
+impl OutputFile {
+    /// Examines `stream`, and lets all later child processes inherit the returned descriptor.
+    /// Returns `None` unless this is a file that the user can read and write by its name.
+    pub(crate) fn find(stream: BorrowedFd<'_>, access: OutputAccess) -> Option<(Self, OwnedFd)> {
+        let mut file = File::from(stream.try_clone_to_owned().ok()?);
+        let metadata = file.metadata().ok().filter(fs::Metadata::is_file)?;
+        let flags = fcntl_getfl(&file).ok()?;
+        let is_appending = flags.contains(OFlags::APPEND);
+        let is_reachable = match access {
+            OutputAccess::None => false,
+            OutputAccess::Reopened => is_appending,
+            OutputAccess::Inherited => flags & OFlags::RWMODE != OFlags::RDONLY,
+        };
+        let path = fs::read_link(path_of(&file))
+            .ok()
+            .filter(|_| is_reachable)?;
+        let named = File::options().read(true).write(true).open(&path).ok()?;
+        named.metadata().ok().filter(|it| id(it) == id(&metadata))?;
+        let start = match is_appending {
+            true => metadata.len(),
+            false => file.stream_position().ok()?,
+        };
+        let directory = std::env::current_dir().ok()?;
+        let found = Self {
+            location: path.strip_prefix(directory).unwrap_or(&path).into(),
+            path: path.into(),
+            id: id(&metadata),
+            descriptor: file.as_raw_fd(),
+            is_appending,
+            start,
+            starts_at_end: start >= metadata.len(),
+        };
+        fcntl_setfd(&file, FdFlags::empty()).ok()?;
+        Some((found, file.into()))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.path.as_ref()
+    }
+
+    /// Returns this file if it takes the place of `earlier`, which may have been moved, copied or
+    /// created again.
+    pub(crate) fn continuing(&self, earlier: &Self) -> Option<Self> {
+        let start = self.start.min(earlier.start);
+        let is_same =
+            self.id == earlier.id || self.location == earlier.location || self.path == earlier.path;
+        is_same.then(|| Self {
+            start,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the file in a worker.
+    pub(crate) fn open(&self) -> Option<File> {
+        let is_same = |it: &File| it.metadata().is_ok_and(|it| id(&it) == self.id);
+        let reopen = || {
+            let flags = OFlags::NONBLOCK.bits() as i32;
+            let file = File::options()
+                .append(true)
+                .custom_flags(flags)
+                .open(&self.path)
+                .ok()?;
+            rustix::fs::fcntl_setfl(&file, OFlags::APPEND)
+                .ok()
+                .map(|()| file)
+        };
+        let inherited = plurix_checkpointer::duplicate_descriptor(self.descriptor)
+            .ok()
+            .filter(is_same);
+        inherited.or_else(|| self.is_appending.then(reopen)?.filter(is_same))
+    }
+
+    /// Sets the offset of `file` for a program that starts from its beginning.
+    pub(crate) fn rewind(&self, mut file: &File) -> io::Result<()> {
+        let start = match self.starts_at_end {
+            true => SeekFrom::End(0),
+            false => SeekFrom::Start(self.start),
+        };
+        file.seek(start).map(drop)
+    }
+
+    /// Makes the copy of stream `index` in the job directory `dir` a link to the file.
+    pub(crate) fn link(&self, dir: &Path, index: usize) -> io::Result<()> {
+        replace_copy(dir, index, |draft| {
+            std::os::unix::fs::symlink(&self.path, draft)
+        })
+    }
+
+    /// Replaces that link with the job's part of `file`, unless that is too large.
+    pub(crate) fn retain(&self, file: &File, dir: &Path, index: usize) -> io::Result<()> {
+        let mut source = File::open(path_of(file))?;
+        if source.metadata()?.len() > self.start + OUTPUT_BYTES_MAX {
+            return Ok(());
+        }
+        source.seek(SeekFrom::Start(self.start))?;
+        replace_copy(dir, index, |draft| {
+            let mut copy = private::create(draft)?;
+            io::copy(&mut source.take(OUTPUT_BYTES_MAX), &mut copy)?;
+            copy.sync_data()
+        })
+    }
+
+    /// Returns whether both are the same file.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.id == other.id
+    }
+}
+
+fn replace_copy(
+    dir: &Path,
+    index: usize,
+    create: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let path = &output_copies(dir)[index];
+    let draft: PathBuf = path.with_extension("new");
+    private::create_dir(&path.with_file_name(""))?;
+    // An interrupted worker may have left the draft.
+    let _ = fs::remove_file(&draft);
+    let replaced = create(&draft).and_then(|()| fs::rename(&draft, path));
+    replaced.inspect_err(|_| drop(fs::remove_file(&draft)))
+}
+
+/// Prints what the finished job in `dir` has written to the file on stream `index`, unless `stream`
+/// still has that. `is_same` is set if `stream` takes the place of that file.
+pub(crate) fn print_again(
+    dir: &Path,
+    index: usize,
+    stream: BorrowedFd<'_>,
+    is_same: bool,
+) -> Result<(), ClientError> {
+    let path = &output_copies(dir)[index];
+    let mut stream = File::from(stream.try_clone_to_owned().map_err(ClientError::Output)?);
+    let size = stream.metadata().map_or(0, |it| it.len());
+    let copy = match (!path.is_symlink()).then(|| fs::read(path)) {
+        Some(Ok(copy)) => copy,
+        _ if is_same && size > OUTPUT_BYTES_MAX => return Ok(()),
+        _ => return Err(ClientError::OutputLost),
+    };
+    let has_copy = is_same
+        && (size > 2 * OUTPUT_BYTES_MAX
+            || fs::read(path_of(&stream))
+                .is_ok_and(|it| memchr::memmem::find(&it, &copy).is_some()));
+    if !has_copy {
+        io::Write::write_all(&mut stream, &copy).map_err(ClientError::Output)?;
+    }
+    Ok(())
+}

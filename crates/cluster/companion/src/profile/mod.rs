@@ -1,0 +1,185 @@
+//! The report of `--profile`: where the threads have spent their time, and on which data.
+
+mod symbols;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use plurix_checkpointer::distributed::{NodeProfile, PageProfile, Profile};
+use plurix_checkpointer::{Origin, Result};
+use plurix_jobs::unmodified::tag;
+
+use crate::bundle::Bundle;
+use crate::heap::Heap;
+use symbols::{Module, Symbols};
+
+/// Maximum number of listed objects, and of source lines for each.
+const OBJECTS_MAX: usize = 10;
+const LINES_MAX: usize = 3;
+
+const TIMES: &str = "\
+profile of the distributed threads since the program was last started or restored
+
+Time in seconds, summed over each station's threads:
+  computation  page faults  sync faults    locks  barriers  spin loops  system calls  station";
+const TIMES_LEGEND: &str = "\
+Sync faults are page faults in OpenMP and pthreads functions. Locks are waits that end by waking one
+thread; barriers are all other waits, including joins and idle threads. Spin loops are sampled.
+
+Data with the most page transfers:
+   faults  seconds  sharing  data, and the code that faults on it";
+const DATA_LEGEND: &str = "\
+Sharing is true if another station had changed the accessed word, and false if it had changed only
+other parts of the page. To avoid false sharing, align each thread's data to 4096 bytes.";
+
+/// What an address belongs to.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Object {
+    Named(String),
+    /// The heap blocks that were allocated by the call at this address.
+    Site(u64),
+}
+
+/// A sum of [`PageProfile`]s.
+#[derive(Debug, Default)]
+struct Cost {
+    faults: u64,
+    waiting: u64,
+    true_sharing: u64,
+    false_sharing: u64,
+}
+
+impl Cost {
+    fn add(&mut self, page: &PageProfile) {
+        self.faults += page.faults;
+        self.waiting += page.waiting;
+        self.true_sharing += page.true_sharing;
+        self.false_sharing += page.false_sharing;
+    }
+
+    fn row(&self, name: &str) -> String {
+        let classified = self.true_sharing + self.false_sharing;
+        let sharing = match self.false_sharing {
+            // The other faults are first accesses, or only ask for write permission.
+            _ if 10 * classified < self.faults => "-",
+            it if 3 * it <= classified => "true",
+            it if 3 * it >= 2 * classified => "false",
+            _ => "mixed",
+        };
+        let (faults, time) = (self.faults, seconds(self.waiting));
+        format!("{faults:9} {time:8.3}  {sharing:7}  {name}")
+    }
+}
+
+/// Adds the report to the job's standard error.
+pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &Heap) -> Result<()> {
+    let read = |path: &Path| match path.to_str()?.strip_prefix("/memfd:") {
+        Some(name) => bundle.contents(&mut heap.station(), name.as_ref()),
+        None => std::fs::read(path).ok(),
+    };
+    let files = profile.modules.iter().filter_map(|(start, path)| {
+        let name = path.file_name()?.to_str()?.trim_start_matches("memfd:");
+        Some((name, *start, read(path)?))
+    });
+    let files = Vec::from_iter(files);
+    let modules = (files.iter()).filter_map(|(name, start, it)| Module::parse(name, *start, it));
+    heap.notify(tag::WARNING, &report(profile, &Symbols(modules.collect())))
+}
+
+fn report(profile: &Profile, symbols: &Symbols<'_>) -> String {
+    if profile.nodes.iter().all(|it| it.usage.faults == 0) {
+        let text = "no profile: the program has run on one station; --profile needs --stations 2 \
+                    or more, and a program with several threads";
+        return text.to_owned();
+    }
+    let mut lines = vec![TIMES.to_owned()];
+    lines.extend(profile.nodes.iter().map(|it| time_row(it, symbols)));
+    lines.push(TIMES_LEGEND.to_owned());
+    lines.extend(data_rows(profile, symbols));
+    lines.push(DATA_LEGEND.to_owned());
+    if profile.modules.is_empty() {
+        lines.push("Names are missing because the program was restored from a checkpoint.".into());
+    }
+    lines.join("\n")
+}
+
+fn seconds(micros: u64) -> f64 {
+    micros as f64 / 1e6
+}
+
+fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
+    let (usage, pages) = (node.usage, node.pages.iter());
+    let in_runtime = pages.filter(|it| symbols.is_synchronization(it.instruction));
+    let in_runtime = usage.faulting.min(in_runtime.map(|it| it.waiting).sum());
+    let running = seconds(usage.running);
+    let spinning = running * usage.spinning_samples as f64 / usage.samples.max(1) as f64;
+    format!(
+        "{:13.3} {:12.3} {:12.3} {:8.3} {:9.3} {spinning:11.3} {:13.3}  {}",
+        (running - spinning).max(0.0),
+        seconds(usage.faulting - in_runtime),
+        seconds(in_runtime),
+        seconds(usage.locking),
+        seconds(usage.synchronizing),
+        seconds(usage.calling),
+        node.name
+    )
+}
+
+fn object(profile: &Profile, symbols: &Symbols<'_>, address: u64) -> Object {
+    if let Some(module) = symbols.module(address) {
+        let unnamed = || format!("unnamed data of {}", module.name);
+        return Object::Named(module.name_at(address).unwrap_or_else(unnamed));
+    }
+    let site = match profile.allocations.find(address) {
+        _ if profile.main_stack.contains(&address) => {
+            return Object::Named("stack of thread 0".to_owned());
+        }
+        Some(Origin::Stack(it)) => return Object::Named(format!("stack of thread {it}")),
+        Some(Origin::Block { registers, stack }) => symbols.allocation_site(*registers, stack),
+        None => None,
+    };
+    let other = || Object::Named("small heap blocks and other memory".to_owned());
+    site.map_or_else(other, Object::Site)
+}
+
+/// Groups `pages` by `key`, and returns the `count` groups with the most faults.
+fn largest<'a, K: Ord>(
+    pages: impl IntoIterator<Item = &'a PageProfile>,
+    count: usize,
+    mut key: impl FnMut(&PageProfile) -> K,
+) -> Vec<(K, (Cost, Vec<&'a PageProfile>))> {
+    let mut groups = BTreeMap::<K, (Cost, Vec<_>)>::new();
+    for page in pages {
+        let (cost, members) = groups.entry(key(page)).or_default();
+        cost.add(page);
+        members.push(page);
+    }
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, (cost, _))| Reverse(cost.faults));
+    groups.truncate(count);
+    groups
+}
+
+fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
+    let (mut rows, mut lines) = (Vec::new(), BTreeMap::new());
+    let mut line = |it: &PageProfile| {
+        let line = lines.entry(it.instruction);
+        line.or_insert_with(|| symbols.describe(it.instruction))
+            .clone()
+    };
+    let pages = profile.nodes.iter().flat_map(|it| &it.pages);
+    let objects = largest(pages, OBJECTS_MAX, |it| {
+        object(profile, symbols, it.address)
+    });
+    for (object, (cost, pages)) in objects {
+        rows.push(cost.row(&match object {
+            Object::Named(name) => name,
+            Object::Site(call) => format!("heap allocated in {}", symbols.describe(call)),
+        }));
+        let lines = largest(pages, LINES_MAX, &mut line).into_iter();
+        let frequent = lines.filter(|(_, (it, _))| it.faults > (cost.faults / 20).max(2));
+        rows.extend(frequent.map(|(line, (cost, _))| cost.row(&format!("    {line}"))));
+    }
+    rows
+}

@@ -1,0 +1,225 @@
+//! Translates addresses to symbols and source lines, and unwinds copies of stacks.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use addr2line::gimli::{
+    BaseAddresses, CfaRule, Dwarf, EhFrame, EndianSlice, LittleEndian, RegisterRule, UnwindContext,
+    UnwindSection as _, X86_64,
+};
+use object::read::elf::ElfFile64;
+use object::{Object as _, ObjectSection as _, ObjectSegment as _, ObjectSymbol as _, SymbolKind};
+use plurix_checkpointer::PAGE_BYTES;
+
+/// Prefixes of the names of libraries that allocate on behalf of the program.
+const RUNTIME_LIBRARIES: &str = "libc. libc- libc++ libstdc++ libgfortran libgomp ld.so";
+/// Parts of the names of allocation functions, which identify them in a static executable.
+const ALLOCATORS: &str = "malloc calloc realloc memalign aligned_alloc morecore mmap mremap brk";
+/// Prefixes of the mangled names of `operator new` and of the C++ standard library.
+const CPP_LIBRARY: &str = "_Znw _Zna _ZSt _ZNSt _ZNKSt _ZN9__gnu_cxx";
+/// Prefixes of the names of synchronization functions, without leading underscores.
+const SYNCHRONIZATION: &str = "pthread_ sem_ lll_ GOMP_ gomp_ omp_";
+/// Maximum number of stack frames to search for an allocation site.
+const FRAMES_MAX: usize = 32;
+/// Longer names are truncated.
+const NAME_CHARS_MAX: usize = 80;
+
+type Reader<'a> = EndianSlice<'a, LittleEndian>;
+
+/// How to find the caller of a function.
+#[derive(Debug, Clone, Copy)]
+struct FrameRule {
+    /// Whether `size` is relative to the frame pointer instead of the stack pointer.
+    uses_frame_pointer: bool,
+    size: i64,
+    /// Where the caller's frame pointer is saved, relative to the end of the frame.
+    saved_frame_pointer: Option<i64>,
+}
+
+/// An executable or a library.
+pub(super) struct Module<'a> {
+    pub(super) name: &'a str,
+    range: Range<u64>,
+    /// The difference between addresses in the process and in the file.
+    bias: u64,
+    /// The end and the name of each symbol, by its start.
+    symbols: BTreeMap<u64, (u64, &'a str)>,
+    lines: Option<addr2line::Context<Reader<'a>>>,
+    frames: Option<(EhFrame<Reader<'a>>, BaseAddresses)>,
+    /// Caches the search in `frames`, which is linear.
+    rules: RefCell<BTreeMap<u64, Option<FrameRule>>>,
+}
+
+impl<'a> Module<'a> {
+    /// Parses an ELF file whose first segment is mapped at `start`.
+    pub(super) fn parse(name: &'a str, start: u64, contents: &'a [u8]) -> Option<Self> {
+        let elf = ElfFile64::<object::Endianness>::parse(contents).ok()?;
+        let lowest = elf.segments().map(|it| it.address()).min()?;
+        let end = elf.segments().map(|it| it.address() + it.size()).max()?;
+        let bias = start.wrapping_sub(lowest & !(PAGE_BYTES - 1));
+        let symbols = elf.symbols().chain(elf.dynamic_symbols());
+        let symbols = symbols.filter(|it| it.size() > 0 && it.kind() != SymbolKind::Tls);
+        let symbols = symbols.filter(|it| !it.is_undefined()).filter_map(|it| {
+            let start = it.address().wrapping_add(bias);
+            Some((start, (start + it.size(), it.name().ok()?)))
+        });
+        let section = |name| match elf.section_by_name(name).map(|it| it.uncompressed_data()) {
+            Some(Ok(Cow::Borrowed(bytes))) => Reader::new(bytes, LittleEndian),
+            _ => Reader::new(&[], LittleEndian),
+        };
+        let dwarf = Dwarf::load(|id| Ok::<_, ()>(section(id.name()))).ok()?;
+        let frames = elf.section_by_name(".eh_frame").map(|it| {
+            let bases = BaseAddresses::default().set_eh_frame(it.address());
+            (EhFrame::from(section(".eh_frame")), bases)
+        });
+        Some(Self {
+            name,
+            range: start..end.wrapping_add(bias),
+            bias,
+            symbols: symbols.collect(),
+            lines: addr2line::Context::from_dwarf(dwarf).ok(),
+            frames,
+            rules: RefCell::default(),
+        })
+    }
+
+    fn symbol(&self, address: u64) -> Option<&'a str> {
+        let (_, (end, name)) = self.symbols.range(..=address).next_back()?;
+        (address < *end).then_some(name)
+    }
+
+    /// Returns the name of the variable or the function at `address`.
+    pub(super) fn name_at(&self, address: u64) -> Option<String> {
+        self.symbol(address).map(demangle)
+    }
+
+    /// Returns the function and the source line of an instruction. Inlined functions of the C++
+    /// standard library count as their caller.
+    fn source(&self, instruction: u64) -> Option<String> {
+        let frames = self.lines.as_ref()?.find_frames(instruction - self.bias);
+        let mut frames = frames.skip_all_loads().ok()?;
+        std::iter::from_fn(|| frames.next().ok()?).find_map(|frame| {
+            let location = frame.location?;
+            let path = location.file.filter(|it| !it.contains("/include/c++/"))?;
+            let function = (frame.function).and_then(|it| Some(demangle(&it.raw_name().ok()?)));
+            let function = function.or_else(|| self.name_at(instruction))?;
+            let file = path.rsplit('/').next()?;
+            Some(format!("{function} ({file}:{})", location.line?))
+        })
+    }
+
+    fn is_allocator(&self, instruction: u64) -> bool {
+        let symbol = self.symbol(instruction).unwrap_or_default();
+        let is_c_allocator = ALLOCATORS.split(' ').any(|it| symbol.contains(it));
+        has_prefix(self.name, RUNTIME_LIBRARIES)
+            || has_prefix(symbol, CPP_LIBRARY)
+            || is_c_allocator
+    }
+
+    fn rule(&self, instruction: u64) -> Option<FrameRule> {
+        let find = || {
+            let ((frames, bases), context) = (self.frames.as_ref()?, &mut UnwindContext::new());
+            let (address, cie) = (instruction - self.bias, EhFrame::cie_from_offset);
+            let row = (frames.unwind_info_for_address(bases, context, address, cie)).ok()?;
+            let CfaRule::RegisterAndOffset { register, offset } = *row.cfa() else {
+                return None;
+            };
+            let saved_frame_pointer = match row.register(X86_64::RBP) {
+                RegisterRule::Offset(offset) => Some(offset),
+                _ => None,
+            };
+            let rule = FrameRule {
+                uses_frame_pointer: register == X86_64::RBP,
+                size: offset,
+                saved_frame_pointer,
+            };
+            matches!(register, X86_64::RSP | X86_64::RBP).then_some(rule)
+        };
+        let mut rules = self.rules.borrow_mut();
+        *rules.entry(instruction).or_insert_with(find)
+    }
+}
+
+/// All modules of a process.
+pub(super) struct Symbols<'a>(pub(super) Vec<Module<'a>>);
+
+impl<'a> Symbols<'a> {
+    pub(super) fn module(&self, address: u64) -> Option<&Module<'a>> {
+        self.0.iter().find(|it| it.range.contains(&address))
+    }
+
+    /// Describes an instruction as precisely as the symbols and the debug information allow.
+    pub(super) fn describe(&self, instruction: u64) -> String {
+        let Some(module) = self.module(instruction) else {
+            return "unknown code".to_owned();
+        };
+        let name = module.name;
+        let symbol = || Some(format!("{} ({name})", module.name_at(instruction)?));
+        let offset = || format!("{name}+{:#x}", instruction - module.bias);
+        (module.source(instruction).or_else(symbol)).unwrap_or_else(offset)
+    }
+
+    /// Returns whether an instruction belongs to the OpenMP runtime or to a pthreads function.
+    pub(super) fn is_synchronization(&self, instruction: u64) -> bool {
+        self.module(instruction).is_some_and(|module| {
+            let symbol = module.symbol(instruction).unwrap_or_default();
+            has_prefix(module.name, "libgomp libomp libiomp")
+                || has_prefix(symbol.trim_start_matches('_'), SYNCHRONIZATION)
+        })
+    }
+
+    /// Unwinds the `stack` of a [block](plurix_checkpointer::Origin::Block), and returns the innermost
+    /// call that is outside the allocator.
+    pub(super) fn allocation_site(&self, registers: [u64; 3], stack: &[u8]) -> Option<u64> {
+        let [mut next, mut stack_pointer, mut frame_pointer] = registers;
+        let read = |address: u64| {
+            let bytes = stack.get(address.checked_sub(registers[1])? as usize..)?;
+            bytes.first_chunk().map(|it| u64::from_le_bytes(*it))
+        };
+        for _ in 0..FRAMES_MAX {
+            let call = next.checked_sub(1)?;
+            let module = self.module(call)?;
+            if !module.is_allocator(call) {
+                return Some(call);
+            }
+            let rule = module.rule(call)?;
+            let base = [stack_pointer, frame_pointer][usize::from(rule.uses_frame_pointer)];
+            stack_pointer = base.checked_add_signed(rule.size)?;
+            next = read(stack_pointer.checked_sub(8)?)?;
+            if let Some(offset) = rule.saved_frame_pointer {
+                frame_pointer = read(stack_pointer.checked_add_signed(offset)?)?;
+            }
+        }
+        None
+    }
+}
+
+fn has_prefix(name: &str, prefixes: &str) -> bool {
+    prefixes.split(' ').any(|it| name.starts_with(it))
+}
+
+/// Demangles the name of a C++, Rust or GNU Fortran symbol.
+fn demangle(symbol: &str) -> String {
+    let fortran = symbol.strip_prefix("__");
+    let name = match fortran.and_then(|it| it.split_once("_MOD_")) {
+        Some((module, name)) => format!("{module}::{name}").into(),
+        // The demanglers would read a C name such as `i` as a type.
+        None if has_prefix(symbol, "_Z _R") => addr2line::demangle_auto(symbol.into(), None),
+        None => symbol.into(),
+    };
+    match name.char_indices().nth(NAME_CHARS_MAX) {
+        Some((end, _)) => format!("{}...", &name[..end]),
+        None => name.into_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn names_of_all_languages_are_demangled() {
+        let names = ["i", "_ZN4grid5cellsE", "__grid_MOD_cells"].map(super::demangle);
+        assert_eq!(names, ["i", "grid::cells", "grid::cells"]);
+    }
+}

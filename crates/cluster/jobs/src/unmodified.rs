@@ -1,0 +1,449 @@
+//! The heap state of an *unmodified* job, which runs an unmodified executable.
+//!
+//! Worker 0, a `plurix companion` process, runs the executable as its child. Any further
+//! workers run some of its threads, each on another station; the job continues without them.
+//! Everything that crosses the boundary of that process goes through a [`Journal`], so that it
+//! survives the loss of the host.
+
+use std::ffi::{OsStr, OsString};
+use std::hash::{BuildHasher, RandomState};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use plurix::checkpoint::CheckpointStore;
+use plurix::net::Address;
+use plurix::team::request_checkpoint;
+use plurix::zerocopy::FromZeros;
+use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
+
+pub use crate::journal::{Journal, Spool, Staged};
+use crate::record::{load, record, root};
+use crate::submit::Invocation;
+use crate::{Entry, JobError, Stream};
+
+/// The subcommand of the station's own executable that runs the worker process.
+pub const WORKER_COMMAND: &str = "companion";
+/// What a suspended job of `plurix cluster submit` waits for.
+pub(crate) const NEW_STATION: &str = "a new station, which tries the job's checkpoint again; start \
+                                      one with 'plurix cluster station', or give up with 'plurix cluster cancel'";
+
+/// The first byte of an entry of the output journal.
+pub mod tag {
+    /// Standard output.
+    pub const STDOUT: u8 = 0;
+    /// Standard error.
+    pub const STDERR: u8 = 1;
+    /// A warning from Plurix.
+    pub const WARNING: u8 = 2;
+    /// A report of a recovery.
+    pub const RECOVERY: u8 = 3;
+}
+
+/// The state of an unmodified job, in addition to its record.
+#[plain]
+pub struct UnmodifiedState {
+    /// Identifies the job's checkpoints at the page servers.
+    pub team: u64,
+    /// Number of times that a worker has started the program.
+    pub starts: u64,
+    /// How to undo the program's changes to files.
+    pub undo: Journal,
+    /// Standard input, if it is a stream.
+    pub input: Journal,
+    /// The CRC-32 of all input so far.
+    pub input_crc: u64,
+    /// Nonzero if the input is a pipe or a socket, and 2 if it is part of a shell pipeline.
+    pub is_input_piped: u64,
+    /// Nonzero once all input is in the journal.
+    pub is_input_complete: u64,
+    /// The position up to which the worker has fetched the input.
+    pub input_fetched: u64,
+    /// The output. Each entry starts with a [`tag`].
+    pub output: Journal,
+    /// Number of bytes of standard output and of standard error so far.
+    pub output_bytes: [u64; 2],
+    /// For each of the two streams, nonzero if the job had several threads when it wrote to it.
+    pub is_concurrent: [u64; 2],
+    /// The position up to which `plurix run` has printed the output.
+    pub output_printed: u64,
+    /// Number of times that SIGUSR1 and SIGUSR2 were sent to the job and are not yet delivered.
+    pub signals: [u64; 2],
+    /// Zero while the program runs. Afterwards, 256 plus its exit code, or the fatal signal.
+    pub exit: u64,
+    /// Nonzero if the user can resume the job by repeating the command that started it.
+    pub is_resumable: u64,
+    /// The exit code of the failure that has [suspended](Self::suspend) the job, or zero.
+    pub suspension: u64,
+    /// The value of `starts` when the program last failed after a restore, or zero.
+    pub failed_execution: u64,
+    /// The inode number of the job's directory when the user last resumed the job, or zero.
+    pub directory_inode: u64,
+    /// The encoded rules for shared files and output files, or null for the defaults.
+    pub file_policy: Ptr<[u8]>,
+    /// The current path of the directory in which the job was started.
+    directory: Ptr<[u8]>,
+}
+
+/// What a worker needs to start the program of an unmodified job.
+#[derive(Debug)]
+pub struct Program {
+    /// The [`Submission::bundle`](crate::Submission::bundle).
+    pub bundle: Ptr<[u8]>,
+    /// The contents of standard input, or null.
+    pub input: Ptr<[u8]>,
+    /// The canonical path of the executable on the submitting host.
+    pub path: PathBuf,
+    /// The arguments, starting with the program's name.
+    pub arguments: Vec<OsString>,
+    /// The environment variables, as `NAME=value`.
+    pub environment: Vec<OsString>,
+}
+
+/// Returns the paths in the job directory `dir` of the copies of the files on standard output and
+/// standard error. Each is a symbolic link to its file until the job ends.
+#[must_use]
+pub fn output_copies(dir: &Path) -> [PathBuf; 2] {
+    ["stdout", "stderr"].map(|it| dir.join("output.spool").join(it))
+}
+
+fn state_root(number: u64) -> String {
+    // The name is part of the stored format.
+    format!("{}/native", root(number))
+}
+
+fn contact_root(number: u64, slot: usize) -> String {
+    format!("{}/contact/{slot}", root(number))
+}
+
+/// How a worker of an unmodified job can be reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Contact {
+    /// The worker's session.
+    pub incarnation: Incarnation,
+    /// The address of its [`WorkerEndpoint`](plurix::team::job::WorkerEndpoint).
+    pub address: Address,
+    /// Names the worker in messages.
+    pub name: String,
+}
+
+impl Contact {
+    /// Stores this contact for worker `slot` of job `number`, unless the job has been removed.
+    pub fn publish(&self, tx: &mut Transaction<'_>, number: u64, slot: usize) -> Result<()> {
+        Self::remove(tx, number, slot)?;
+        if !UnmodifiedState::exists(tx, number)? {
+            return Ok(());
+        }
+        let text = format!("{}\n{}\n{}", self.incarnation.0, self.address, self.name);
+        let bytes = tx.alloc_slice_from(text.as_bytes())?;
+        tx.set_root(&contact_root(number, slot), bytes)
+    }
+
+    /// Returns the contact of worker `slot` of job `number`, if that worker is alive.
+    pub fn find(tx: &Transaction<'_>, number: u64, slot: usize) -> Result<Option<Self>> {
+        let Some(bytes) = tx.find_root::<[u8]>(&contact_root(number, slot))? else {
+            return Ok(None);
+        };
+        let text = String::from_utf8_lossy(tx.get(bytes)?);
+        let mut lines = text.lines();
+        let mut parse = || {
+            Some(Self {
+                incarnation: Incarnation(lines.next()?.parse().ok()?),
+                address: lines.next()?.parse().ok()?,
+                name: lines.next()?.to_owned(),
+            })
+        };
+        Ok(parse().filter(|it| tx.is_alive(it.incarnation)))
+    }
+
+    fn remove(tx: &mut Transaction<'_>, number: u64, slot: usize) -> Result<()> {
+        let name = contact_root(number, slot);
+        match tx.find_root::<[u8]>(&name)? {
+            Some(bytes) => tx.free(bytes).and_then(|()| tx.remove_root(&name)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl UnmodifiedState {
+    pub(crate) fn create(tx: &mut Transaction<'_>, number: u64, directory: &Path) -> Result<()> {
+        let mut state = Self::new_zeroed();
+        // Random, because job numbers repeat after the heap was restored from a checkpoint.
+        state.team = RandomState::new().hash_one(number) >> 2 | 1 << 63;
+        for journal in [&mut state.undo, &mut state.input, &mut state.output] {
+            *journal = Journal::create(tx)?;
+        }
+        state.set_directory(tx, directory)?;
+        let state = tx.alloc(state)?;
+        tx.set_root(&state_root(number), state)
+    }
+
+    /// Returns whether job `number` is an unmodified job.
+    pub fn exists(tx: &Transaction<'_>, number: u64) -> Result<bool> {
+        Ok(tx.find_root::<Self>(&state_root(number))?.is_some())
+    }
+
+    /// Returns the state of job `number`, which must be an unmodified job.
+    pub fn get(tx: &Transaction<'_>, number: u64) -> Result<Self> {
+        Ok(*tx.get(tx.root::<Self>(&state_root(number))?)?)
+    }
+
+    /// Applies `change` to the state of job `number`.
+    pub fn update<T>(
+        tx: &mut Transaction<'_>,
+        number: u64,
+        change: impl FnOnce(&mut Transaction<'_>, &mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let mut state = Self::get(tx, number)?;
+        let result = change(tx, &mut state)?;
+        tx.set(tx.root::<Self>(&state_root(number))?, state)?;
+        Ok(result)
+    }
+
+    /// Removes the entries that end at or before `position` from one journal of job `number`.
+    pub fn trim(
+        station: &mut Station,
+        number: u64,
+        journal: fn(&mut Self) -> &mut Journal,
+        position: u64,
+    ) -> Result<()> {
+        let trim = |tx: &mut Transaction<'_>| {
+            let is_current = |it: &mut Journal| it.start >= position.min(it.end);
+            if !Self::exists(tx, number)? || is_current(journal(&mut Self::get(tx, number)?)) {
+                return Ok(true);
+            }
+            Self::update(tx, number, |tx, state| journal(state).trim(tx, position))
+        };
+        while !station.transaction(trim)? {}
+        let (garbage, reuser) = station.transaction(|tx| {
+            let Some(mut state) = find_in(tx, number)? else {
+                return Ok(Default::default());
+            };
+            let spool = journal(&mut state).spool(tx, false)?;
+            let garbage = spool.garbage(position == u64::MAX);
+            if state.is_resumable != 0 && !garbage.is_empty() {
+                tx.durable();
+            }
+            // A pipe may still refer to pages of the input, and a rename would not be durable.
+            let can_reuse = state.is_resumable == 0 && spool == state.output.spool(tx, false)?;
+            Ok((garbage, can_reuse.then_some(spool)))
+        })?;
+        for path in garbage {
+            if !reuser.as_ref().is_some_and(|it| it.recycle(&path)) {
+                // The next call tries again.
+                let _ = std::fs::remove_file(path);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the bulk of the streams of job `number` in `directory`, which its worker must see. If
+    /// that is not `is_wanted`, moves them from there to the heap.
+    pub fn spool(
+        station: &mut Station,
+        number: u64,
+        directory: &Path,
+        is_wanted: bool,
+    ) -> Result<()> {
+        let paths = ["input.spool", "output.spool"].map(|it| directory.join(it));
+        for path in paths.iter().filter(|_| is_wanted) {
+            // Without the directory, the heap takes the entries.
+            let _ = plurix::private::create_dir(path);
+        }
+        let change = |tx: &mut Transaction<'_>, state: &mut Self| {
+            let mut is_complete = true;
+            state.input.fence();
+            for (journal, path) in [&mut state.input, &mut state.output]
+                .into_iter()
+                .zip(&paths)
+            {
+                journal.set_spool(tx, path)?;
+                is_complete &= is_wanted || journal.unspool(tx)?;
+            }
+            Ok(is_complete)
+        };
+        while !station.transaction(|tx| Self::update(tx, number, change))? {}
+        Ok(())
+    }
+
+    /// Stops the job after a failure, but keeps its checkpoints and its undo log. No station runs
+    /// it until `suspension` is reset.
+    pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<()> {
+        let remedy = match self.is_resumable {
+            0 => &format!("it is waiting for {NEW_STATION}"),
+            _ => {
+                "run the same command to try again, here or on another host, or accept this result \
+                 by deleting --dir and any .plurix-* files of the job"
+            }
+        };
+        let text = format!(
+            "plurix: {reason}\nplurix: the job is not recorded as finished, and keeps its \
+             checkpoint; {remedy}\n"
+        );
+        self.suspension = code.max(1) as u64;
+        let entry = [&[tag::WARNING], text.as_bytes()].concat();
+        self.output.push(tx, &entry).map(drop)
+    }
+
+    /// Returns the current path of the directory in which the job was started.
+    pub fn directory(&self, tx: &Transaction<'_>) -> Result<PathBuf> {
+        Ok(OsStr::from_bytes(tx.get(self.directory)?).into())
+    }
+
+    /// Records that the job's directory has moved.
+    pub fn set_directory(&mut self, tx: &mut Transaction<'_>, path: &Path) -> Result<()> {
+        tx.free(self.directory)?;
+        self.directory = tx.alloc_slice_from(path.as_os_str().as_bytes())?;
+        Ok(())
+    }
+
+    /// Returns the program of job `number`, unless the job's memory has been freed.
+    pub fn program(station: &mut Station, number: u64) -> Result<Option<Program>> {
+        station.transaction(|tx| {
+            let Some(record) = load(tx, number)?.filter(|it| !it.executable.is_null()) else {
+                return Ok(None);
+            };
+            let invocation = Invocation::decode(tx.get(record.invocation)?);
+            Ok(Some(Program {
+                bundle: record.executable,
+                input: record.input,
+                path: invocation.path.into(),
+                arguments: [vec![invocation.name], invocation.arguments].concat(),
+                environment: invocation.environment,
+            }))
+        })
+    }
+}
+
+/// Frees everything but the output of a finished job. Does nothing for other kinds of job.
+pub(crate) fn retire(station: &mut Station, number: u64) -> Result<()> {
+    let Some(state) = find(station, number)? else {
+        return Ok(());
+    };
+    CheckpointStore::discard(station, state.team)?;
+    UnmodifiedState::trim(station, number, |it| &mut it.undo, u64::MAX)?;
+    UnmodifiedState::trim(station, number, |it| &mut it.input, u64::MAX)
+}
+
+/// Returns the exit code of job `number` if it is [suspended](UnmodifiedState::suspend).
+pub fn suspension(tx: &Transaction<'_>, number: u64) -> Result<Option<i32>> {
+    let code = find_in(tx, number)?.map(|it| it.suspension as i32);
+    Ok(code.filter(|it| *it != 0))
+}
+
+/// The heap root of the number of the latest request for a final checkpoint.
+const FINAL_REQUEST_ROOT: &str = "final-checkpoint-request";
+
+/// Like [`request_checkpoint`], for jobs that are stopped next. An unmodified program stays paused
+/// after such a checkpoint, so that the files of the stopped job need no rollback.
+pub fn request_final_checkpoint(tx: &mut Transaction<'_>) -> Result<u64> {
+    let number = request_checkpoint(tx)?;
+    match tx.find_root(FINAL_REQUEST_ROOT)? {
+        Some(latest) => tx.set(latest, number)?,
+        None => {
+            let latest = tx.alloc(number)?;
+            tx.set_root(FINAL_REQUEST_ROOT, latest)?;
+        }
+    }
+    Ok(number)
+}
+
+/// Returns the latest result of [`request_final_checkpoint`], or zero.
+pub fn final_request(tx: &Transaction<'_>) -> Result<u64> {
+    let latest = tx.find_root::<u64>(FINAL_REQUEST_ROOT)?;
+    latest.map_or(Ok(0), |it| Ok(*tx.get(it)?))
+}
+
+/// Marks job `number` as resumable, and lets the stations run it again if it is suspended. Does
+/// nothing for other kinds of job.
+pub fn make_resumable(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
+    if suspension(tx, number)?.is_some()
+        && let Some(at) = record(tx, number)?
+    {
+        tx.get_mut(at)?.claims.fill(0);
+    }
+    if let Some(at) = tx.find_root::<UnmodifiedState>(&state_root(number))? {
+        let state = tx.get_mut(at)?;
+        (state.is_resumable, state.suspension) = (1, 0);
+    }
+    Ok(())
+}
+
+/// Lets the stations run job `number` again if it is suspended, and no command can resume it.
+pub(crate) fn retry_submitted(tx: &mut Transaction<'_>, number: u64) -> Result<bool> {
+    let is_waiting = awaits_station(tx, number)?;
+    if is_waiting && let Some(at) = record(tx, number)? {
+        tx.get_mut(at)?.claims.fill(0);
+        let state = tx.root::<UnmodifiedState>(&state_root(number))?;
+        tx.get_mut(state)?.suspension = 0;
+    }
+    Ok(is_waiting)
+}
+
+/// Returns whether job `number` waits for a [`NEW_STATION`].
+pub(crate) fn awaits_station(tx: &Transaction<'_>, number: u64) -> Result<bool> {
+    Ok(find_in(tx, number)?.is_some_and(|it| it.suspension != 0 && it.is_resumable == 0))
+}
+
+fn find(station: &mut Station, number: u64) -> Result<Option<UnmodifiedState>> {
+    station.transaction(|tx| find_in(tx, number))
+}
+
+fn find_in(tx: &Transaction<'_>, number: u64) -> Result<Option<UnmodifiedState>> {
+    let found = tx.find_root::<UnmodifiedState>(&state_root(number))?;
+    found.map(|state| Ok(*tx.get(state)?)).transpose()
+}
+
+/// Returns the size of a job's stored output in bytes, which is zero for other kinds of job.
+pub(crate) fn output_bytes(tx: &Transaction<'_>, number: u64) -> Result<u64> {
+    Ok(find_in(tx, number)?.map_or(0, |it| it.output.end - it.output.start))
+}
+
+/// Frees the state and the output of a job, if it is an unmodified job.
+pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64, workers: usize) -> Result<()> {
+    let Some(state) = find_in(tx, number)? else {
+        return Ok(());
+    };
+    for journal in [state.undo, state.input, state.output] {
+        journal.destroy(tx)?;
+    }
+    (0..workers).try_for_each(|slot| Contact::remove(tx, number, slot))?;
+    tx.free(state.directory)?;
+    tx.free(state.file_policy)?;
+    tx.free(tx.root::<UnmodifiedState>(&state_root(number))?)?;
+    tx.remove_root(&state_root(number))
+}
+
+/// Returns the output of job `number` from position `next` on, and advances `next`. Other kinds of
+/// job have none. Stops after about `bytes_max`, and also returns whether it has reached the end.
+pub(crate) fn read_output(
+    station: &mut Station,
+    number: u64,
+    next: &mut u64,
+    has_recoveries: bool,
+    bytes_max: u64,
+) -> Result<(Vec<Entry>, bool)> {
+    let mut entries = Vec::new();
+    let end = find(station, number)?.map_or(0, |it| it.output.end);
+    let limit = end.min(next.saturating_add(bytes_max));
+    while *next < limit {
+        let sequence = *next;
+        let mut bytes = station.transaction(|tx| {
+            let output = UnmodifiedState::get(tx, number)?.output;
+            let found = output.last(tx, sequence..sequence + 1)?;
+            let (_, bytes) = found.ok_or_else(|| tx.abort(JobError::OutputDiscarded(number)))?;
+            Ok(bytes)
+        })?;
+        *next += bytes.len() as u64;
+        let tag = bytes.remove(0);
+        let stream = [Stream::Stdout, Stream::Stderr][usize::from(tag != tag::STDOUT)];
+        if has_recoveries || tag != tag::RECOVERY {
+            entries.push(Entry {
+                sequence,
+                stream,
+                is_diagnostic: matches!(tag, tag::WARNING | tag::RECOVERY),
+                bytes,
+            });
+        }
+    }
+    Ok((entries, *next >= end))
+}

@@ -1,0 +1,88 @@
+//! The registers of a thread, in a form that does not depend on the CPU model.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
+
+use crate::arch::Registers;
+use crate::arch::xsave::{HOST, Layout};
+use crate::error::{Context as _, Error, Result};
+use crate::sys::Pid;
+use crate::sys::ptrace;
+
+/// The parts of the XSAVE area that are the same on all CPUs: the x87 and SSE registers, and the
+/// bitmap of the components that are in use.
+const XSAVE_LEGACY: Range<usize> = 0..464;
+const XSAVE_BITMAP: Range<usize> = 512..520;
+/// The XSAVE components of the protection keys and of the AMX tile data.
+const XSAVE_PKRU: u32 = 9;
+pub(crate) const XSAVE_TILE_DATA: u32 = 18;
+const ACTION: &str = "transfer the registers of a thread";
+
+/// All registers of a thread.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Context {
+    pub(crate) registers: Registers,
+    legacy_registers: Vec<u8>,
+    /// The XSAVE components in use, by index. Their offsets differ between CPU vendors.
+    components: Vec<(u32, Vec<u8>)>,
+}
+
+impl Context {
+    /// Combines `registers` with the floating-point and vector registers of a stopped thread.
+    pub(crate) fn read(tid: Pid, registers: Registers) -> Result<Self> {
+        let area = ptrace::xsave(tid).context(ACTION)?;
+        Ok(Self::decode(registers, &area, &HOST))
+    }
+
+    /// Combines `registers` with an XSAVE `area` that has the given `layout`.
+    pub(crate) fn decode(registers: Registers, area: &[u8], layout: &Layout) -> Self {
+        let bytes = area[XSAVE_BITMAP].iter();
+        let bitmap = bytes.rfold(0, |all, it| all << 8 | u64::from(*it));
+        let read = |(index, range): (&u32, &Range<usize>)| {
+            Some((*index, area.get(range.clone())?.to_vec()))
+        };
+        let components = layout.select(bitmap).filter_map(read);
+        Self {
+            registers,
+            legacy_registers: area[XSAVE_LEGACY].to_vec(),
+            components: components.collect(),
+        }
+    }
+
+    /// Returns whether the AMX tile registers are in use. A new process may not use them.
+    pub(crate) fn uses_tiles(&self) -> bool {
+        self.components.iter().any(|it| it.0 == XSAVE_TILE_DATA)
+    }
+
+    /// Replaces the registers of a stopped thread.
+    pub(crate) fn write(&self, tid: Pid) -> Result<()> {
+        ptrace::set_xsave(tid, &self.xsave(tid)?).context(ACTION)?;
+        ptrace::set_registers(tid, self.registers).context(ACTION)
+    }
+
+    /// Builds the XSAVE area in the layout of this CPU.
+    fn xsave(&self, tid: Pid) -> Result<Vec<u8>> {
+        let mut area = ptrace::xsave(tid).context(ACTION)?;
+        area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
+        let mut bitmap = 0b11_u64;
+        for (index, bytes) in &self.components {
+            let component = HOST.component(*index).and_then(|it| area.get_mut(it));
+            match component.filter(|it| it.len() == bytes.len()) {
+                Some(component) => component.copy_from_slice(bytes),
+                // A CPU may report a component as in use although it has its initial value.
+                None if *index == XSAVE_PKRU || bytes.iter().all(|it| *it == 0) => continue,
+                None => {
+                    return Err(Error::Incompatible(format!(
+                        "the CPU lacks registers that the program uses (XSAVE component {index}); \
+                         use a host with the same or a newer CPU"
+                    )));
+                }
+            }
+            bitmap |= 1 << index;
+        }
+        area[XSAVE_BITMAP].copy_from_slice(bitmap.as_bytes());
+        Ok(area)
+    }
+}

@@ -1,0 +1,23 @@
+//! Queries of the processor with the `cpuid` instruction.
+
+use std::ops::Range;
+
+/// Returns where this CPU stores each XSAVE component that the kernel has enabled, from AVX on.
+pub(crate) fn xsave_components() -> std::collections::BTreeMap<u32, Range<usize>> {
+    use std::arch::x86_64::{__cpuid_count, _xgetbv};
+    const OSXSAVE: u32 = 1 << 27;
+    // SAFETY: every x86-64 CPU has the instruction. Newer compilers consider it safe.
+    #[allow(unused_unsafe)]
+    let cpuid = |leaf, index| unsafe { __cpuid_count(leaf, index) };
+    let enabled = match cpuid(1, 0).ecx & OSXSAVE {
+        0 => 0,
+        // SAFETY: the kernel has enabled the instruction.
+        _ => unsafe { _xgetbv(0) },
+    };
+    let locate = |index| {
+        let leaf = cpuid(0xd, index);
+        (index, leaf.ebx as usize..(leaf.ebx + leaf.eax) as usize)
+    };
+    let indexes = (2..64).filter(|it| enabled >> it & 1 == 1);
+    indexes.map(locate).collect()
+}

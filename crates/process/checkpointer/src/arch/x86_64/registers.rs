@@ -1,0 +1,181 @@
+//! The general-purpose registers, by their roles in a system call.
+
+use std::mem::offset_of;
+
+use serde::{Deserialize, Serialize};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use crate::sys::ptrace::{ERESTART_RESTARTBLOCK, ERESTARTSYS};
+
+/// Length of the `syscall` instruction.
+pub(crate) const SYSCALL_BYTES: u64 = 2;
+/// The value of `orig_rax` outside a system call. The kernel then restarts nothing.
+const NO_SYSCALL: i64 = -1;
+
+/// The general-purpose registers, in the layout of `struct user_regs_struct`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(crate) struct Registers {
+    r15: u64,
+    r14: u64,
+    r13: u64,
+    r12: u64,
+    pub(super) rbp: u64,
+    pub(super) rbx: u64,
+    r11: u64,
+    r10: u64,
+    r9: u64,
+    r8: u64,
+    rax: i64,
+    pub(super) rcx: u64,
+    rdx: u64,
+    rsi: u64,
+    rdi: u64,
+    orig_rax: i64,
+    rip: u64,
+    cs: u64,
+    eflags: u64,
+    rsp: u64,
+    ss: u64,
+    fs_base: u64,
+    segments: [u64; 5],
+}
+
+impl Registers {
+    /// The offsets in bytes at which `PTRACE_POKEUSER` finds the parts of a system call.
+    pub(crate) const SYSCALL_NUMBER_OFFSET: usize = offset_of!(Self, orig_rax);
+    pub(crate) const RESULT_OFFSET: usize = offset_of!(Self, rax);
+    pub(crate) const ARGUMENT_OFFSETS: [usize; 6] = [
+        offset_of!(Self, rdi),
+        offset_of!(Self, rsi),
+        offset_of!(Self, rdx),
+        offset_of!(Self, r10),
+        offset_of!(Self, r8),
+        offset_of!(Self, r9),
+    ];
+
+    pub(crate) fn instruction_pointer(&self) -> u64 {
+        self.rip
+    }
+
+    /// Moves the instruction pointer. The kernel still restarts an interrupted system call, unlike
+    /// after [`jump_to`](Self::jump_to).
+    pub(crate) fn set_instruction_pointer(&mut self, address: u64) {
+        self.rip = address;
+    }
+
+    pub(crate) fn stack_pointer(&self) -> u64 {
+        self.rsp
+    }
+
+    pub(crate) fn frame_pointer(&self) -> u64 {
+        self.rbp
+    }
+
+    /// Adopts the stack and the thread-local storage of `other`.
+    pub(crate) fn set_stack_and_tls(&mut self, other: &Self) {
+        self.rsp = other.rsp;
+        self.fs_base = other.fs_base;
+    }
+
+    /// Returns the number of the current system call, or -1 if there is none.
+    pub(crate) fn syscall_number(&self) -> i64 {
+        self.orig_rax
+    }
+
+    /// Replaces the system call that the thread is entering, or that the kernel will restart.
+    pub(crate) fn set_syscall_number(&mut self, number: i64) {
+        self.orig_rax = number;
+    }
+
+    /// Returns the result of the current system call, which is a negated error number on failure.
+    pub(crate) fn result(&self) -> i64 {
+        self.rax
+    }
+
+    /// Replaces the result. A value such as `-ERESTARTSYS` makes the kernel restart the call.
+    pub(crate) fn set_result(&mut self, result: i64) {
+        self.rax = result;
+    }
+
+    /// Returns the arguments of the current system call.
+    pub(crate) fn arguments(&self) -> [u64; 6] {
+        [self.rdi, self.rsi, self.rdx, self.r10, self.r8, self.r9]
+    }
+
+    /// Returns argument `index` of the current system call, counting from zero.
+    pub(crate) fn argument(&self, index: usize) -> u64 {
+        self.arguments()[index]
+    }
+
+    pub(crate) fn set_arguments(&mut self, arguments: [u64; 6]) {
+        [self.rdi, self.rsi, self.rdx, self.r10, self.r8, self.r9] = arguments;
+    }
+
+    pub(crate) fn set_argument(&mut self, index: usize, value: u64) {
+        let mut arguments = self.arguments();
+        arguments[index] = value;
+        self.set_arguments(arguments);
+    }
+
+    /// Makes the kernel neither execute nor restart the current system call.
+    pub(crate) fn cancel_syscall(&mut self) {
+        self.orig_rax = NO_SYSCALL;
+    }
+
+    /// Ends the current system call with `result`.
+    pub(crate) fn finish_syscall(&mut self, result: i64) {
+        self.cancel_syscall();
+        self.rax = result;
+    }
+
+    /// Abandons the current system call, and continues at `address`.
+    pub(crate) fn jump_to(&mut self, address: u64) {
+        self.cancel_syscall();
+        self.rip = address;
+    }
+
+    /// Continues with system call `number`, using the `syscall` instruction at `address`.
+    pub(crate) fn jump_to_syscall(&mut self, address: u64, number: i64) {
+        self.jump_to(address);
+        self.rax = number;
+    }
+
+    /// Abandons the current system call, and executes its instruction again for call `number`.
+    pub(crate) fn repeat_syscall(&mut self, number: i64) {
+        self.jump_to_syscall(self.rip - SYSCALL_BYTES, number);
+    }
+
+    /// Returns the call that the thread makes if its next instruction is `syscall`.
+    pub(crate) fn next_syscall_number(&self) -> i64 {
+        self.rax
+    }
+
+    /// Returns whether the thread is still at the return address of its latest system call, and
+    /// has not been moved back for a restart. `syscall` stores that address in `rcx`.
+    pub(crate) fn is_at_syscall_return(&self) -> bool {
+        self.rcx == self.rip
+    }
+
+    pub(crate) fn is_64_bit(&self) -> bool {
+        const USER_CS: u64 = 0x33;
+        self.cs == USER_CS
+    }
+
+    /// Returns whether the integer registers equal those of `other`, apart from the instruction
+    /// pointer and the flags.
+    pub(crate) fn has_same_values(&self, other: &Self) -> bool {
+        let values = ..offset_of!(Self, orig_rax);
+        self.as_bytes()[values] == other.as_bytes()[values]
+    }
+
+    /// Returns whether the thread is in a system call that the kernel would restart.
+    pub(crate) fn is_restarting(&self) -> bool {
+        self.orig_rax >= 0 && (-ERESTART_RESTARTBLOCK..=-ERESTARTSYS).contains(&self.rax)
+    }
+
+    /// Returns whether the interrupted system call continues from state that only the kernel has.
+    pub(crate) fn needs_restart_block(&self) -> bool {
+        self.orig_rax >= 0 && self.rax == -ERESTART_RESTARTBLOCK
+    }
+}

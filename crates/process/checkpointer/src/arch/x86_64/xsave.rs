@@ -1,0 +1,178 @@
+//! Lets a process move between CPUs whose XSAVE areas differ in size or layout.
+//!
+//! The area holds the floating-point and vector registers. A program depends on it in three ways:
+//! - The trampolines of glibc for lazy binding and for TLS descriptors measure the area at startup,
+//!   but save every component that the current CPU has. [`restrict_trampolines`] prevents that.
+//! - An alternate signal stack must have room for the area. See [`reserve_signal_stack`].
+//! - The frame of a running signal handler contains the area. [`return_from_handler`]
+//!   converts a frame that another CPU has written.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::sync::LazyLock;
+
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
+
+use super::Context;
+use crate::error::{Context as _, Result};
+use crate::procfs::Vma;
+use crate::sys::{self, ptrace};
+use crate::tracer::{Events, Tracee};
+
+/// Size of the x87 and SSE registers and the header, with which every area starts.
+pub(crate) const BASE_BYTES: usize = 576;
+/// The components of MPX, which Linux does not support and which newer CPUs lack.
+const MPX: u64 = 0b11 << 3;
+/// An upper bound of the size of a signal frame, unless the program has requested AMX.
+const SIGNAL_FRAME_BYTES: u64 = 4096;
+/// Offset of the pointer to the area in a `ucontext_t`.
+const AREA_POINTER: u64 = 224;
+/// Offset of `struct _fpx_sw_bytes`, which describes the area of a signal frame.
+const FRAME_DESCRIPTION: u64 = 464;
+
+/// The position of each enabled component in a CPU's uncompacted area, apart from x87 and SSE.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Layout(BTreeMap<u32, Range<usize>>);
+
+/// The layout of this host. The query is slow in a virtual machine.
+pub(crate) static HOST: LazyLock<Layout> =
+    LazyLock::new(|| Layout(super::cpuid::xsave_components()));
+
+impl Layout {
+    pub(crate) fn component(&self, index: u32) -> Option<Range<usize>> {
+        self.0.get(&index).cloned()
+    }
+
+    /// Iterates over the components whose bits are set in `bitmap`.
+    pub(crate) fn select(&self, bitmap: u64) -> impl Iterator<Item = (&u32, &Range<usize>)> {
+        self.0.iter().filter(move |it| bitmap >> it.0 & 1 == 1)
+    }
+
+    fn bitmap(&self) -> u64 {
+        self.0.keys().fold(0b11, |all, index| all | 1 << index)
+    }
+
+    /// Returns whether this CPU stores the components in `bitmap` in exactly `size` bytes.
+    fn matches(&self, bitmap: u64, size: usize) -> bool {
+        let end = self.select(bitmap).map(|it| it.1.end).max();
+        bitmap & !self.bitmap() == 0 && end.unwrap_or(BASE_BYTES) == size
+    }
+}
+
+/// Prepares a process that has just executed a program, and has the mappings `maps`.
+pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
+    const ACTION: &str = "prepare the program for other CPUs";
+    let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    // The entry point is in the dynamic loader, or in a static executable that contains its code.
+    for vma in maps {
+        if vma.range.contains(&registers.instruction_pointer()) {
+            restrict_trampolines(tracee, vma.range.clone()).context(ACTION)?;
+        } else if vma.range.contains(&registers.stack_pointer()) {
+            reserve_signal_stack(tracee, registers.stack_pointer()..vma.range.end)
+                .context(ACTION)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes the trampolines in `range` save only the components of this CPU, on whichever CPU they
+/// run. Their areas then keep their size, also for a thread that moves while it is inside one.
+fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
+    let (start, mut code) = (range.start, vec![0; (range.end - range.start) as usize]);
+    sys::read_memory(tracee.tid, &[range], &mut code)?;
+    let kept = (HOST.bitmap() & !MPX) as u32;
+    let memory = tracee.open_memory()?;
+    find_masks(&code).try_for_each(|(at, mask)| {
+        memory.write_all_at(&(mask & kept).to_ne_bytes(), start + at as u64)
+    })
+}
+
+/// Returns the offset and the value of `MASK` in each occurrence of this sequence:
+///
+/// ```text
+/// mov eax, MASK; xor edx, edx
+/// mov [rsp + N], rdx              any number of times
+/// xsave, xsavec or xrstor [rsp + N]
+/// ```
+fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
+    memchr::memmem::find_iter(code, &[0x31, 0xd2]).filter_map(|at| {
+        let [0xb8, mask @ ..] = *code[..at].last_chunk::<5>()? else {
+            return None;
+        };
+        let mut rest = &code[at + 2..];
+        while rest.starts_with(&[0x48, 0x89, 0x94, 0x24]) {
+            rest = rest.get(8..)?;
+        }
+        let [0x0f, 0xae | 0xc7, 0x64 | 0x6c | 0xa4 | 0xac, 0x24, ..] = rest else {
+            return None;
+        };
+        Some((at - 4, u32::from_le_bytes(mask)))
+    })
+}
+
+/// Raises `AT_MINSIGSTKSZ` on the initial `stack`, so that it holds for every CPU.
+fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
+    const AT_MINSIGSTKSZ: u64 = 51;
+    let mut words = vec![0_u64; (stack.end - stack.start) as usize / 8];
+    tracee.read_bytes(stack.start, words.as_mut_bytes())?;
+    // The auxiliary vector follows the number of arguments, the arguments and the environment.
+    let mut rest = stack.step_by(8).zip(&words).skip(words[0] as usize + 2);
+    rest.find(|it| *it.1 == 0);
+    while let (Some((_, key @ 1..)), Some((address, &value))) = (rest.next(), rest.next()) {
+        if *key == AT_MINSIGSTKSZ {
+            tracee.write(address, &value.max(SIGNAL_FRAME_BYTES))?;
+        }
+    }
+    Ok(())
+}
+
+/// Handles `rt_sigreturn`. Given the frame of another CPU, the kernel would load components
+/// from the wrong offsets, or silently clear all but the x87 and SSE registers.
+pub(crate) fn return_from_handler(
+    events: &mut Events,
+    tracee: Tracee,
+    layouts: &[Layout],
+) -> Result<()> {
+    const ACTION: &str = "return from a signal handler";
+    let pointer = ptrace::registers(tracee.tid)
+        .context(ACTION)?
+        .stack_pointer()
+        + AREA_POINTER;
+    let Some((layout, area)) = foreign_area(layouts, tracee, pointer) else {
+        return Ok(());
+    };
+    tracee.write(pointer, &0_u64).context(ACTION)?;
+    events.complete_syscall(tracee.tid)?;
+    let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    Context::decode(registers, &area, &layout).write(tracee.tid)
+}
+
+/// Reads the area that `pointer` refers to, if one of the earlier CPUs has written it.
+fn foreign_area(layouts: &[Layout], tracee: Tracee, pointer: u64) -> Option<(Layout, Vec<u8>)> {
+    let address: u64 = tracee.read(pointer).ok()?;
+    let [_, bitmap, size]: [u64; 3] = tracee.read(address.checked_add(FRAME_DESCRIPTION)?).ok()?;
+    // The area of a CPU without XSAVE has no header.
+    let size = BASE_BYTES.max(size as u32 as usize);
+    let mut others = layouts.iter().filter(|it| **it != *HOST);
+    let layout = others.find(|it| it.matches(bitmap, size))?;
+    let mut area = vec![0; size];
+    tracee.read_bytes(address, &mut area).ok()?;
+    Some((layout.clone(), area))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signal_frame_identifies_its_layout() {
+        let skylake = Layout([(2, 576..832), (5, 1088..1152), (9, 2688..2696)].into());
+        let zen = Layout([(2, 576..832), (9, 2432..2440)].into());
+        let matches = |bitmap, size| [&skylake, &zen].map(|it| it.matches(bitmap, size));
+        assert_eq!(matches(0x227, 2696), [true, false]);
+        assert_eq!(matches(0x207, 2440), [false, true]);
+    }
+}

@@ -1,0 +1,214 @@
+//! Adds the pages that the nodes own to a checkpoint.
+//!
+//! ```text
+//!   pause:         Freeze ──► Owned, until no page is in transit ──► Save(the changed pages)
+//!   node 0:        Saved ──► checkpoint thread ──► SendSaved ──► Saved ...
+//!   other nodes:   Upload(orders) ──► uploader ──► shard stores, and Uploaded(reports) ──► home
+//! ```
+
+use std::collections::{BTreeMap, VecDeque};
+
+use plurix_coherence::{Contents, Micros, NodeId, Ownership, Pages};
+
+use super::{Home, Phase};
+use crate::RangeSet;
+use crate::distributed::message::ToNode;
+use crate::distributed::{credit, now};
+use crate::error::Result;
+use crate::sys::Pid;
+use crate::tracer::{Host, ProcessTree};
+
+/// Number of blocks that node 0 may send before the checkpoint has taken one.
+const WINDOW: usize = 4;
+/// Time after which a paused job stops waiting for reports, so that its caller can send heartbeats.
+const REPORT_WAIT: Micros = 20_000;
+
+/// The pages of a paused process that are on its nodes, as the process addresses them.
+#[derive(Debug, Default)]
+pub(crate) struct RemotePages {
+    pub(crate) all: RangeSet,
+    /// Those that may have changed since the latest snapshot began.
+    pub(crate) modified: RangeSet,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    /// The answers of the frozen nodes.
+    pub(super) owners: BTreeMap<NodeId, Ownership>,
+    /// Counts the snapshots, so that late pages of an abandoned one are ignored.
+    number: u64,
+    /// Whether node 0 has more pages, and the number of other nodes that are still uploading.
+    has_more: bool,
+    uploaders: usize,
+    /// The pages from node 0, and the number of those for which it has not been asked for more.
+    pages: Vec<Contents>,
+    unanswered: usize,
+    /// The unsent messages for the uploaders, and the unread ones from them.
+    orders: VecDeque<(NodeId, Vec<u8>)>,
+    reports: Vec<Vec<u8>>,
+}
+
+impl Snapshot {
+    pub(super) fn is_active(&self) -> bool {
+        self.has_more || self.uploaders > 0
+    }
+
+    pub(super) fn has_orders(&self) -> bool {
+        !self.orders.is_empty()
+    }
+
+    pub(super) fn on_saved(&mut self, number: u64, pages: Option<Contents>) {
+        if number == self.number {
+            (self.has_more, self.unanswered) = (pages.is_some(), self.unanswered + 1);
+            self.pages.extend(pages);
+        }
+    }
+
+    pub(super) fn on_uploaded(&mut self, number: u64, report: Vec<u8>, is_last: bool) {
+        if number == self.number {
+            self.uploaders = self.uploaders.saturating_sub(is_last.into());
+            self.reports.push(report);
+        }
+    }
+}
+
+impl Home {
+    /// Finds the owner of each page. The threads must be stopped.
+    pub(super) fn freeze(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
+        loop {
+            self.cache.freeze();
+            self.snapshot.owners.clear();
+            self.broadcast(|| ToNode::Freeze)?;
+            self.run_until(tree, host, None, |home, _| {
+                Ok(home.snapshot.owners.len() == home.peers.len())
+            })?;
+            let counts = self.snapshot.owners.values().map(|it| it.in_transit);
+            if counts.sum::<i64>() + self.cache.freeze().in_transit == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Asks node 0 for more pages although none have been taken. Otherwise, a thread could wait for
+    /// room in the node's buffer while the home waits for that thread.
+    pub(super) fn request_saved(&mut self) -> Result<()> {
+        let count = std::mem::take(&mut self.snapshot.unanswered);
+        let count = count * usize::from(self.snapshot.has_more);
+        (0..count).try_for_each(|_| self.send(0, ToNode::SendSaved))
+    }
+
+    /// Returns when a paused job must check again whether its wait for reports is over.
+    pub(super) fn report_deadline(&self) -> Option<Micros> {
+        (self.phase == Phase::Paused && self.snapshot.is_active()).then(|| now() + REPORT_WAIT)
+    }
+
+    /// Sends orders to the uploaders while the connections have room, so that they do not delay the
+    /// threads' messages.
+    pub(super) fn send_orders(&mut self) -> Result<()> {
+        while self.snapshot.has_orders()
+            && credit(self.connections()) > 0
+            && let Some((node, order)) = self.snapshot.orders.pop_front()
+        {
+            self.send(node, ToNode::Upload(self.snapshot.number, order))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_snapshot(&mut self) -> Result<()> {
+        let next = Snapshot {
+            owners: std::mem::take(&mut self.snapshot.owners),
+            number: self.snapshot.number + 1,
+            ..Snapshot::default()
+        };
+        match std::mem::replace(&mut self.snapshot, next).is_active() {
+            true => self.broadcast(|| ToNode::EndSnapshot),
+            false => Ok(()),
+        }
+    }
+}
+
+impl ProcessTree {
+    /// Returns the pages that process `pid` lacks. The job must be paused.
+    pub(crate) fn remote_pages(&self, pid: Pid) -> RemotePages {
+        let home = self.home.iter().filter(|it| it.phase == Phase::Paused);
+        let owners = home.filter(|it| it.memory.pid == pid);
+        let owners = owners.flat_map(|it| it.snapshot.owners.values());
+        let mut pages = Vec::from_iter(owners.flat_map(|it| &it.pages));
+        pages.sort_by_key(|it| it.0.block);
+        let modified = pages.iter().flat_map(|it| it.0.with(it.1).ranges());
+        RemotePages {
+            all: pages.iter().flat_map(|it| it.0.ranges()).collect(),
+            modified: modified.collect(),
+        }
+    }
+
+    /// Returns the number of nodes that the threads are distributed over, or else 1.
+    #[must_use]
+    pub fn node_count(&self) -> usize {
+        let home = self.home.as_ref().filter(|it| it.phase != Phase::Local);
+        home.map_or(1, |it| it.peers.len())
+    }
+
+    /// Returns the pages that each node owns while the job is paused, as their process addresses
+    /// them. The list is empty if the threads are at home.
+    #[must_use]
+    pub fn pages_by_node(&self) -> Vec<RangeSet> {
+        let home = self.home.iter().filter(|it| it.phase == Phase::Paused);
+        let owners = home.flat_map(|it| it.snapshot.owners.values());
+        let ranges = |it: &Ownership| it.pages.iter().flat_map(|it| it.0.ranges()).collect();
+        owners.map(ranges).collect()
+    }
+
+    /// Takes a snapshot of some of the [remote pages](crate::Tracker::remote) of the paused job.
+    /// Call this after every [scan](crate::Tracker::scan) that follows a capture.
+    ///
+    /// `shares` has an entry for each [node](Self::pages_by_node): its pages, and at least one
+    /// order for its [`Uploader`](crate::distributed::Uploader). Node 0 has no uploader, so its
+    /// pages must be [read](Self::read_remote_snapshot).
+    pub fn begin_remote_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
+        self.with_home(|home, _| {
+            let it = &mut home.snapshot;
+            (it.number, it.unanswered) = (it.number + 1, WINDOW);
+            (it.has_more, it.uploaders) = (!shares.is_empty(), shares.len().saturating_sub(1));
+            for (node, (pages, orders)) in (0..).zip(shares) {
+                let pages = pages.iter().flat_map(Pages::covering).collect();
+                home.send(node, ToNode::Save(home.snapshot.number, pages))?;
+                (home.snapshot.orders).extend(orders.into_iter().map(|it| (node, it)));
+            }
+            home.request_saved()
+        })
+    }
+
+    /// Waits for more of the snapshot's pages on node 0. Returns none at their end.
+    pub fn read_remote_snapshot(&mut self, host: &mut dyn Host) -> Result<Vec<Contents>> {
+        self.with_home(|home, process| {
+            if home.snapshot.has_more {
+                home.run_until(process, host, None, |home, _| {
+                    Ok(!home.snapshot.pages.is_empty() || !home.snapshot.has_more)
+                })?;
+            }
+            home.request_saved()?;
+            Ok(std::mem::take(&mut home.snapshot.pages))
+        })
+    }
+
+    /// Returns the new reports of the uploaders, and whether more will follow. If the job is
+    /// paused, serves the nodes briefly.
+    pub fn read_upload_reports(&mut self, host: &mut dyn Host) -> Result<(Vec<Vec<u8>>, bool)> {
+        self.with_home(|home, process| {
+            if home.phase == Phase::Paused {
+                let deadline = now() + REPORT_WAIT;
+                home.run_until(process, host, None, |home, _| {
+                    Ok(!home.snapshot.is_active() || now() >= deadline)
+                })?;
+            }
+            let reports = std::mem::take(&mut home.snapshot.reports);
+            Ok((reports, home.snapshot.is_active()))
+        })
+    }
+
+    /// Discards the rest of the remote snapshot.
+    pub fn end_remote_snapshot(&mut self) -> Result<()> {
+        self.with_home(|home, _| home.end_snapshot())
+    }
+}

@@ -1,0 +1,110 @@
+//! Runs the threads of an unmodified process on several hosts.
+//!
+//! The process stays on its *home* host, with all of its kernel state. Each thread's registers move
+//! to a *node*, where the thread runs in a *shadow process* whose memory is a cache of the real
+//! one. The thread that remains at home is its *deputy*, and executes its system calls (Barak and
+//! La'adan, "The MOSIX multicomputer operating system", FGCS 1998). The home host is also node 0.
+//!
+//! ```text
+//!        home                                                          other hosts
+//!   ┌───────────────────────────────────────────────────────┐     ┌──────────────────┐
+//!   │ process: deputies, unused pages    shadow: threads    │     │ shadow: threads  │┐
+//!   │       ▲ system calls                  ▲ faults, calls │     │   ▲              ││
+//!   │       └───────► Home ◄──────────► Node ◄── pages, barriers ──► Node ◄──► ...   ││
+//!   └───────────────────▲───────────────────────────────────┘     └┬───▲─────────────┘│
+//!                       └─────────────── calls, registers ─────────┴───┴──────────────┘
+//! ```
+//!
+//! [`plurix_coherence`] keeps the nodes' memories coherent and emulates futexes, so the program's
+//! own libraries work unchanged. Only barriers and OpenMP's fork and join are replaced. For a
+//! checkpoint, the registers are copied home, and the nodes take a snapshot of their pages.
+//! Anything that a deputy cannot do, such as `fork`, *gathers* the threads: they continue at home
+//! with all pages, and are distributed again later.
+//!
+//! **Invariants**
+//! 1. A thread executes the program's code in one place: in a shadow while the threads are
+//!    distributed, and at home only while all caches are empty.
+//! 2. A deputy executes a system call only while all memory that the call accesses is pinned.
+//! 3. A call that changes mappings returns only after every node has applied the change.
+
+mod affinity;
+mod home;
+mod layout;
+mod link;
+mod message;
+mod node;
+mod profile;
+mod team;
+
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use plurix_coherence::Micros;
+use plurix_net::{Connection, NetError};
+use plurix_wire::frame::Message;
+use rustix::event::{PollFd, poll};
+use serde::de::DeserializeOwned;
+
+use crate::error::{Context as _, Result};
+pub use home::{Home, HomeOptions};
+pub(crate) use home::{RemotePages, Unloaded};
+pub use link::{Connect, Link, Offer, UploadEvent, UploadRequest, Uploader, check_host, serve};
+pub use node::{RECORDING_VARIABLE, Record};
+pub use plurix_coherence::{Contents, Invalidation};
+pub use profile::{NodeProfile, PageProfile, Profile, Usage};
+pub use team::preload_library;
+
+/// Maximum time to poll for a reply instead of sleeping. Waking a sleeping core takes about as long
+/// as a round trip in a fast network.
+const SPIN: Micros = 1000;
+/// Number of bytes of pages that are supplied between two checks of the connections, unless that
+/// many are still queued.
+const CREDIT_BYTES: usize = 256 << 10;
+/// Bounds of the interval between two reports of a node. Each report interrupts its threads and the
+/// home's, so they are frequent only while the home may have to act on them soon.
+const REPORT_PERIOD_MIN: Micros = 20_000;
+const REPORT_PERIOD_MAX: Micros = 320_000;
+
+/// Returns how many bytes of pages may be queued on any of the `connections` now.
+fn credit<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usize {
+    CREDIT_BYTES * usize::from(connections.all(|it| it.queued_bytes() < CREDIT_BYTES))
+}
+
+/// Returns the messages that have arrived on `connection`. Reads until there is a whole one.
+fn receive<M: Message + DeserializeOwned>(connection: &mut Connection) -> Result<Vec<M>, NetError> {
+    let mut messages = Vec::new();
+    while messages.is_empty() && connection.receive()? {
+        while let Some(message) = connection.next()? {
+            messages.push(message);
+        }
+    }
+    Ok(messages)
+}
+
+/// Returns the time since the first call.
+fn now() -> Micros {
+    static START: OnceLock<Instant> = OnceLock::new();
+    START.get_or_init(Instant::now).elapsed().as_micros() as Micros
+}
+
+/// Returns the earlier of two optional deadlines.
+fn earliest(one: Option<Micros>, other: Option<Micros>) -> Option<Micros> {
+    one.into_iter().chain(other).min()
+}
+
+/// Waits until one of `fds` is ready or the `deadline` has passed, and returns which are ready. If
+/// `may_poll` is set, polls for a while before it sleeps.
+fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, may_poll: bool) -> Result<Vec<bool>> {
+    let spin_end = earliest(deadline, Some(now() + SPIN)).filter(|_| may_poll);
+    loop {
+        let is_spinning = spin_end.is_some_and(|it| now() < it);
+        let timeout = if is_spinning { Some(0) } else { deadline };
+        let timeout = timeout.map(|it| Duration::from_micros(it.saturating_sub(now())));
+        let timeout = timeout.and_then(|it| it.try_into().ok());
+        let count = rustix::io::retry_on_intr(|| poll(fds, timeout.as_ref())).context("poll")?;
+        if count > 0 || !is_spinning {
+            return Ok(fds.iter().map(|it| !it.revents().is_empty()).collect());
+        }
+        std::thread::yield_now();
+    }
+}

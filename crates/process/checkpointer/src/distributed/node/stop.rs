@@ -1,0 +1,51 @@
+//! Stops a node's threads, so that their registers can return to the home.
+
+use std::collections::BTreeMap;
+
+use super::{ACTION, Node, State};
+use crate::arch::Context;
+use crate::distributed::message::{StoppedThread, ToHome};
+use crate::distributed::now;
+use crate::error::{Context as _, Result};
+use crate::sys::ptrace;
+
+impl Node {
+    /// Interrupts the running threads. Once all are stopped, sends them home and returns `true`.
+    pub(super) fn try_to_stop(&mut self) -> Result<bool> {
+        let mut is_done = !self.futexes.is_busy();
+        for (tid, thread) in &self.threads {
+            match thread.state {
+                State::Running if now() < thread.runs_until => {}
+                State::Running => ptrace::interrupt(*tid).context(ACTION)?,
+                State::Calling if self.shadow.is_vdso(thread.registers.instruction_pointer()) => {}
+                _ => continue,
+            }
+            is_done = false;
+        }
+        if is_done {
+            self.report();
+            let (mut stopped, (waiters, ended)) = (Vec::new(), self.futexes.stop());
+            let waiters = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
+            for (tid, mut thread) in std::mem::take(&mut self.threads) {
+                if let State::Synchronizing(_) = thread.state {
+                    // This is a spurious wake-up.
+                    thread.registers = ptrace::registers(tid).context(ACTION)?;
+                    thread.registers.finish_syscall(0);
+                }
+                stopped.push(StoppedThread {
+                    id: thread.id,
+                    context: Context::read(tid, thread.registers)?,
+                    awaits_result: thread.state == State::Calling,
+                    waiter: waiters.get(&thread.id).copied(),
+                    timeout: thread.deadline.map(|it| it.saturating_sub(now())),
+                });
+                self.spare.insert(tid);
+            }
+            self.cache.forget_threads();
+            self.is_stopping = false;
+            let team = self.take_team();
+            self.send(Some(ToHome::Stopped(stopped, team, ended)));
+        }
+        Ok(is_done)
+    }
+}

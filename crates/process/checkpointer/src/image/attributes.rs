@@ -1,0 +1,290 @@
+//! The attributes of memory mappings: advice, locks, seals, guard regions, protection keys and NUMA
+//! policies. A flag in `/proc/PID/smaps` that is not listed here prevents a checkpoint.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+
+use super::Mapping;
+use super::settings::{NODE_BITS, NodeMask};
+use crate::error::{Context as _, Error, Result};
+use crate::sys::{Pid, abi};
+use crate::tracer::{Batch, Target};
+use crate::{PAGE_BYTES, RangeSet, procfs};
+
+/// Flags that follow from a mapping's protection and backing, or from write tracking.
+const IMPLIED: [&str; 14] = [
+    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "ac", "sd", "uw", "dw", "de", "mm",
+];
+/// Flags that do not affect results, with the advice that sets them. Hugetlb memory becomes
+/// transparent huge pages, because another host may have none reserved.
+const HINTS: [(&str, c_int); 7] = [
+    ("hg", MADV_HUGEPAGE),
+    ("ht", MADV_HUGEPAGE),
+    ("nh", MADV_NOHUGEPAGE),
+    ("sr", MADV_SEQUENTIAL),
+    ("rr", MADV_RANDOM),
+    ("dd", MADV_DONTDUMP),
+    ("mg", MADV_MERGEABLE),
+];
+/// A larger mapping is restored with `MAP_NORESERVE`. It may have been merged from several, and
+/// exceed what the kernel grants in one request.
+const RESERVED_BYTES_MAX: u64 = 1 << 30;
+/// Number of mappings whose calls share a [`Batch`].
+pub(super) const MAPPINGS_PER_BATCH: usize = 512;
+
+/// The attributes of one mapping.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Attributes {
+    /// Flags of `mmap(2)`.
+    pub(super) flags: c_int,
+    advice: Vec<c_int>,
+    /// The flags of `mlock2(2)`, if the mapping is locked.
+    lock: Option<c_uint>,
+    is_sealed: bool,
+    is_droppable: bool,
+    key: u64,
+    guards: RangeSet,
+    policy: Option<Box<(u64, NodeMask)>>,
+}
+
+impl Attributes {
+    /// Parses the `VmFlags` of a mapping. Returns the first one that cannot be restored.
+    fn parse(flags: &str) -> Result<Self, &str> {
+        let mut all = Self::default();
+        let hint = |flag: &str| Some(HINTS.iter().find(|it| it.0 == flag)?.1);
+        for flag in flags.split_whitespace().filter(|it| !IMPLIED.contains(it)) {
+            match flag {
+                "nr" => all.flags |= MAP_NORESERVE,
+                "gd" => all.flags |= MAP_GROWSDOWN,
+                "dc" => all.advice.push(MADV_DONTFORK),
+                "wf" => all.advice.push(MADV_WIPEONFORK),
+                "lo" => all.lock = all.lock.or(Some(0)),
+                "lf" => all.lock = Some(MLOCK_ONFAULT),
+                "dp" => all.is_droppable = true,
+                "sl" => all.is_sealed = true,
+                // The guard regions themselves are only in the page tables.
+                "gu" => {}
+                _ => all.advice.push(hint(flag).ok_or(flag)?),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns whether the mapping's pages may be loaded after its attributes are restored.
+    pub(super) fn allows_lazy_loading(&self) -> bool {
+        self.lock.is_none()
+            && !self.is_droppable
+            && self.guards.is_empty()
+            && self.flags & MAP_GROWSDOWN == 0
+    }
+
+    /// Returns whether a child process gets the mapping's pages.
+    pub(super) fn is_inherited(&self) -> bool {
+        let is_excluded = |it: &c_int| matches!(*it, MADV_DONTFORK | MADV_WIPEONFORK);
+        !self.is_droppable && !self.advice.iter().any(is_excluded)
+    }
+
+    /// Adds the calls that affect how pages are allocated. This host may reject any of them.
+    pub(super) fn restore_placement(&self, batch: &mut Batch, [start, length]: [u64; 2]) {
+        for advice in &self.advice {
+            batch.try_call(SYS_madvise, &[start, length, *advice as u64]);
+        }
+        if let Some((mode, nodes)) = self.policy.as_deref() {
+            let nodes = batch.put(nodes);
+            batch.try_call(SYS_mbind, &[start, length, *mode, nodes, NODE_BITS]);
+        }
+    }
+
+    /// Adds the calls that must follow the loading of pages.
+    pub(super) fn restore_access(
+        &self,
+        batch: &mut Batch,
+        [start, length]: [u64; 2],
+        protection: u64,
+    ) {
+        if self.is_droppable {
+            // The contents may vanish at any time. Before Linux 6.11, ordinary memory remains.
+            let flags = (abi::MAP_DROPPABLE | MAP_ANONYMOUS | MAP_FIXED) as u64;
+            batch.try_call(SYS_mmap, &[start, length, protection, flags, !0]);
+        }
+        for it in self.guards.iter() {
+            let arguments = [it.start, it.end - it.start, abi::MADV_GUARD_INSTALL as u64];
+            let action = "restore a guard region, which needs Linux 6.13";
+            batch.call(action, SYS_madvise, &arguments);
+        }
+        if let Some(flags) = self.lock {
+            // This reports an error for inaccessible memory, and if the host's limit is lower.
+            batch.try_call(SYS_mlock2, &[start, length, flags.into()]);
+        }
+        if self.key != 0 {
+            let arguments = [start, length, protection, self.key];
+            batch.call("restore a protection key", SYS_pkey_mprotect, &arguments);
+        }
+        if self.is_sealed {
+            let action = "seal a mapping, which needs Linux 6.10";
+            batch.call(action, SYS_mseal, &[start, length]);
+        }
+    }
+}
+
+/// The flags of a process's mappings. Reading them walks all page tables, so it should be done
+/// [before the pause](crate::ProcessTree::set_mapping_flags).
+#[derive(Debug)]
+pub struct MappingFlags(Vec<Entry>);
+
+#[derive(Debug, Default)]
+struct Entry {
+    range: Range<u64>,
+    key: u64,
+    flags: String,
+}
+
+impl MappingFlags {
+    /// Reads the flags of process `pid`, which may be running.
+    pub fn read(pid: Pid) -> Result<Self> {
+        let (mut entries, mut entry) = (Vec::new(), Entry::default());
+        for line in procfs::read_text(pid, "smaps")?.lines() {
+            match line.split_once(' ').unwrap_or_default() {
+                ("ProtectionKey:", key) => entry.key = key.trim().parse().unwrap_or(0),
+                ("VmFlags:", flags) => {
+                    flags.clone_into(&mut entry.flags);
+                    entries.push(std::mem::take(&mut entry));
+                }
+                (name, _) if name.ends_with(':') => {}
+                _ => entry.range = procfs::Vma::parse(line.as_bytes()).map_or(0..0, |it| it.range),
+            }
+        }
+        Ok(Self(entries))
+    }
+
+    /// Returns the first entry that overlaps `range`.
+    fn find(&self, range: &Range<u64>) -> Option<&Entry> {
+        let index = self.0.partition_point(|it| it.range.end <= range.start);
+        self.0.get(index).filter(|it| it.range.start < range.end)
+    }
+}
+
+/// Returns the guard pages among `candidates`. They look swapped out, but cannot be read.
+fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
+    const SWAPPED_OR_GUARD: u64 = 1 << 62 | 1 << 58;
+    let mut guards = RangeSet::default();
+    for chunk in candidates.chunks(1 << 30) {
+        let open = |name| File::open(format!("/proc/{pid}/{name}"));
+        let (pagemap, memory) = (open("pagemap")?, open("mem")?);
+        for range in chunk.iter() {
+            let mut entries = vec![0; ((range.end - range.start) / PAGE_BYTES * 8) as usize];
+            pagemap.read_exact_at(&mut entries, range.start / PAGE_BYTES * 8)?;
+            let pages = range.step_by(PAGE_BYTES as usize);
+            for (page, entry) in pages.zip(entries.as_chunks().0) {
+                if u64::from_ne_bytes(*entry) & SWAPPED_OR_GUARD != 0
+                    && memory.read_at(&mut [0], page).is_err()
+                {
+                    guards.insert(page..page + PAGE_BYTES);
+                }
+            }
+        }
+    }
+    Ok(guards)
+}
+
+/// Adds the attributes to the `mappings` of the paused program.
+pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
+    let memory = &process.state.observed.memory;
+    let recent = process.state.mapping_flags.take();
+    let recent = recent.filter(|_| !memory.has_flags);
+    let all = recent.map_or_else(|| MappingFlags::read(process.pid), Ok)?;
+    let (new, kernel_code) = (Entry::default(), &process.state.kernel_code);
+    for mapping in mappings.iter_mut().filter(|it| it.range != *kernel_code) {
+        let range = mapping.range.clone();
+        let Entry { key, flags, .. } = all.find(&range).unwrap_or(&new);
+        let refuse = |what: &str| {
+            Error::Unsupported(format!("has a mapping at {:#x} with {what}", range.start))
+        };
+        let mut it = Attributes::parse(flags)
+            .map_err(|flag| refuse(&format!("the VmFlags entry '{flag}'")))?;
+        if range.end - range.start > RESERVED_BYTES_MAX {
+            it.flags |= MAP_NORESERVE;
+        }
+        // The kernel has a key of its own for execute-only memory.
+        if memory.keys.contains(key) {
+            it.key = *key;
+        } else if *key != 0 && mapping.protection != PROT_EXEC {
+            return Err(refuse("a protection key that it has freed"));
+        }
+        let mut candidates: RangeSet = memory.guards.within(range.clone()).collect();
+        if candidates.is_empty() && flags.contains("gu") {
+            candidates = range.into();
+        }
+        it.guards = find_guards(process.pid, &candidates).context("find guard regions")?;
+        mapping.attributes = it;
+    }
+    if memory.has_policies {
+        for mappings in mappings.chunks_mut(MAPPINGS_PER_BATCH) {
+            capture_policies(process, mappings)?;
+        }
+    }
+    Ok(())
+}
+
+fn capture_policies(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
+    let mut batch = Batch::default();
+    let queries = Vec::from_iter(mappings.iter().map(|it| {
+        let (mode, nodes) = (batch.put(&0_u64), batch.put(&NodeMask::default()));
+        let flags = abi::MPOL_F_ADDR as u64;
+        let arguments = [mode, nodes, NODE_BITS, it.range.start, flags];
+        batch.try_call(SYS_get_mempolicy, &arguments);
+        (mode, nodes)
+    }));
+    process.run(&mut batch)?;
+    for (mapping, (mode, nodes)) in mappings.iter_mut().zip(queries) {
+        let policy = (batch.get::<u64>(mode), batch.get(nodes));
+        mapping.attributes.policy = (policy.0 != 0).then(|| Box::new(policy));
+    }
+    Ok(())
+}
+
+/// Adds the calls that repeat the program's registrations in an empty address space.
+pub(super) fn restore_registrations(process: &Target<'_>, batch: &mut Batch) {
+    const ACTION: &str = "allocate the program's protection keys, which need a CPU with PKU";
+    let memory = &process.state.observed.memory;
+    let keys = 1..=memory.keys.last().copied().unwrap_or(0);
+    for _ in keys.clone() {
+        batch.call(ACTION, SYS_pkey_alloc, &[]);
+    }
+    for key in keys.filter(|it| !memory.keys.contains(it)) {
+        batch.call(ACTION, SYS_pkey_free, &[key]);
+    }
+    if let Some(tracer) = process.state.observed.permitted_tracer {
+        // This fails on a host without Yama, which needs no permission.
+        batch.try_call(SYS_prctl, &[PR_SET_PTRACER as u64, tracer]);
+    }
+    for command in &memory.barriers {
+        batch.call("register for membarrier", SYS_membarrier, &[*command]);
+    }
+}
+
+/// Locks future mappings if the program has asked for that.
+pub(super) fn restore_future_locks(process: &mut Target<'_>) -> Result<()> {
+    let (flags, mut batch) = (process.state.observed.memory.lock_flags, Batch::default());
+    if flags & MCL_FUTURE != 0 {
+        batch.try_call(SYS_mlockall, &[(flags & !MCL_CURRENT) as u64]);
+    }
+    process.run(&mut batch)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_flags_are_refused_by_name() {
+        let attributes = Attributes::parse("rd wr hg").unwrap();
+        assert_eq!(attributes.advice, [MADV_HUGEPAGE]);
+        assert_eq!(Attributes::parse("rd zz hg").unwrap_err(), "zz");
+    }
+}

@@ -1,0 +1,83 @@
+//! The counter of an `eventfd(2)`.
+
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+
+use rustix::event::{EventfdFlags, eventfd};
+use serde::{Deserialize, Serialize};
+
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use crate::error::{Context as _, Result};
+use crate::procfs;
+use crate::tracer::Target;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Eventfd {
+    count: u64,
+    is_semaphore: bool,
+}
+
+impl Kind for Eventfd {
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok(file.path == *"anon_inode:[eventfd]")
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let count = procfs::field(&file.info, "eventfd-count", 16).unwrap_or(0);
+        let is_semaphore = match procfs::field(&file.info, "eventfd-semaphore", 10) {
+            None if process.state.observed.has_semaphores => {
+                is_semaphore(&file.duplicate().context(CAPTURE)?, count).context(CAPTURE)?
+            }
+            mode => mode == Some(1),
+        };
+        Ok(Self {
+            count,
+            is_semaphore,
+        })
+    }
+
+    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+        create(self.count, self.is_semaphore).context(RESTORE)
+    }
+}
+
+fn create(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
+    let mut flags = EventfdFlags::CLOEXEC;
+    flags.set(EventfdFlags::SEMAPHORE, is_semaphore);
+    let event = eventfd(0, flags)?;
+    rustix::io::write(&event, &count.to_ne_bytes())?;
+    Ok(event)
+}
+
+/// Finds the mode of an eventfd by reading it, because `/proc` shows it only since Linux 6.5. The
+/// eventfd has `count` before and afterwards.
+fn is_semaphore(mut event: &File, count: u64) -> io::Result<bool> {
+    let (raised, mut bytes) = (count.max(2), [0; 8]);
+    event.write_all(&(raised - count).to_ne_bytes())?;
+    event.read_exact(&mut bytes)?;
+    let rest = raised.saturating_sub(u64::from_ne_bytes(bytes));
+    match count.checked_sub(rest) {
+        Some(missing) => event.write_all(&missing.to_ne_bytes())?,
+        None => event.read_exact(&mut bytes)?,
+    }
+    Ok(rest > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    #[test]
+    fn probe_finds_the_mode_and_preserves_the_count() {
+        for (count, mode) in (0..4).flat_map(|it| [(it, false), (it, true)]) {
+            let event = File::from(create(count, mode).unwrap());
+            assert_eq!(is_semaphore(&event, count).unwrap(), mode);
+            let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", event.as_raw_fd()));
+            let shown = procfs::field(&info.unwrap(), "eventfd-count", 16);
+            assert_eq!(shown, Some(count));
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The registers of a thread, and what the kernel stores about it.
+
+use libc::*;
+use rustix::thread::{self, CpuSet, sched_getaffinity, sched_setaffinity};
+use serde::{Deserialize, Serialize};
+
+use super::settings::Value;
+use super::signals::{pending_signals, restored_signal};
+use super::{CpuTime, Resource};
+use crate::arch::{Context, XSAVE_TILE_DATA};
+use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
+use crate::sys::abi::{CapabilityHeader, Rseq, SignalInfo, SignalStack};
+use crate::sys::ptrace::{self, ERESTARTNOHAND};
+use crate::sys::{Pid, namespaces};
+use crate::tracer::translation::{Permutation, on_restored, restored};
+use crate::tracer::{Batch, Target, Tracee};
+
+const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
+const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
+/// The header of `capset(2)` for the calling thread.
+const CAPABILITY_HEADER: CapabilityHeader = CapabilityHeader {
+    version: linux_raw_sys::general::_LINUX_CAPABILITY_VERSION_3,
+    thread: 0,
+};
+const ACTION: &str = "restore a thread";
+
+/// The threads of a process. The main thread is first.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Threads(pub(super) Vec<Thread>);
+
+impl Threads {
+    /// Creates all threads but the main thread, and waits until they have stopped.
+    pub(super) fn create(&self, process: &mut Target<'_>, ids: &Permutation) -> Result<()> {
+        let flags =
+            CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
+        for Thread { tid, .. } in &self.0[1..] {
+            let wanted = ids.visible(*tid);
+            on_restored(*tid, process.events.create(process.pid, flags, wanted)?);
+        }
+        Ok(())
+    }
+}
+
+impl Resource for Threads {
+    fn capture(process: &mut Target<'_>) -> Result<Self> {
+        let ids = process.tasks.threads(process.pid).into_iter();
+        let threads = ids.map(|tid| Thread::capture(process, tid));
+        threads.collect::<Result<_>>().map(Self)
+    }
+
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
+        self.0.iter().try_for_each(|it| it.restore(process))
+    }
+}
+
+/// The state of one thread.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Thread {
+    pub(super) tid: Pid,
+    name: [u8; 16],
+    context: Context,
+    may_use_tiles: bool,
+    signal_mask: u64,
+    pending_signals: Vec<SignalInfo>,
+    signal_stack: SignalStack,
+    /// The word that the kernel clears when the thread exits.
+    clear_tid: u64,
+    /// The address and size of the head of the list of robust mutexes.
+    robust_list: [u64; 2],
+    rseq: Rseq,
+    /// The CPU mask, if it differs from that of the companion.
+    affinity: Option<Vec<usize>>,
+    /// The result of `getpriority(2)`, which is 20 minus the nice value.
+    priority: u64,
+    cpu_time: CpuTime,
+    settings: Vec<Value>,
+}
+
+fn affinity(tid: Pid) -> Option<Vec<usize>> {
+    let set = sched_getaffinity(thread::Pid::from_raw(tid)).ok()?;
+    Some((0..CpuSet::MAX_CPU).filter(|it| set.is_set(*it)).collect())
+}
+
+impl Thread {
+    fn capture(process: &mut Target<'_>, tid: Pid) -> Result<Self> {
+        const ACTION: &str = "read the state of a thread";
+        let pid = process.pid;
+        let tracee = Tracee { tid, pid };
+        let rseq = ptrace::rseq(tid).context(ACTION)?;
+        let mut registers = ptrace::registers(tid).context(ACTION)?;
+        if let Some(abort) = rseq_abort(tracee, rseq.address, registers.instruction_pointer()) {
+            registers.set_instruction_pointer(abort);
+            ptrace::set_registers(tid, registers).context(ACTION)?;
+        }
+        // The kernel's state for continuing a call is lost, so the call starts again.
+        process.tasks.get(tid).resolve_restart(&mut registers);
+        if registers.needs_restart_block() {
+            registers.set_result(-ERESTARTNOHAND);
+        }
+        let context = Context::read(tid, registers)?;
+        if context.uses_tiles() {
+            return unsupported("is using the AMX tile registers");
+        }
+
+        let mut batch = Batch::default();
+        let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
+        let clear_tid = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
+        let signal_stack = batch.query::<SignalStack>(SYS_sigaltstack, &[], 1);
+        let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
+        let (robust_list, permitted) = (batch.put(&[0_u64; 2]), batch.put(&0_u64));
+        let arguments = [0, robust_list, robust_list + 8];
+        batch.call(ACTION, SYS_get_robust_list, &arguments);
+        batch.try_call(SYS_arch_prctl, &[ARCH_GET_XCOMP_PERM, permitted]);
+        let priority = batch.call(ACTION, SYS_getpriority, &[]);
+        process.events.run(tracee, &mut batch)?;
+        // The kernel releases a robust mutex only if it contains the real id of its owner.
+        let head: u64 = batch.get(robust_list);
+        if !namespaces::is_isolated() && tracee.read::<u64>(head).is_ok_and(|it| it != head) {
+            return unsupported(format!("holds a robust mutex{NAMESPACE_REMEDY}"));
+        }
+        Ok(Self {
+            priority: batch.result(priority).context(ACTION)?,
+            tid,
+            name: batch.get(name),
+            context,
+            may_use_tiles: batch.get::<u64>(permitted) >> XSAVE_TILE_DATA & 1 == 1,
+            signal_mask: ptrace::signal_mask(tid).context(ACTION)?,
+            pending_signals: pending_signals(tid, false)?,
+            signal_stack: batch.get(signal_stack),
+            clear_tid: batch.get(clear_tid),
+            robust_list: batch.get(robust_list),
+            rseq,
+            settings: Value::capture(process.events, tracee, &process.state.observed.settings)?,
+            affinity: affinity(tid).filter(|it| Some(it) != affinity(0).as_ref()),
+            cpu_time: cpu_time(&batch) + process.tasks.get(tid).cpu_time,
+        })
+    }
+
+    /// Returns the addresses that the kernel accesses without a system call.
+    pub(super) fn kernel_addresses(&self) -> [u64; 2] {
+        [self.rseq.address, self.clear_tid]
+    }
+
+    /// Restores the settings of the main thread that affect how pages are allocated.
+    pub(super) fn prepare_loading(&self, process: &mut Target<'_>) -> Result<()> {
+        let mut batch = Batch::default();
+        let early = self.settings.iter().filter(|it| it.precedes_loading());
+        early.for_each(|it| it.restore(&mut batch));
+        process.run(&mut batch)
+    }
+
+    /// Gives the stopped thread its saved state.
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
+        let (tid, pid, mut batch) = (restored(self.tid), process.pid, Batch::default());
+        let mut signal_stack = self.signal_stack;
+        signal_stack.flags &= !SS_ONSTACK;
+        let (name, signal_stack) = (batch.put(&self.name), batch.put(&signal_stack));
+        batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
+        batch.call(ACTION, SYS_sigaltstack, &[signal_stack]);
+        batch.call(ACTION, SYS_set_tid_address, &[self.clear_tid]);
+        batch.call(ACTION, SYS_set_robust_list, &self.robust_list);
+        if self.rseq.address != 0 {
+            let (size, signature) = (self.rseq.size.into(), self.rseq.signature.into());
+            batch.call(ACTION, SYS_rseq, &[self.rseq.address, size, 0, signature]);
+        }
+        self.settings.iter().for_each(|it| it.restore(&mut batch));
+        // This fails if the station runs with a lower priority.
+        batch.try_call(SYS_setpriority, &[0, 0, 20_u64.wrapping_sub(self.priority)]);
+        if self.may_use_tiles {
+            let arguments = [ARCH_REQ_XCOMP_PERM, XSAVE_TILE_DATA.into()];
+            batch.call(ACTION, SYS_arch_prctl, &arguments);
+        }
+        for info in self.pending_signals.iter().map(restored_signal) {
+            let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(&info)];
+            batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
+        }
+        if process.is_unprivileged {
+            let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&[0_u32; 6])];
+            batch.call(ACTION, SYS_capset, &arguments);
+        }
+        let is_suspended = process.tasks.get(pid).is_suspended;
+        let task = process.tasks.get(tid);
+        (task.cpu_time, task.is_suspended, task.is_paused) = (self.cpu_time, is_suspended, true);
+        process.events.run(Tracee { tid, pid }, &mut batch)?;
+        if let Some(cpus) = &self.affinity {
+            let mut set = CpuSet::new();
+            cpus.iter().for_each(|cpu| set.set(*cpu));
+            // This host may not have those CPUs, in which case the thread may run on any.
+            let _ = sched_setaffinity(thread::Pid::from_raw(tid), &set);
+        }
+        self.context.write(tid)?;
+        ptrace::set_signal_mask(tid, self.signal_mask).context(ACTION)
+    }
+}
+
+/// If the thread is inside a restartable sequence, returns the address of its abort handler.
+fn rseq_abort(tracee: Tracee, area: u64, instruction: u64) -> Option<u64> {
+    let [_, section]: [u64; 2] = tracee.read(area).ok()?;
+    let [_, start, length, abort]: [u64; 4] = tracee.read(section).ok()?;
+    (instruction.wrapping_sub(start) < length).then_some(abort)
+}

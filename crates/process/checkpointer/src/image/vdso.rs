@@ -1,0 +1,144 @@
+//! The vDSO, a library that the kernel maps into every process for fast access to the clocks.
+//!
+//! The program has cached the addresses of its functions, but the code works only with the kernel
+//! that provided it. On another kernel, a restored process therefore gets a copy of the old vDSO,
+//! in which every function jumps to the new one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use object::{Object as _, ObjectSymbol as _};
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
+
+use crate::arch::stub;
+use crate::error::{Context as _, Result};
+use crate::procfs::{self, Vma};
+use crate::tracer::translation::{clock_shift, shifts_clocks};
+use crate::tracer::{Batch, Target, Tracee, VDSO};
+
+/// The functions of the vDSO, each with the system call that can replace it.
+const FUNCTIONS: [(&str, i64); 6] = [
+    ("__vdso_clock_gettime", libc::SYS_clock_gettime),
+    ("__vdso_clock_getres", libc::SYS_clock_getres),
+    ("__vdso_gettimeofday", libc::SYS_gettimeofday),
+    ("__vdso_time", libc::SYS_time),
+    ("__vdso_getcpu", libc::SYS_getcpu),
+    ("__vdso_getrandom", libc::SYS_getrandom),
+];
+/// Space for the replacement of one function.
+const TRAMPOLINE_BYTES: u64 = 16;
+
+/// The location of a vDSO and of its functions.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Vdso {
+    pub(crate) range: Range<u64>,
+    /// The offset of each function, by its system call number.
+    offsets: BTreeMap<i64, u64>,
+}
+
+impl Vdso {
+    /// Finds the vDSO among the `maps` of a new process. The range is empty if there is none.
+    pub(crate) fn find(tracee: Tracee, maps: &[Vma]) -> Result<Self> {
+        const ACTION: &str = "read the vDSO";
+        let Some(vma) = maps.iter().find(|it| it.is_named("[vdso]")) else {
+            return Ok(Self::default());
+        };
+        let range = vma.range.clone();
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        tracee.read_bytes(range.start, &mut bytes).context(ACTION)?;
+        let file = object::File::parse(&bytes[..]).map_err(io::Error::other);
+        let file = file.context(ACTION)?;
+        let offsets = file.dynamic_symbols().filter_map(|symbol| {
+            let (_, call) = FUNCTIONS.iter().find(|it| symbol.name() == Ok(it.0))?;
+            Some((*call, symbol.address()))
+        });
+        let offsets = offsets.collect();
+        Ok(Self { range, offsets })
+    }
+
+    /// Makes the restored copy of this vDSO work. `new` is that of the kernel, which replaces the
+    /// copy if they are equal, and if its data pages fit in front of it.
+    pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
+        let (main, maps) = (Tracee::main(process.pid), procfs::maps(process.pid)?);
+        if shifts_clocks() {
+            process.state.kernel_code = self.range.clone();
+            return self.shift_clocks(main);
+        }
+        let [old_code, new_code] = [self, new].map(|Self { range, .. }| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            main.read_bytes(range.start, &mut bytes).ok()?;
+            Some(bytes)
+        });
+        let data_bytes = new.range.start.saturating_sub(VDSO);
+        let start = self.range.start.saturating_sub(data_bytes);
+        let data = start..self.range.start;
+        let is_taken = maps.iter().any(|it| it.overlaps(&data));
+        if old_code != new_code || is_taken {
+            return self.redirect(main, new);
+        }
+        let mut batch = Batch::default();
+        process.state.kernel_code = move_to(start, maps, &mut batch);
+        process.run(&mut batch)
+    }
+
+    /// Replaces all functions with system calls, to whose results the job's clock shifts are added.
+    pub(crate) fn shift_clocks(&self, tracee: Tracee) -> Result<()> {
+        const SECOND: i64 = 1_000_000_000;
+        if self.range.is_empty() {
+            return Ok(());
+        }
+        let shifts = (0..stub::CLOCKS).map(clock_shift);
+        let table = Vec::from_iter(shifts.map(|it| [it.div_euclid(SECOND), it.rem_euclid(SECOND)]));
+        let code = [&stub::SHIFTED_CLOCK[..], table.as_bytes()].concat();
+        let start = self.range.end - FUNCTIONS.len() as u64 * TRAMPOLINE_BYTES - code.len() as u64;
+        tracee.write(start, &code[..]).context("patch the vDSO")?;
+        let offsets = [(libc::SYS_clock_gettime, 0)].into();
+        let range = start..self.range.end;
+        self.redirect(tracee, &Self { range, offsets })
+    }
+
+    /// Makes the functions in the restored copy of this vDSO call those of `new`.
+    pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
+        const ACTION: &str = "redirect the vDSO";
+        for (index, (call, offset)) in (1..).zip(&self.offsets) {
+            // `getrandom` keeps a state whose layout depends on the kernel.
+            let target = new.offsets.get(call);
+            let target = target.filter(|_| *call != libc::SYS_getrandom);
+            let number = (*call as u32).to_le_bytes();
+            let code = match target.map(|offset| new.range.start + offset) {
+                // jmp [rip]; .quad target
+                Some(target) => [&[0xff, 0x25, 0, 0, 0, 0][..], &target.to_le_bytes()].concat(),
+                // mov eax, call; syscall; ret
+                None => [&[0xb8][..], &number, &[0x0f, 0x05, 0xc3]].concat(),
+            };
+            // A function may be as short as one relative jump, so the code goes to the end.
+            let entry = self.range.start + offset;
+            let trampoline = self.range.end - index * TRAMPOLINE_BYTES;
+            let distance = (trampoline - (entry + 5)) as u32;
+            let jump = [&[0xe9][..], &distance.to_le_bytes()].concat();
+            for (address, code) in [(trampoline, code), (entry, jump)] {
+                tracee.write(address, &code[..]).context(ACTION)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Adds the calls that move the kernel's vDSO among `maps`, and returns the new range of its code.
+/// The vDSO finds its data at a fixed distance, so that moves too, and begins at `address`.
+pub(super) fn move_to(address: u64, mut maps: Vec<Vma>, batch: &mut Batch) -> Range<u64> {
+    maps.retain(|it| it.is_named("[vvar") || it.is_named("[vdso]"));
+    let (flags, mut code) = ((libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64, 0..0);
+    for vma in &maps {
+        let (start, length) = (vma.range.start, vma.range.end - vma.range.start);
+        let target = address + (start - maps[0].range.start);
+        let arguments = [start, length, length, flags, target];
+        batch.call("move the vDSO", libc::SYS_mremap, &arguments);
+        if vma.is_named("[vdso]") {
+            code = target..target + length;
+        }
+    }
+    code
+}

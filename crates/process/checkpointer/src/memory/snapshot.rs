@@ -1,0 +1,222 @@
+//! Copy-on-write snapshots, from which pages are read while the job runs (*forked checkpointing*;
+//! Plank et al., "Libckpt: transparent checkpointing under Unix", USENIX 1995).
+//!
+//! The snapshot of a process is a *fork* that never runs the program's code. A short-lived helper
+//! creates it, so that it becomes a child of the companion, and the program gets no SIGCHLD. The
+//! fork has no descriptors and maps no files, because it would keep pipes open and locks held.
+//!
+//! **Invariant**: if [`Snapshot::release`] succeeds, the pages that were read before the call had
+//! their contents of the pause.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use libc::*;
+
+use super::space::{Space, read_slowly};
+use super::{SPACE_BYTES, relative_to, shift};
+use crate::error::{Context as _, Result, unsupported};
+use crate::files::FileId;
+use crate::image::Setting;
+use crate::sys::{self, Pid};
+use crate::tracer::{Batch, Events, ProcessTree, RESERVED, Tracee};
+use crate::{RangeSet, procfs};
+
+const ACTION: &str = "take a snapshot of the program";
+
+/// Pages of a job as they were at one pause. Call [`discard`](Self::discard) before the next
+/// capture.
+#[derive(Debug, Default)]
+pub struct Snapshot {
+    /// In the order of their addresses.
+    forks: Vec<Fork>,
+    pages: RangeSet,
+}
+
+#[derive(Debug)]
+struct Fork {
+    pid: Pid,
+    memory: File,
+    /// The address of the process's memory in the checkpoint.
+    base: u64,
+    mapped: RangeSet,
+}
+
+impl Snapshot {
+    /// Adds `pages` of the paused address `space` at `base`, unless it cannot be forked.
+    pub(super) fn add(
+        &mut self,
+        job: &mut ProcessTree,
+        base: u64,
+        space: &Space,
+        pages: &RangeSet,
+    ) {
+        let is_top = procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
+        let mut settings = (job.processes.by_id.values()).flat_map(|it| &it.observed.settings);
+        let is_subreaper = |it: &_| matches!(it, Setting::Option((PR_SET_CHILD_SUBREAPER, ..)));
+        // A subreaper would adopt the fork. Without overcommit, the program's allocations could
+        // fail because of it.
+        if (!is_top && settings.any(is_subreaper))
+            || fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|it| it.starts_with(b"2"))
+        {
+            return;
+        }
+        // The usual cause of a failure is a limit on processes. The caller then copies the pages.
+        let Ok(pid) = job.events.fork_detached(space.pid, is_top) else {
+            return;
+        };
+        match Fork::new(&mut job.events, pid, base, space) {
+            Ok(fork) => {
+                job.snapshot_forks.0.insert(pid);
+                self.forks.push(fork);
+                self.pages.extend(pages.iter().map(|it| shift(it, base)));
+            }
+            Err(_) => job.events.kill_and_wait(pid),
+        }
+    }
+
+    /// Returns the addresses of the pages in the snapshot.
+    #[must_use]
+    pub fn pages(&self) -> &RangeSet {
+        &self.pages
+    }
+
+    /// Copies `pages` to `buffer`, which has their size. The bytes are valid only after the pages
+    /// have been [released](Self::release).
+    pub fn read(&self, pages: &RangeSet, mut buffer: &mut [u8]) {
+        for fork in &self.forks {
+            for range in relative_to(pages, fork.base) {
+                let part = buffer.split_off_mut(..(range.end - range.start) as usize);
+                read_slowly(&fork.memory, range.start, part.unwrap_or_default());
+            }
+        }
+    }
+
+    /// Frees the pages at `addresses`, so that the program can modify them without a copy.
+    ///
+    /// # Errors
+    /// [`crate::Error::Unsupported`] if the snapshot has been killed.
+    pub fn release(&self, job: &mut ProcessTree, addresses: Range<u64>) -> Result<()> {
+        for fork in &self.forks {
+            let [start, end] = [addresses.start, addresses.end]
+                .map(|it| it.saturating_sub(fork.base).min(SPACE_BYTES));
+            if !job.snapshot_forks.0.contains(&fork.pid)
+                || unmap(&mut job.events, fork.pid, fork.mapped.within(start..end)).is_err()
+            {
+                return unsupported("has lost its snapshot to a signal or to a lack of memory");
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees all pages immediately. This may be called on any thread.
+    pub fn kill(&self) {
+        for fork in &self.forks {
+            // The id may have been reused if the fork has ended. Its memory is gone then.
+            if fork.memory.read_exact_at(&mut [0], RESERVED.start).is_ok() {
+                let _ = sys::kill(fork.pid, SIGKILL);
+            }
+        }
+    }
+
+    /// Ends the snapshot's processes, and waits until they are gone.
+    pub fn discard(&self, job: &mut ProcessTree) {
+        job.snapshot_forks.end(&mut job.events);
+    }
+}
+
+/// The processes of the current [`Snapshot`] whose exit has not been handled.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotForks(BTreeSet<Pid>);
+
+impl SnapshotForks {
+    pub(crate) fn on_exit(&mut self, pid: Pid) {
+        self.0.remove(&pid);
+    }
+
+    fn end(&mut self, events: &mut Events) {
+        for pid in std::mem::take(&mut self.0) {
+            events.kill_and_wait(pid);
+        }
+    }
+
+    /// Ends the snapshot if it keeps the executable at `path` busy, which the job wants to change.
+    pub(crate) fn release_executable(
+        &mut self,
+        events: &mut Events,
+        path: impl Fn() -> Option<std::path::PathBuf>,
+    ) {
+        let id = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
+        let executable = |pid| id(format!("/proc/{pid}/exe").as_ref());
+        let mut busy = self.0.iter().filter_map(executable);
+        if busy.any(|it| Some(it) == path().and_then(|it| id(&it))) {
+            self.end(events);
+        }
+    }
+}
+
+impl Fork {
+    fn new(events: &mut Events, pid: Pid, base: u64, space: &Space) -> Result<Self> {
+        unmap(events, pid, space.unforkable())?;
+        // If the kernel must kill a process, it should not be the program.
+        fs::write(format!("/proc/{pid}/oom_score_adj"), "1000").context(ACTION)?;
+        Ok(Self {
+            pid,
+            memory: File::open(format!("/proc/{pid}/mem")).context(ACTION)?,
+            base,
+            mapped: space.forkable.clone(),
+        })
+    }
+}
+
+/// Unmaps those of the `ranges` that are not sealed.
+fn unmap(events: &mut Events, pid: Pid, ranges: impl Iterator<Item = Range<u64>>) -> Result<()> {
+    let mut batch = Batch::default();
+    for range in ranges {
+        batch.try_call(SYS_munmap, &[range.start, range.end - range.start]);
+    }
+    events.run(Tracee::main(pid), &mut batch)
+}
+
+impl Events {
+    /// Creates a stopped copy of process `pid`, which `is_top` if its parent is the companion.
+    fn fork_detached(&mut self, pid: Pid, is_top: bool) -> Result<Pid> {
+        // `CLONE_VM` also ends the registration for restartable sequences, through which the kernel
+        // would write to the copy.
+        let flags = CLONE_VM | CLONE_FILES | if is_top { CLONE_PARENT } else { 0 };
+        let helper = self.spawn_stopped(pid, flags)?;
+        let mut batch = Batch::default();
+        let (name, root) = (batch.put(b"plurix-snapshot\0"), batch.put(b"/\0"));
+        let all = [0, c_uint::MAX.into(), CLOSE_RANGE_UNSHARE.into()];
+        batch.call(ACTION, SYS_close_range, &all);
+        batch.call(ACTION, SYS_setsid, &[]);
+        batch.call(ACTION, SYS_chdir, &[root]);
+        batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
+        let detached = self.run(Tracee::main(helper), &mut batch);
+        let fork = detached.and_then(|()| self.spawn_stopped(helper, 0));
+        self.kill_and_wait(helper);
+        let mut batch = Batch::default();
+        batch.try_call(SYS_wait4, &[helper as u64, 0, (__WALL | WNOHANG) as u64]);
+        // `Process::check_paused` reports a process that has been killed meanwhile.
+        let _ = self.run(Tracee::main(pid), &mut batch);
+        fork
+    }
+
+    /// Makes process `pid` call `clone(2)`. Returns the stopped child, which has no exit signal.
+    fn spawn_stopped(&mut self, pid: Pid, flags: c_int) -> Result<Pid> {
+        let mut batch = Batch::default();
+        let call = batch.call(ACTION, SYS_clone, &[flags as u64]);
+        self.run(Tracee::main(pid), &mut batch)?;
+        let child = batch.result(call).context(ACTION)? as Pid;
+        self.wait_for(child).map(|_| child)
+    }
+
+    fn kill_and_wait(&mut self, pid: Pid) {
+        // The process may have been killed already. Its exit is then among the deferred events.
+        let _ = sys::kill(pid, SIGKILL);
+        let _ = self.wait_for_exit(pid);
+    }
+}

@@ -1,0 +1,389 @@
+//! The `ptrace` requests, and the events that `waitpid` reports for a traced thread.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::LazyLock;
+
+use libc::{c_long, c_uint};
+use zerocopy::{FromBytes, FromZeros as _, IntoBytes};
+
+use super::abi::{Rseq, SignalInfo};
+use super::{Pid, check};
+use crate::arch::Registers;
+
+pub(crate) const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
+const NT_X86_XSTATE: u64 = 0x202;
+/// Upper bound of the size of the XSAVE area.
+const XSAVE_BYTES_MAX: usize = 16 << 10;
+const SYSCALL_STOP: i32 = libc::SIGTRAP | 0x80;
+
+/// Kernel-internal results of an interrupted system call, which is repeated afterwards. If a signal
+/// handler runs, the first repeats it only with `SA_RESTART`, the second always, and the others
+/// never. The last continues from state that the kernel has kept.
+pub(crate) const ERESTARTSYS: i64 = 512;
+pub(crate) const ERESTARTNOINTR: i64 = 513;
+pub(crate) const ERESTARTNOHAND: i64 = 514;
+pub(crate) const ERESTART_RESTARTBLOCK: i64 = 516;
+
+/// A system call at which a thread has stopped, in the layout of `struct ptrace_syscall_info`.
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes)]
+#[repr(C)]
+pub(crate) struct Syscall {
+    operation: [u8; 8],
+    pub(crate) instruction: u64,
+    stack: u64,
+    /// The number of the call, or its result if it [has returned](Self::has_returned).
+    pub(crate) number: i64,
+    pub(crate) arguments: [u64; 6],
+}
+
+impl Syscall {
+    pub(crate) fn has_returned(&self) -> bool {
+        self.operation[0] == 2
+    }
+
+    /// Returns whether the call uses the x86-64 system call numbers.
+    pub(crate) fn is_64_bit(&self) -> bool {
+        self.operation[4..] == AUDIT_ARCH_X86_64.to_ne_bytes()
+    }
+}
+
+/// A change of a traced thread's state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// The thread has exited with this code.
+    Exited(i32),
+    /// This signal has terminated the thread.
+    Killed(i32),
+    /// The thread is about to receive this signal.
+    Signal(i32),
+    /// The thread is entering or leaving a system call.
+    Syscall,
+    /// The seccomp filter has selected a system call.
+    Seccomp,
+    /// The thread has created a thread or a process.
+    Spawned,
+    /// The thread has executed a new program.
+    Executed,
+    /// The thread is new, or was [interrupted](interrupt).
+    Interrupted,
+    /// A signal such as SIGSTOP has stopped the process.
+    Suspended,
+}
+
+impl Stop {
+    /// Returns the stop that has the given [`signal_info`].
+    pub(crate) fn of(info: &SignalInfo) -> Self {
+        let SignalInfo { code, signal, .. } = *info;
+        match code > 0 && code & 0x7f == signal && (code > 0xff || code == SYSCALL_STOP) {
+            true => Self::decode(code << 8 | 0x7f),
+            false => Self::Signal(signal),
+        }
+    }
+
+    fn decode(status: libc::c_int) -> Self {
+        match (status >> 16, libc::WSTOPSIG(status)) {
+            _ if libc::WIFEXITED(status) => Self::Exited(libc::WEXITSTATUS(status)),
+            _ if libc::WIFSIGNALED(status) => Self::Killed(libc::WTERMSIG(status)),
+            (0, SYSCALL_STOP) => Self::Syscall,
+            (0, signal) => Self::Signal(signal),
+            (libc::PTRACE_EVENT_SECCOMP, _) => Self::Seccomp,
+            (libc::PTRACE_EVENT_EXEC, _) => Self::Executed,
+            (libc::PTRACE_EVENT_STOP, libc::SIGTRAP) => Self::Interrupted,
+            (libc::PTRACE_EVENT_STOP, _) => Self::Suspended,
+            _ => Self::Spawned,
+        }
+    }
+}
+
+thread_local! {
+    /// If the kernel lacks `PTRACE_GET_SYSCALL_INFO`, whether the latest stop of each thread was
+    /// inside a system call that has not returned.
+    static IS_IN_CALL: RefCell<Option<BTreeMap<Pid, bool>>> = const { RefCell::new(None) };
+}
+
+/// Returns the next event of any child or tracee of this thread, or `None` if there is none yet.
+pub(crate) fn wait(should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
+    wait_for(-1, should_block)
+}
+
+/// Like [`wait`], but reports an exit to `before_exit` before the thread's parent can learn of it.
+pub(crate) fn wait_with(
+    should_block: bool,
+    before_exit: impl FnOnce(Pid),
+) -> io::Result<Option<(Pid, Stop)>> {
+    let flags = wait_flags(should_block) | libc::WEXITED | libc::WNOWAIT;
+    let mut info = SignalInfo::new_zeroed();
+    // SAFETY: `info` has the size of `siginfo_t`.
+    check(unsafe { libc::waitid(libc::P_ALL, 0, (&raw mut info).cast(), flags) })?;
+    match (info.sender, info.code) {
+        (0, _) => return Ok(None),
+        (tid, libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED) => before_exit(tid),
+        _ => {}
+    }
+    wait_for(info.sender, false)
+}
+
+/// Returns whether thread `tid` has a stop that [`wait_for`] would report.
+///
+/// # Errors
+/// `ESRCH` if it has exited or executed a program instead. That event remains.
+pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
+    let flags = wait_flags(false) | libc::WEXITED | libc::WNOWAIT;
+    let mut info = SignalInfo::new_zeroed();
+    // SAFETY: `info` has the size of `siginfo_t`.
+    let result = unsafe { libc::waitid(libc::P_PID, tid as _, (&raw mut info).cast(), flags) };
+    let [_user, status, ..] = info.rest;
+    let is_trapped =
+        info.code == libc::CLD_TRAPPED && status as i32 >> 8 != libc::PTRACE_EVENT_EXEC;
+    match result == 0 && (info.sender == 0 || is_trapped) {
+        true => Ok(info.sender != 0),
+        false => Err(io::Error::from_raw_os_error(libc::ESRCH)),
+    }
+}
+
+fn wait_flags(should_block: bool) -> libc::c_int {
+    libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG }
+}
+
+/// Like [`wait`], for the thread `wanted`.
+pub(crate) fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
+    let mut status = 0;
+    // SAFETY: `status` is valid for writing.
+    let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(should_block)) };
+    let tid = check(tid)? as Pid;
+    let stop = Stop::decode(status);
+    IS_IN_CALL.with_borrow_mut(|threads| {
+        if let Some(threads) = threads.as_mut().filter(|_| tid != 0) {
+            let was_in_call = threads.remove(&tid) == Some(true);
+            // The kernel presets the result to `ENOSYS` when a call starts.
+            let has_no_result =
+                || registers(tid).is_ok_and(|it| it.result() == -i64::from(libc::ENOSYS));
+            if stop == Stop::Seccomp || stop == Stop::Syscall && !was_in_call && has_no_result() {
+                threads.insert(tid, true);
+            }
+        }
+    });
+    Ok((tid != 0).then_some((tid, stop)))
+}
+
+/// Makes a request whose arguments are integers.
+fn control(request: c_uint, tid: Pid, address: u64, data: u64) -> io::Result<()> {
+    // SAFETY: the callers pass only requests that do not access this process's memory.
+    check(unsafe { libc::ptrace(request, tid, address, data) }).map(drop)
+}
+
+/// Makes a request that reads or fills exactly one `T`.
+fn transfer<T>(request: c_uint, tid: Pid, address: u64, value: &mut T) -> io::Result<c_long>
+where
+    T: FromBytes + IntoBytes,
+{
+    // SAFETY: the callers pass the type that the request expects, and any bytes are a valid `T`.
+    check(unsafe { libc::ptrace(request, tid, address, std::ptr::from_mut(value)) })
+}
+
+fn get<T: FromBytes + IntoBytes>(request: c_uint, tid: Pid) -> io::Result<T> {
+    let mut value = T::new_zeroed();
+    transfer(request, tid, size_of::<T>() as u64, &mut value)?;
+    Ok(value)
+}
+
+/// Starts to trace a process and all its future descendants. They are killed if the tracer exits.
+pub(crate) fn seize(pid: Pid) -> io::Result<()> {
+    let options = libc::PTRACE_O_EXITKILL
+        | libc::PTRACE_O_TRACESYSGOOD
+        | libc::PTRACE_O_TRACESECCOMP
+        | libc::PTRACE_O_TRACEEXEC
+        | libc::PTRACE_O_TRACECLONE
+        | libc::PTRACE_O_TRACEFORK
+        | libc::PTRACE_O_TRACEVFORK;
+    control(libc::PTRACE_SEIZE, pid, 0, options as u64)
+}
+
+/// Starts to trace and stops one thread, which continues if the tracer exits.
+pub(crate) fn attach(tid: Pid) -> io::Result<()> {
+    let options = libc::PTRACE_O_TRACESYSGOOD as u64;
+    control(libc::PTRACE_SEIZE, tid, 0, options).and_then(|()| interrupt(tid))
+}
+
+/// Asks a thread to stop. Any other stop that occurs first cancels the request.
+pub(crate) fn interrupt(tid: Pid) -> io::Result<()> {
+    control(libc::PTRACE_INTERRUPT, tid, 0, 0)
+}
+
+/// Resumes a stopped thread, and delivers `signal` unless it is zero.
+pub(crate) fn resume(tid: Pid, signal: i32, stops_at_syscalls: bool) -> io::Result<()> {
+    if *IS_FILTERED && complete_skipped_call(tid)? && stops_at_syscalls {
+        // The caller is about to receive the stop at the call's exit.
+        return Ok(());
+    }
+    let request = [libc::PTRACE_CONT, libc::PTRACE_SYSCALL][usize::from(stops_at_syscalls)];
+    control(request, tid, 0, signal as u64)
+}
+
+/// Whether the program inherits a seccomp filter, such as that of a container.
+static IS_FILTERED: LazyLock<bool> = LazyLock::new(|| {
+    std::fs::read_to_string("/proc/self/status").is_ok_and(|it| it.contains("\nSeccomp:\t2"))
+});
+
+/// If a thread is at the entry of a call that is to be skipped, advances it to the exit and returns
+/// `true`. That stop is left for the next wait.
+///
+/// Seccomp filters run after the stop at the entry. An allow list would reject the number -1, and
+/// overwrite the result. The thread therefore makes a harmless call instead.
+fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
+    let intended = registers(tid)?;
+    let is_syscall_stop = || signal_info(tid).is_ok_and(|it| Stop::of(&it) == Stop::Syscall);
+    if intended.syscall_number() != -1 || !is_syscall_stop() || syscall(tid)?.has_returned() {
+        return Ok(false);
+    }
+    let mut harmless = intended;
+    harmless.set_syscall_number(libc::SYS_sched_yield);
+    set_registers(tid, harmless)?;
+    control(libc::PTRACE_SYSCALL, tid, 0, 0)?;
+    while !has_stopped(tid)? {
+        std::thread::yield_now();
+    }
+    set_registers(tid, intended).map(|()| true)
+}
+
+/// Resumes a stopped thread for one instruction, after which it receives SIGTRAP.
+pub(crate) fn step(tid: Pid) -> io::Result<()> {
+    control(libc::PTRACE_SINGLESTEP, tid, 0, 0)
+}
+
+/// Resumes a stopped thread until its next system call, which the kernel does not execute.
+pub(crate) fn resume_emulating(tid: Pid) -> io::Result<()> {
+    control(libc::PTRACE_SYSEMU, tid, 0, 0)
+}
+
+/// Leaves a [suspended](Stop::Suspended) thread stopped until it receives SIGCONT.
+pub(crate) fn listen(tid: Pid) -> io::Result<()> {
+    control(libc::PTRACE_LISTEN, tid, 0, 0)
+}
+
+/// Skips the system call at which a thread has stopped, and makes it return `result`.
+pub(crate) fn skip_syscall(tid: Pid, result: i64) -> io::Result<()> {
+    let set = |offset, value| control(libc::PTRACE_POKEUSER, tid, offset as u64, value as u64);
+    set(Registers::SYSCALL_NUMBER_OFFSET, -1)?;
+    set(Registers::RESULT_OFFSET, result)
+}
+
+/// Changes an argument of the system call at which a thread has stopped.
+pub(crate) fn set_argument(tid: Pid, index: usize, value: u64) -> io::Result<()> {
+    let offset = Registers::ARGUMENT_OFFSETS[index];
+    control(libc::PTRACE_POKEUSER, tid, offset as u64, value)
+}
+
+/// Returns the data of the rule that has [selected](Stop::Seccomp) the system call of `tid`.
+pub(crate) fn rule_data(tid: Pid) -> io::Result<u32> {
+    get::<u64>(libc::PTRACE_GETEVENTMSG, tid).map(|it| it as u32)
+}
+
+/// Returns the thread or process that `tid` has just [created](Stop::Spawned).
+pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
+    get::<u64>(libc::PTRACE_GETEVENTMSG, tid).map(|it| it as Pid)
+}
+
+pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
+    let Some(is_in_call) = IS_IN_CALL.with_borrow(|it| Some(it.as_ref()?.contains_key(&tid)))
+    else {
+        return get(libc::PTRACE_GET_SYSCALL_INFO, tid);
+    };
+    let (registers, mut instruction) = (registers(tid)?, [0; 2]);
+    // A 64-bit process makes a 32-bit call with `int 0x80`.
+    let range = registers.instruction_pointer().saturating_sub(2)..registers.instruction_pointer();
+    let _ = super::read_memory(tid, &[range], &mut instruction);
+    let is_64_bit = registers.is_64_bit() && instruction != [0xcd, 0x80];
+    let operation =
+        u64::from(AUDIT_ARCH_X86_64 * u32::from(is_64_bit)) << 32 | (2 - u64::from(is_in_call));
+    Ok(Syscall {
+        operation: operation.to_ne_bytes(),
+        instruction: registers.instruction_pointer(),
+        stack: registers.stack_pointer(),
+        number: match is_in_call {
+            true => registers.syscall_number(),
+            false => registers.result(),
+        },
+        arguments: registers.arguments(),
+    })
+}
+
+/// Makes [`syscall`] use the registers if the kernel cannot describe the stopped thread `tid`.
+pub(crate) fn probe_syscall_info(tid: Pid) {
+    if syscall(tid).is_err_and(|it| it.raw_os_error() == Some(libc::EIO)) {
+        IS_IN_CALL.set(Some(BTreeMap::new()));
+    }
+}
+
+pub(crate) fn registers(tid: Pid) -> io::Result<Registers> {
+    get(libc::PTRACE_GETREGS, tid)
+}
+
+pub(crate) fn set_registers(tid: Pid, mut registers: Registers) -> io::Result<()> {
+    transfer(libc::PTRACE_SETREGS, tid, 0, &mut registers).map(drop)
+}
+
+pub(crate) fn signal_mask(tid: Pid) -> io::Result<u64> {
+    get(libc::PTRACE_GETSIGMASK, tid)
+}
+
+pub(crate) fn set_signal_mask(tid: Pid, mut mask: u64) -> io::Result<()> {
+    transfer(libc::PTRACE_SETSIGMASK, tid, 8, &mut mask).map(drop)
+}
+
+/// Describes the signal that a thread is about to receive.
+pub(crate) fn signal_info(tid: Pid) -> io::Result<SignalInfo> {
+    get(libc::PTRACE_GETSIGINFO, tid)
+}
+
+/// Replaces the signal that a thread is about to receive.
+pub(crate) fn set_signal_info(tid: Pid, mut info: SignalInfo) -> io::Result<()> {
+    transfer(libc::PTRACE_SETSIGINFO, tid, 0, &mut info).map(drop)
+}
+
+/// Returns the pending signals of a thread, or those of its process.
+pub(crate) fn pending_signals(tid: Pid, of_process: bool) -> io::Result<Vec<SignalInfo>> {
+    let mut signals = Vec::new();
+    loop {
+        let query = libc::ptrace_peeksiginfo_args {
+            off: signals.len() as u64,
+            flags: of_process.into(),
+            nr: 1,
+        };
+        let (query, mut info) = (&raw const query as u64, SignalInfo::default());
+        match transfer(libc::PTRACE_PEEKSIGINFO, tid, query, &mut info)? {
+            0 => return Ok(signals),
+            _ => signals.push(info),
+        }
+    }
+}
+
+pub(crate) fn rseq(tid: Pid) -> io::Result<Rseq> {
+    get(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid)
+}
+
+/// Returns a thread's floating-point and vector registers, as an uncompacted XSAVE area.
+pub(crate) fn xsave(tid: Pid) -> io::Result<Vec<u8>> {
+    let mut area = vec![0; XSAVE_BYTES_MAX];
+    let mut iovec = [area.as_mut_ptr() as u64, area.len() as u64];
+    transfer_xsave(libc::PTRACE_GETREGSET, tid, &mut iovec)?;
+    area.truncate(crate::arch::xsave::BASE_BYTES.max(iovec[1] as usize));
+    Ok(area)
+}
+
+pub(crate) fn set_xsave(tid: Pid, area: &[u8]) -> io::Result<()> {
+    let mut iovec = [area.as_ptr() as u64, area.len() as u64];
+    transfer_xsave(libc::PTRACE_SETREGSET, tid, &mut iovec).map(drop)
+}
+
+/// Without XSAVE, as in QEMU's default CPU model, only the x87 and SSE registers are transferred.
+fn transfer_xsave(request: c_uint, tid: Pid, iovec: &mut [u64; 2]) -> io::Result<c_long> {
+    match transfer(request, tid, NT_X86_XSTATE, iovec) {
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
+            transfer(request, tid, libc::NT_PRFPREG as u64, iovec)
+        }
+        result => result,
+    }
+}

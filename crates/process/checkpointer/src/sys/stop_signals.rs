@@ -1,0 +1,94 @@
+//! Recognizes SIGTERM, SIGINT and SIGHUP from outside the job.
+
+use std::collections::BTreeSet;
+use std::os::fd::AsRawFd as _;
+use std::sync::Mutex;
+use std::{fs, io};
+
+use libc::{SI_QUEUE, SI_TKILL, SI_USER, SIGHUP, SIGINT, SIGTERM};
+
+use super::abi::SignalInfo;
+use super::ptrace::{self, Stop};
+use super::{Pid, namespaces};
+
+/// The stop signals as a kernel signal set.
+pub(crate) const MASK: u64 = 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) | 1 << (SIGTERM - 1);
+
+/// The job's processes that have sent a signal which stops or ends a process. They may have exited.
+static SENDERS: Mutex<BTreeSet<Pid>> = Mutex::new(BTreeSet::new());
+
+/// Notes that process `pid` of the job sends such a signal.
+pub(crate) fn add_sender(pid: Pid) {
+    SENDERS.lock().iter_mut().for_each(|it| _ = it.insert(pid));
+}
+
+/// Returns whether the `sender` of such a signal is outside the job.
+pub(crate) fn is_outside(sender: Pid) -> bool {
+    let is_inside = || {
+        sender as u32 == std::process::id() || SENDERS.lock().is_ok_and(|it| it.contains(&sender))
+    };
+    // A sender outside the PID namespace has no id.
+    sender == 0 || !namespaces::is_isolated() && !is_inside()
+}
+
+/// Returns whether `info` describes a stop signal from outside the job.
+pub(crate) fn is_external(info: &SignalInfo) -> bool {
+    matches!(info.signal, SIGHUP | SIGINT | SIGTERM)
+        && matches!(info.code, SI_USER | SI_QUEUE | SI_TKILL)
+        && is_outside(info.sender)
+}
+
+/// Passes an external stop signal to the companion's parent. Returns `false` for any other signal.
+pub(crate) fn intercept(info: &SignalInfo) -> bool {
+    let is_external = is_external(info);
+    if is_external {
+        pass_on(info.signal);
+    }
+    is_external
+}
+
+/// Sends `signal` to the companion's parent, which can only be addressed by its process group.
+pub(super) fn pass_on(signal: i32) {
+    // The call cannot fail, because the companion is a member of the group.
+    let _ = super::kill(0, signal);
+}
+
+/// Changes the signals that the signalfd `file` accepts.
+pub(crate) fn set_accepted(file: &fs::File, mask: u64) -> io::Result<()> {
+    let (call, file) = (libc::SYS_signalfd, file.as_raw_fd());
+    // SAFETY: `mask` is a kernel signal set of 8 bytes.
+    super::check(unsafe { libc::syscall(call, file, &raw const mask, 8_usize) }).map(drop)
+}
+
+/// Redirects to this process each SIGTERM and SIGHUP that `child` receives with `sigwait`. Blocks
+/// until the waiting thread exits. The calling thread must have no children.
+///
+/// # Errors
+/// If `child` cannot be traced, or none of its threads is in `sigwait`.
+pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
+    let call = format!("{} ", libc::SYS_rt_sigtimedwait);
+    let mut threads = fs::read_dir(format!("/proc/{child}/task"))?.flatten();
+    let waiter = threads.find_map(|it| {
+        let state = fs::read_to_string(it.path().join("syscall")).ok()?;
+        (state.strip_prefix(&call)).and(it.file_name().to_str()?.parse().ok())
+    });
+    ptrace::attach(waiter.ok_or(io::ErrorKind::NotFound)?)?;
+    while let Some((tid, stop)) = ptrace::wait(true)? {
+        match stop {
+            Stop::Exited(_) | Stop::Killed(_) => break,
+            Stop::Suspended => ptrace::listen(tid)?,
+            Stop::Signal(signal) => ptrace::resume(tid, signal, true)?,
+            _ => {
+                let registers = ptrace::registers(tid)?;
+                if registers.syscall_number() == libc::SYS_rt_sigtimedwait
+                    && let signal @ (SIGTERM | SIGHUP) = registers.result() as i32
+                {
+                    ptrace::skip_syscall(tid, -i64::from(libc::EINTR))?;
+                    super::kill(std::process::id() as i32, signal)?;
+                }
+                ptrace::resume(tid, 0, true)?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,124 @@
+//! Records the call stacks at which a profiled program gets memory from the kernel. An allocator
+//! does that for each large block, so the program needs no instrumentation.
+
+use std::ops::Range;
+
+use libc::*;
+use rangemap::RangeMap;
+
+use super::{RESERVED, Tracee};
+use crate::arch::Registers;
+use crate::sys::ptrace::{self, Syscall};
+use crate::{PAGE_BYTES, sys};
+
+/// Number of bytes of the caller's stack that are copied.
+const STACK_BYTES: u64 = 2048;
+/// Maximum number of recorded allocations.
+const COUNT_MAX: usize = 1 << 16;
+/// By this much glibc extends the heap beyond the requested block, for later small blocks.
+const TOP_PAD: u64 = (128 << 10) + PAGE_BYTES;
+
+/// Why a range of memory was allocated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Origin {
+    /// It is the stack of the thread with this number. Stacks are numbered from 1, in the order of
+    /// their allocation.
+    Stack(usize),
+    /// It is one block, which was allocated in this state.
+    Block {
+        /// The instruction pointer, the stack pointer and the frame pointer.
+        registers: [u64; 3],
+        /// The memory from the stack pointer on.
+        stack: Vec<u8>,
+    },
+}
+
+/// The most recent allocation at each address.
+#[derive(Debug, Default)]
+pub struct Allocations {
+    ranges: RangeMap<u64, Origin>,
+    stacks: usize,
+    /// The end of the heap, once it is known.
+    program_break: Option<u64>,
+}
+
+impl Allocations {
+    /// The system calls to record.
+    pub(crate) const CALLS: [c_long; 3] = [SYS_mmap, SYS_mremap, SYS_brk];
+
+    /// Returns the memory that is copied for a thread with the given stack pointer.
+    pub(crate) fn stack_range(pointer: u64) -> Range<u64> {
+        pointer..pointer.saturating_add(STACK_BYTES)
+    }
+
+    /// Returns the origin of the allocation that contains `address`.
+    #[must_use]
+    pub fn find(&self, address: u64) -> Option<&Origin> {
+        self.ranges.get(&address)
+    }
+
+    /// Records one of the [`CALLS`](Self::CALLS), which has returned `result`.
+    pub(super) fn record(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
+        let [_, length, third, flags, ..] = call.arguments;
+        let range = match call.number {
+            SYS_brk => self.program_break.replace(result).unwrap_or(result)..result,
+            SYS_mremap => result..result + third,
+            _ => result..result + length,
+        };
+        if range.is_empty() {
+            return;
+        }
+        self.ranges.remove(range.clone());
+        let (end, origin) = match call.number {
+            SYS_brk => (range.end.saturating_sub(TOP_PAD), block(tracee)),
+            SYS_mmap if flags as c_int & MAP_STACK != 0 => {
+                self.stacks += 1;
+                (range.end, Some(Origin::Stack(self.stacks)))
+            }
+            // Allocators reserve their arenas like this.
+            SYS_mmap if third as c_int == PROT_NONE => return,
+            _ => (range.end, block(tracee)),
+        };
+        if let Some(origin) = origin.filter(|_| end > range.start && self.ranges.len() < COUNT_MAX)
+        {
+            self.ranges.insert(range.start..end, origin);
+        }
+    }
+
+    /// Corrects the instruction pointer of a call that a deputy has made for a thread with the
+    /// given registers.
+    pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
+        // `brk` returns the end of the new memory, and the other calls return its start.
+        let address = result.saturating_sub(u64::from(caller.syscall_number() == SYS_brk));
+        let below = 0..address.saturating_add(1);
+        let found = self.ranges.overlapping(below).next_back();
+        if let Some((range, Origin::Block { registers, stack })) = found
+            && RESERVED.contains(&registers[0])
+        {
+            let (registers, stack) = (
+                [
+                    caller.instruction_pointer(),
+                    caller.stack_pointer(),
+                    caller.frame_pointer(),
+                ],
+                stack.clone(),
+            );
+            self.ranges
+                .insert(range.clone(), Origin::Block { registers, stack });
+        }
+    }
+}
+
+fn block(tracee: Tracee) -> Option<Origin> {
+    let it = ptrace::registers(tracee.tid).ok()?;
+    let mut stack = vec![0; STACK_BYTES as usize];
+    let ranges = [Allocations::stack_range(it.stack_pointer())];
+    let length = sys::read_memory(tracee.tid, &ranges, &mut stack).ok()?;
+    stack.truncate(length);
+    let registers = [
+        it.instruction_pointer(),
+        it.stack_pointer(),
+        it.frame_pointer(),
+    ];
+    Some(Origin::Block { registers, stack })
+}

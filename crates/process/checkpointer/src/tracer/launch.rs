@@ -1,0 +1,336 @@
+//! Starts a program under the companion's control.
+
+use std::ffi::{CString, OsStr, OsString};
+use std::fs::File;
+use std::io::{self, IsTerminal as _};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use super::{
+    Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Tracee, observed,
+    seccomp,
+};
+use crate::arch::xsave;
+use crate::error::{Context as _, Error, Result};
+use crate::files::{FileId, Files};
+use crate::procfs;
+use crate::sys::abi::{BpfInstruction, BpfProgram};
+use crate::sys::namespaces::{self, Namespaces, Spawn};
+use crate::sys::ptrace::{self, Stop};
+use crate::sys::{self, Limit, Pid};
+
+/// The range of process ids for a new program. The companion's threads use lower ids, and every
+/// host permits these.
+pub(crate) const FIRST_PID: u32 = 1000;
+const PID_COUNT: u32 = 30_000;
+
+/// The command with which a program is started.
+#[derive(Debug)]
+pub struct Launch {
+    /// The file to execute.
+    pub executable: File,
+    /// The path that the program sees as the target of `/proc/self/exe`.
+    pub path: PathBuf,
+    /// The command or script after which the process is named.
+    pub name: OsString,
+    /// The arguments, starting with the program's name.
+    pub arguments: Vec<OsString>,
+    /// The environment variables, as `NAME=value`.
+    pub environment: Vec<OsString>,
+    /// The resource limits. They are reduced to the hard limits of this process.
+    pub limits: Vec<Limit>,
+    /// The file mode creation mask.
+    pub umask: u32,
+    /// Standard input, output and error. Writes to the last two are passed to
+    /// [`Host::write_output`](crate::Host::write_output), unless they are the job's
+    /// [output files](crate::Root::with_outputs).
+    pub streams: [OwnedFd; 3],
+    /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
+    pub is_distributed: bool,
+    /// Maximum number of bytes that a restore [loads on this host](crate::distributed::Home::room).
+    pub room: u64,
+    /// Whether to record the program's [allocations](super::Allocations).
+    pub is_profiling: bool,
+}
+
+/// The parts of a new process that depend on whether it is started or restored.
+#[derive(Debug)]
+pub(crate) struct Skeleton<'a> {
+    /// The preferred id.
+    pub(crate) pid: Pid,
+    pub(crate) descriptors: Vec<(i32, BorrowedFd<'a>)>,
+    pub(crate) directory: BorrowedFd<'a>,
+    pub(crate) umask: u32,
+    pub(crate) limits: &'a [Limit],
+    /// Whether the stack limit alone determines the address of new mappings.
+    pub(crate) has_fixed_layout: bool,
+    /// For a restored process, the shifts of its monotonic clock and boot clock in nanoseconds.
+    pub(crate) clock_shifts: Option<[i64; 2]>,
+}
+
+fn c_string(text: impl AsRef<OsStr>) -> Result<CString> {
+    CString::new(text.as_ref().as_bytes()).context("pass a string to the program")
+}
+
+impl ProcessTree {
+    /// Starts a program in the root directory of `files`.
+    ///
+    /// # Errors
+    /// [`Error::Incompatible`] if this host forbids a required system call.
+    pub fn start(namespaces: Namespaces, launch: &Launch, files: Files) -> Result<Self> {
+        let directory = files.root().duplicate()?;
+        let skeleton = Skeleton {
+            // Programs put their id in the names of temporary files, so it differs between jobs.
+            pid: (FIRST_PID + namespaces.outer_pid % PID_COUNT) as Pid,
+            descriptors: (0..).zip(launch.streams.iter().map(AsFd::as_fd)).collect(),
+            directory: directory.as_fd(),
+            umask: launch.umask,
+            limits: &launch.limits,
+            has_fixed_layout: false,
+            clock_shifts: None,
+        };
+        let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
+        let (pid, program) = (process.pid, process.first());
+        program.find_loader()?;
+        program.executable.path = launch.path.clone().into();
+        let name = Path::new(&launch.name);
+        let mut batch = Batch::default();
+        let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
+        batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
+        process.target(pid).run(&mut batch)?;
+        process.confine(launch, false, pid)?;
+        process.tasks.get(pid).examine_command();
+        process.tasks.resume(pid, 0)?;
+        Ok(process)
+    }
+
+    /// Creates a process that is stopped before the first instruction of the executable.
+    pub(crate) fn spawn(
+        namespaces: Namespaces,
+        launch: &Launch,
+        files: Files,
+        skeleton: &Skeleton<'_>,
+    ) -> Result<Self> {
+        crate::image::system_v::isolate(&launch.environment);
+        let (pid, gate) = create(&namespaces, launch, skeleton)?;
+        set_limits(pid, skeleton.limits)?;
+        drop(gate);
+        let id = |stream: &OwnedFd| {
+            let metadata = std::fs::metadata(procfs::path_of(stream)).ok()?;
+            (metadata.file_type().is_fifo() || stream.is_terminal()).then(|| FileId::of(&metadata))
+        };
+        let mut process = Self {
+            pid,
+            processes: Processes::default(),
+            hot_sites: Default::default(),
+            start_times: StartTimes::new(skeleton.clock_shifts.unwrap_or_default()[1]),
+            paused: Vec::new(),
+            was_refused: false,
+            restored: Default::default(),
+            snapshot_forks: Default::default(),
+            code: Default::default(),
+            allocations: Default::default(),
+            namespaces,
+            events: Events::default(),
+            tasks: Default::default(),
+            files,
+            file_calls: Default::default(),
+            io_threads: super::parking::IoThreads::new()?,
+            may_distribute: launch.is_distributed,
+            streams: launch.streams.each_ref().map(id),
+            home: None,
+            unloaded: None,
+            stop_signals: StopSignals::new(pid),
+            exit: None,
+            report_orphans_at: None,
+            spin_after: Instant::now(),
+        };
+        loop {
+            match process.events.next(true)? {
+                Some((_, Stop::Executed)) => break,
+                Some((_, Stop::Exited(code))) => {
+                    let action = format!("execute {}", launch.path.display());
+                    return Err(io::Error::from_raw_os_error(code)).context(action);
+                }
+                Some((_, Stop::Killed(_))) => return Err(Error::Gone),
+                _ => process.tasks.resume(pid, 0)?,
+            }
+        }
+        ptrace::probe_syscall_info(pid);
+        process.tasks.get(pid);
+        let mut program = Process {
+            pid,
+            ..Process::default()
+        };
+        program.on_executed(&mut process.events, process.processes.last_space)?;
+        process.processes.by_id.insert(pid, program);
+        Ok(process)
+    }
+
+    /// Installs the seccomp filter in all threads, and drops the companion's capabilities. New
+    /// threads and processes get ids above `last_pid`.
+    pub(crate) fn confine(
+        &mut self,
+        launch: &Launch,
+        is_restored: bool,
+        last_pid: Pid,
+    ) -> Result<()> {
+        if launch.is_distributed {
+            self.files.numbers = Default::default();
+        }
+        if is_restored {
+            self.ids()
+                .into_iter()
+                .for_each(|it| self.tasks.find_stat_file(it));
+        }
+        self.for_each(|process| {
+            let executable = &mut process.state.executable;
+            if !executable.xsave.contains(&xsave::HOST) {
+                executable.xsave.push(xsave::HOST.clone());
+            }
+            let filter = seccomp::filter(process, is_restored, launch);
+            process.state.observed.credentials = observed::credentials(process.pid)?;
+            install_filter(process.events, process.pid, &filter)
+        })?;
+
+        namespaces::set_last_pid(last_pid).context("write /proc/sys/kernel/ns_last_pid")?;
+        // The companion changes files on the program's behalf, so it must have the same rights.
+        if self.namespaces.is_unprivileged {
+            namespaces::drop_capabilities().context("drop capabilities")?;
+        }
+        Ok(self.files.recorder.start_flusher()?)
+    }
+}
+
+/// Installs a seccomp filter in all threads of a stopped process.
+pub(crate) fn install_filter(
+    events: &mut Events,
+    pid: Pid,
+    filter: &[BpfInstruction],
+) -> Result<()> {
+    let mut batch = Batch::default();
+    let program = BpfProgram {
+        length: filter.len() as u64,
+        address: batch.put(filter),
+    };
+    let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+    let mode = libc::SECCOMP_SET_MODE_FILTER.into();
+    let arguments = [mode, flags, batch.put(&program)];
+    const ACTION: &str = "install a seccomp filter";
+    let no_new_privileges = [libc::PR_SET_NO_NEW_PRIVS as u64, 1];
+    batch.call(ACTION, libc::SYS_prctl, &no_new_privileges);
+    batch.call(ACTION, libc::SYS_seccomp, &arguments);
+    events.run(Tracee::main(pid), &mut batch)
+}
+
+impl Events {
+    /// Creates a stopped process that only makes system calls for the companion. It has the id
+    /// `pid` if this host permits that.
+    pub(crate) fn start_idle(
+        &mut self,
+        pid: Pid,
+        descriptors: Vec<(i32, OwnedFd)>,
+        clock_shifts: [i64; 2],
+    ) -> Result<Tracee> {
+        const ACTION: &str = "start a traced process";
+        let root = File::open("/").context(ACTION)?;
+        let spawn = Spawn {
+            pid,
+            // Any executable will do, because none of its instructions is executed.
+            path: c"/proc/self/exe".to_owned(),
+            arguments: vec![c"plurix-threads".to_owned()],
+            environment: Vec::new(),
+            descriptors,
+            directory: root.as_fd(),
+            umask: 0,
+            grants_capability: false,
+            starts_session: false,
+            has_fixed_layout: sys::can_fix_layout(),
+        };
+        let (pid, gate) = start_traced(&spawn, clock_shifts)?;
+        drop(gate);
+        while self.next(true)?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
+            ptrace::resume(pid, 0, false).context(ACTION)?;
+        }
+        let main = Tracee::main(pid);
+        self.install_stub(main)?;
+        Ok(main)
+    }
+}
+
+/// Creates the child process, which waits until the returned pipe is closed.
+fn create(
+    namespaces: &Namespaces,
+    launch: &Launch,
+    skeleton: &Skeleton<'_>,
+) -> Result<(Pid, io::PipeWriter)> {
+    let numbers = skeleton.descriptors.iter().map(|(number, _)| number + 1);
+    let first_free = numbers.max().unwrap_or(0);
+    let duplicate = |&(number, file): &(i32, BorrowedFd<'_>)| {
+        let file = rustix::io::fcntl_dupfd_cloexec(file, first_free);
+        Ok((number, file.context("pass a descriptor to the program")?))
+    };
+    let c_strings = |all: &[OsString]| all.iter().map(c_string).collect::<Result<_>>();
+    let descriptors = skeleton.descriptors.iter().map(duplicate);
+    let spawn = Spawn {
+        pid: skeleton.pid,
+        path: c_string(procfs::path_of(&launch.executable))?,
+        arguments: c_strings(&launch.arguments)?,
+        environment: c_strings(&launch.environment)?,
+        descriptors: descriptors.collect::<Result<_>>()?,
+        directory: skeleton.directory,
+        umask: skeleton.umask,
+        starts_session: true,
+        has_fixed_layout: skeleton.has_fixed_layout,
+        grants_capability: namespaces.is_unprivileged && skeleton.clock_shifts.is_some(),
+    };
+    start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())
+}
+
+/// Creates a traced process whose monotonic clocks are shifted by the given nanoseconds. It waits
+/// until the returned pipe is closed.
+fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::PipeWriter)> {
+    // A separate thread creates the time namespace, because some kernels then forbid it to create
+    // threads. A new process gets one too, so that an unsuitable host is found before a failure.
+    let start = || {
+        match namespaces::is_isolated() {
+            true => namespaces::shift_clocks(clock_shifts)?,
+            false => super::translation::shift_clocks(clock_shifts),
+        }
+        spawn.start()
+    };
+    let started = std::thread::scope(|scope| scope.spawn(start).join());
+    let started = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let (pid, gate) = started.context("create the program's process")?;
+    ptrace::seize(pid).map_err(|error| {
+        Error::Incompatible(format!(
+            "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 2 or \
+             less (lowering it from 3 requires a reboot), allow ptrace in the container, and do \
+             not run Plurix under strace -f or a debugger"
+        ))
+    })?;
+    Ok((pid, gate))
+}
+
+/// Applies `limits` to a process as far as this host permits.
+pub(crate) fn set_limits(pid: Pid, limits: &[Limit]) -> Result<()> {
+    const ACTION: &str = "set the program's resource limits";
+    for ((resource, wanted), own) in (0..).zip(limits).zip(sys::limits().context(ACTION)?) {
+        let limit = Limit {
+            soft: wanted.soft.min(own.hard),
+            hard: wanted.hard.min(own.hard),
+        };
+        if resource == libc::RLIMIT_STACK && limit.soft < wanted.soft {
+            return Err(Error::Incompatible(format!(
+                "the program was started with a larger stack than this host's hard limit of {} \
+                 KiB; raise it with 'ulimit -Hs'",
+                own.hard >> 10
+            )));
+        }
+        sys::prlimit(pid, resource, Some(&limit)).context(ACTION)?;
+    }
+    Ok(())
+}

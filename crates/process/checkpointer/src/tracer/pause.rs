@@ -1,0 +1,292 @@
+//! Stops all processes of a job at one consistent moment.
+//!
+//! The threads stop one by one. Whatever a running thread sends to a stopped one stays in a kernel
+//! queue, which the checkpoint contains.
+
+use std::time::{Duration, Instant};
+
+use plurix_undo::Transaction;
+use rustix::event::poll;
+
+use super::{Host, ProcessTree, ignore_gone, vdso_exit};
+use crate::distributed::Home;
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::sys::ptrace::{self, Stop};
+use crate::sys::{Pid, abi};
+use crate::{image, procfs};
+
+/// Time for the child of a `vfork` to execute a program. Its parent cannot stop until then.
+const VFORK_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum time for which the stopped threads wait for the others.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a pause waits for the end of a transaction on a database that other
+/// processes are known to use, and on any other.
+const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(2);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_millis(50);
+/// Maximum time for the file I/O of earlier calls, during which the other threads still run.
+const FILE_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const ACTION: &str = "stop the program";
+
+fn unhandled(error: Error) -> Error {
+    Error::Unhandled(error.into())
+}
+
+impl ProcessTree {
+    /// Looks for state that prevents a checkpoint, as far as that is possible without a pause.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] names the state and its process.
+    pub fn check(&mut self) -> Result<()> {
+        self.check_obstacles()?;
+        let checked = self.for_each(|process| match image::check_running(process) {
+            // The process is exiting.
+            Err(Error::System { .. } | Error::Gone) => Ok(()),
+            result => result,
+        });
+        checked.map(drop)
+    }
+
+    /// Stops all threads of the job until [`resume`](Self::resume) is called.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if no checkpoint can be taken now. The job then keeps running,
+    /// which it cannot after a [fatal](Error::is_fatal) error.
+    pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
+        self.tasks.check_loaded()?;
+        self.check()?;
+        self.with_home(|home, process| home.pause(process, host))?;
+        let start = Instant::now();
+        let is_busy = |it: &Self| it.io_threads.oldest().is_some_and(|since| since < start);
+        self.run_while(host, FILE_CALL_TIMEOUT, is_busy)?;
+        if is_busy(self) {
+            return unsupported("is waiting for a file system");
+        }
+        self.pause_locally(host)?;
+        self.leave_transactions(host)?;
+        self.paused = self.processes.ids();
+        self.events.drain_output(host, &self.tasks)?;
+        Ok(self.files.recorder.revoke_grants()?)
+    }
+
+    /// Returns the most critical transaction of the paused job. A lock file protects one too,
+    /// unless it has been held for long, as by a job that only excludes its own second instance.
+    fn find_transaction(&self) -> Option<Transaction> {
+        let processes = self.ids();
+        let lock_files = &self.file_calls.lock_files;
+        let is_locked = lock_files.is_any_held(&processes, SHARED_TRANSACTION_TIMEOUT);
+        let descriptors = processes.into_iter().flat_map(procfs::descriptors);
+        let on_database = self.files.find_transaction(descriptors);
+        on_database.max(is_locked.then_some(Transaction::SharedRead))
+    }
+
+    /// Lets the paused job run on briefly while it is in a transaction on a database. Other
+    /// processes would abort that after a failure, without the restored program noticing.
+    fn leave_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
+        let start = Instant::now();
+        while !self.may_distribute
+            && let Some(transaction) = self.find_transaction()
+        {
+            let is_overdue = start.elapsed()
+                >= match transaction {
+                    Transaction::Private => TRANSACTION_TIMEOUT,
+                    _ => SHARED_TRANSACTION_TIMEOUT,
+                };
+            if is_overdue && transaction != Transaction::SharedWrite {
+                break;
+            }
+            self.resume()?;
+            if is_overdue {
+                return unsupported("has a write lock on a file that other processes use");
+            }
+            self.run_while(host, Duration::from_millis(1) + start.elapsed() / 8, |_| {
+                true
+            })?;
+            self.pause_locally(host)?;
+        }
+        Ok(())
+    }
+
+    /// Handles events for up to `timeout`, as long as `condition` holds.
+    fn run_while(
+        &mut self,
+        host: &mut dyn Host,
+        timeout: Duration,
+        condition: impl Fn(&Self) -> bool,
+    ) -> Result<()> {
+        let start = Instant::now();
+        while condition(self)
+            && !self.has_ended()
+            && let Some(rest) = timeout.checked_sub(start.elapsed())
+        {
+            let has_reply = self.handle_replies(host).map_err(unhandled)?;
+            match self.events.next(false)? {
+                Some((tid, stop)) => {
+                    ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?
+                }
+                None if has_reply => {}
+                None => self.wait_for_event(rest),
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_for_event(&self, timeout: Duration) {
+        let mut sources = [self.namespaces.poll_children(), self.io_threads.poll_fd()];
+        // The result is irrelevant, because the callers check all conditions again.
+        let _ = poll(&mut sources, timeout.try_into().ok().as_ref());
+        self.namespaces.reset_children();
+        self.io_threads.reset();
+    }
+
+    /// Stops the threads that run on this host.
+    pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
+        let paused = self.stop_threads(host).and_then(|()| self.check_stopped());
+        if paused.is_err() {
+            self.resume()?;
+        }
+        paused
+    }
+
+    /// Checks that no paused process has been killed. Otherwise, memory that was read during the
+    /// pause may be incomplete.
+    pub fn check_paused(&self) -> Result<()> {
+        let check = |pid: &Pid| ptrace::registers(*pid).map(drop);
+        (self.paused.iter().try_for_each(check)).context("inspect the program")
+    }
+
+    /// Resumes the threads after [`pause`](Self::pause). Does nothing if they are running.
+    pub fn resume(&mut self) -> Result<()> {
+        if self.is_distributed() {
+            return self.with_home(Home::resume);
+        }
+        self.resume_except(None)
+    }
+
+    /// Resumes the paused threads, except those of process `pid`.
+    pub(crate) fn resume_except(&mut self, pid: Option<Pid>) -> Result<()> {
+        let paused = (self.tasks.iter()).filter(|it| it.is_paused && Some(it.id.pid) != pid);
+        for tid in Vec::from_iter(paused.map(|it| it.id.tid)) {
+            self.tasks.get(tid).is_paused = false;
+            ignore_gone(self.tasks.resume_interrupted(tid, 0))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the job has ended, or has state that prevents a checkpoint. No system calls may
+    /// then be injected, because a seccomp filter could kill a process for them.
+    pub(crate) fn check_obstacles(&mut self) -> Result<()> {
+        if self.has_ended() {
+            return Err(Error::Gone);
+        }
+        let checked = self.for_each(|process| {
+            let program = &process.state;
+            if (program.borrows_memory_since).is_some_and(|it| it.elapsed() >= VFORK_TIMEOUT) {
+                return unsupported("shares its address space with another process");
+            }
+            program.obstacle.as_ref().map_or(Ok(()), unsupported)?;
+            program.observed.check_objects(process.pid)?;
+            process.tasks.check(process.pid)
+        });
+        checked.map(drop)
+    }
+
+    /// Checks that each paused thread can be restored.
+    fn check_stopped(&mut self) -> Result<()> {
+        self.check_obstacles()?;
+        let all = self.processes.ids();
+        let checked = self.for_each(|process| {
+            let (pid, program) = (process.pid, &mut *process.state);
+            let shares_with = |other: &Pid| {
+                let shares = |kind| super::is_shared([pid, *other], kind, [0; 2]).unwrap_or(false);
+                *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
+            };
+            if program.may_share_files && all.iter().any(shares_with) {
+                return unsupported("shares its descriptor table or working directory");
+            }
+            let threads = process.tasks.threads(pid);
+            for tid in &threads {
+                process.tasks.get(*tid).check_vdso(&program.kernel_code)?;
+            }
+            process.tasks.check_job_control(pid)?;
+            program.observed.check_threads(pid, &threads)
+        });
+        checked.map(drop)
+    }
+
+    fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
+        let running = self.tasks.iter().filter(|it| !it.is_paused);
+        for tid in Vec::from_iter(running.map(|it| it.id.tid)) {
+            self.tasks.interrupt(&mut self.processes, tid)?;
+        }
+        let started_at = Instant::now();
+        let mut checked_at = started_at;
+        while !self.has_ended() {
+            self.handle_replies(host).map_err(unhandled)?;
+            match self.events.next(false)? {
+                Some((tid, stop)) => ignore_gone(self.on_event_while_stopping(host, tid, stop))?,
+                None if self
+                    .events
+                    .fast_path
+                    .as_ref()
+                    .is_some_and(|it| it.mailbox.is_busy()) =>
+                {
+                    self.wait_for_event(super::SPIN)
+                }
+                // A thread stops only after it has reported the threads that it has created.
+                None if self.tasks.iter().all(|it| it.is_paused)
+                    && self.io_threads.oldest().is_none() =>
+                {
+                    return Ok(());
+                }
+                None => self.wait_for_event(VFORK_TIMEOUT),
+            }
+            if checked_at.elapsed() >= VFORK_TIMEOUT {
+                self.check_obstacles()?;
+                checked_at = Instant::now();
+                if started_at.elapsed() >= STOP_TIMEOUT
+                    && let Some(task) = self.tasks.iter().find(|it| !it.is_paused)
+                {
+                    let name = procfs::name(task.id.tid);
+                    return unsupported(format!("has a thread ({name}) that does not stop"));
+                }
+            }
+        }
+        Err(Error::Gone)
+    }
+
+    fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        let mut run_time = Duration::ZERO;
+        if let Stop::Interrupted | Stop::Suspended = stop {
+            let tracee = self.on_stop(tid, stop)?;
+            let program = self.processes.get(tracee.pid);
+            let registers = ptrace::registers(tid).context(ACTION)?;
+            let vdso = &program.kernel_code;
+            if stop == Stop::Suspended || !vdso.contains(&registers.instruction_pointer()) {
+                if program.borrows_memory_since.is_none() {
+                    self.tasks.get(tid).is_paused = true;
+                    return self.hide_interruption(tracee);
+                }
+            } else if registers.syscall_number() >= 0
+                && !registers.is_restarting()
+                && vdso_exit::step_out(&mut self.events, tracee, vdso)?
+            {
+                // The thread stops again before it executes another instruction.
+                self.tasks.interrupt(&mut self.processes, tid)?;
+                return self.tasks.resume(tid, 0);
+            } else {
+                run_time = self.tasks.get(tid).vdso_backoff.next(registers);
+            }
+        }
+        ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?;
+        std::thread::sleep(run_time);
+        self.tasks.interrupt(&mut self.processes, tid)
+    }
+
+    /// Fails if process `pid` is stopped, which prevents its [distribution](crate::distributed).
+    pub(crate) fn check_running(&self, pid: Pid) -> Result<()> {
+        match (self.tasks.iter()).any(|it| it.is_suspended && it.id.pid == pid) {
+            true => unsupported("is stopped by a signal"),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The state that the companion keeps about one process, as opposed to the whole job.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Batch, Events, Observed, RESERVED, Tasks, Tracee};
+use crate::arch::{stub, xsave};
+use crate::error::{Context as _, Result};
+use crate::files::{FileCalls, FileId, Files, Outcome};
+use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
+use crate::memory::CodeFiles;
+use crate::sys::{Pid, ptrace};
+use crate::{CpuFeatures, procfs};
+
+/// Separates the randomized addresses of executables from those of other mappings.
+const MMAP_BASE_MIN: u64 = 0x6800_0000_0000;
+
+/// The program that one process executes.
+#[derive(Debug, Default)]
+pub(crate) struct Process {
+    pub(crate) pid: Pid,
+    /// The parent at the time of the creation or the restore.
+    pub(crate) parent: Pid,
+    pub(crate) executable: Executable,
+    pub(crate) observed: Observed,
+    /// See [`set_mapping_flags`](super::ProcessTree::set_mapping_flags).
+    pub(crate) mapping_flags: Option<MappingFlags>,
+    /// Identifies the address space. Each `fork` and each `execve` creates a new one.
+    pub(crate) space: u64,
+    /// Changes whenever another process may have received a copy of the address space.
+    pub(crate) forks: u64,
+    /// Why the address space has no stub, phrased to follow "the program".
+    pub(super) obstacle: Option<String>,
+    /// Set while the process uses the address space of its parent, as after `vfork`.
+    pub(super) borrows_memory_since: Option<Instant>,
+    /// Whether the process was created with `CLONE_FILES` or `CLONE_FS`.
+    pub(super) may_share_files: bool,
+    /// Number of stops at each call site that the [fast path](super::fast_path) could serve.
+    pub(super) stops: BTreeMap<u64, u64>,
+    /// Whether the job has sent SIGKILL to the process.
+    pub(super) expects_kill: bool,
+    /// Whether the latest signal that stops a process has come from outside the job.
+    pub(crate) is_stopped_externally: bool,
+    /// The code of the kernel's vDSO, in which no thread may be paused.
+    pub(crate) kernel_code: Range<u64>,
+    /// The CPU time that the process and its children have used before it was restored.
+    pub(crate) cpu_time: [CpuTime; 2],
+    /// The CPU time that each exited child has used before it was restored.
+    pub(crate) exited_children: BTreeMap<Pid, CpuTime>,
+}
+
+/// The facts about a program that are fixed when it is executed.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Executable {
+    /// The [`Process::space`] that the program was executed in. Forked processes inherit it.
+    pub(crate) family: u64,
+    /// The target of `/proc/self/exe`.
+    pub(crate) path: OsString,
+    /// The code of the dynamic loader, if its files come from the [`Host`](crate::Host).
+    pub(crate) loader: Range<u64>,
+    /// The address that follows the main thread's stack.
+    pub(crate) stack_end: u64,
+    /// The address below which the kernel places new mappings, if the initial mappings reveal it.
+    pub(crate) mmap_base: Option<u64>,
+    pub(crate) vdso: Vdso,
+    pub(crate) cpu: CpuFeatures,
+    /// The distinct XSAVE layouts of the hosts that the process has been on.
+    pub(crate) xsave: Vec<xsave::Layout>,
+    /// Whether the main thread has exited and is only kept for the other threads.
+    pub(crate) has_main_exited: bool,
+    /// Whether `/proc/self/exe` is that of the job's first process, because it cannot be restored.
+    #[serde(skip)]
+    pub(crate) has_wrong_link: bool,
+}
+
+impl Process {
+    /// Returns the state that the child of a `fork` inherits.
+    pub(super) fn inherit(&self) -> Self {
+        let (mut executable, mut observed) = (self.executable.clone(), self.observed.clone());
+        executable.has_main_exited = false;
+        (observed.memory.lock_flags, observed.permitted_tracer) = (0, None);
+        Self {
+            executable,
+            observed,
+            obstacle: self.obstacle.clone(),
+            // A signal to a process group also reaches a child that is being created.
+            expects_kill: self.expects_kill,
+            kernel_code: self.kernel_code.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Locates the dynamic loader of a new process, if it has one.
+    pub(super) fn find_loader(&mut self) -> Result<()> {
+        let (auxv, maps) = (procfs::read(self.pid, "auxv")?, procfs::maps(self.pid)?);
+        let mut entries = auxv.as_chunks().0.chunks_exact(2);
+        if let Some([_, base]) = entries.find(|it| it[0] == libc::AT_BASE.to_ne_bytes())
+            && let Some(first) = maps.iter().find(|it| it.range.start.to_ne_bytes() == *base)
+            && let Some(last) = maps.iter().rfind(|it| it.inode == first.inode)
+        {
+            self.executable.loader = first.range.start..last.range.end;
+        }
+        Ok(())
+    }
+
+    /// Prepares the new address space after the process has executed a program.
+    pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
+        let main = Tracee::main(self.pid);
+        let former = std::mem::take(&mut self.executable).path;
+        (self.observed.memory, self.mapping_flags, self.stops) = Default::default();
+        (self.space, self.borrows_memory_since) = (space, None);
+        events.install_stub(main)?;
+        let maps = procfs::maps(self.pid)?;
+        xsave::make_portable(main, &maps)?;
+        let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
+        // A program that executes itself again runs the in-memory copy of its file.
+        let name = Path::new(&former).file_name().unwrap_or_default().display();
+        let copy = format!("/memfd:{name} (deleted)");
+        let path = path.ok().filter(|it| *it != *copy);
+        let vdso = Vdso::find(main, &maps)?;
+        if super::translation::shifts_clocks() {
+            vdso.shift_clocks(main)?;
+        }
+        self.kernel_code = vdso.range.clone();
+        let stack = maps.iter().find(|it| it.is_named("[stack]"));
+        let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
+        let mut ends = maps.iter().map(|it| it.range.end);
+        self.executable = Executable {
+            stack_end,
+            mmap_base: ends.rfind(|it| (MMAP_BASE_MIN..stack_end).contains(it)),
+            family: space,
+            path: path.map_or(former, Into::into),
+            vdso,
+            cpu: CpuFeatures::of_host(),
+            xsave: vec![xsave::HOST.clone()],
+            ..Executable::default()
+        };
+        Ok(())
+    }
+
+    /// Keeps the main thread asleep if it exits before the other threads. The kernel would
+    /// otherwise deny access to the memory and the descriptors of the process.
+    pub(super) fn exit_thread(&mut self, events: &mut Events, tracee: Tracee) -> Result<Outcome> {
+        const ACTION: &str = "handle the exit of a thread";
+        let threads = procfs::status(self.pid)?.threads;
+        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        if tracee.tid == self.pid && threads > 1 {
+            let mut batch = Batch::default();
+            let get = libc::PR_GET_TID_ADDRESS as u64;
+            let address = batch.query::<u64>(libc::SYS_prctl, &[get], 1);
+            events.run(tracee, &mut batch)?;
+            // Wake a thread that joins the main thread, as the kernel does on exit.
+            let (address, mut batch) = (batch.get(address), Batch::default());
+            if tracee.write(address, &0_u32).is_ok() {
+                batch.try_call(libc::SYS_futex, &[address, libc::FUTEX_WAKE as u64, 1]);
+                events.run(tracee, &mut batch)?;
+            }
+            ptrace::set_signal_mask(tracee.tid, !0).context(ACTION)?;
+            registers.jump_to(RESERVED.start + stub::END);
+            self.executable.has_main_exited = true;
+        } else if self.executable.has_main_exited && threads == 2 {
+            registers.set_syscall_number(libc::SYS_exit_group);
+        }
+        ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+        Ok(Outcome::Proceed)
+    }
+}
+
+/// A process that is being captured or restored, with the state that the whole job shares.
+pub(crate) struct Target<'a> {
+    pub(crate) pid: Pid,
+    pub(crate) state: &'a mut Process,
+    pub(crate) tasks: &'a mut Tasks,
+    pub(crate) events: &'a mut Events,
+    pub(crate) files: &'a mut Files,
+    pub(crate) file_calls: &'a mut FileCalls,
+    pub(crate) code: &'a mut CodeFiles,
+    pub(crate) streams: [Option<FileId>; 3],
+    /// Whether the job runs in a user namespace of its own.
+    pub(crate) is_unprivileged: bool,
+}
+
+impl Target<'_> {
+    /// Runs `batch` in the main thread, which must be stopped.
+    pub(crate) fn run(&mut self, batch: &mut Batch) -> Result<()> {
+        self.events.run(Tracee::main(self.pid), batch)
+    }
+}

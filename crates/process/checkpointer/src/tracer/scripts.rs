@@ -1,0 +1,144 @@
+//! Gives an interpreter a private copy of its script.
+//!
+//! A shell reads its script piece by piece, and executes garbage if the file is edited meanwhile.
+//! The companion therefore follows the system calls of a new interpreter until it opens its script,
+//! and redirects that call to a memfd. Checkpoints contain the memfd like any other unnamed file.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::syscalls::repeat_syscall;
+use super::task::Task;
+use super::{Host, Tracee};
+use crate::arch::Registers;
+use crate::error::{Context as _, Result};
+use crate::files::{self, Files};
+use crate::procfs;
+use crate::sys::ptrace::{self, Syscall};
+
+const SHELLS: [&str; 9] = [
+    "sh", "ash", "bash", "dash", "ksh", "mksh", "zsh", "csh", "tcsh",
+];
+/// A larger script is probably a self-extracting archive.
+const SCRIPT_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of system calls to follow. A shell runs its start-up files first.
+const CALLS_MAX: u32 = 10_000;
+/// Distance below the stack pointer at which a short path fits, outside the ABI's red zone.
+const STACK_OFFSET: u64 = 256;
+const ACTION: &str = "open a copy of the program's script";
+
+/// The state of an interpreter that has yet to open its script.
+#[derive(Debug)]
+pub(crate) enum Script {
+    /// The script is the first of these `paths` that the interpreter opens.
+    Expected { paths: Vec<PathBuf>, calls: u32 },
+    /// The interpreter is opening the copy, and then gets its `original` registers back.
+    Opening {
+        _copy: File,
+        original: Box<Registers>,
+    },
+}
+
+impl Script {
+    pub(super) fn is_opening(&self) -> bool {
+        matches!(self, Self::Opening { .. })
+    }
+
+    /// Returns `None` unless program `name` keeps a script open while executing it. Python, for
+    /// example, reads the whole file first.
+    pub(super) fn expect(name: &str, arguments: &[&str]) -> Option<Self> {
+        // `-c` and `-s` make a shell take its commands from elsewhere.
+        let is_inline =
+            |it: &str| it.starts_with('-') && !it.starts_with("--") && it.contains(['c', 's']);
+        let arguments = arguments.iter().copied();
+        let mut paths: Vec<_> = match name {
+            "R" => Vec::from_iter(arguments.filter_map(|it| it.strip_prefix("--file="))),
+            "perl" => arguments.filter(|it| *it != "-w").take(1).collect(),
+            _ if SHELLS.contains(&name) => arguments.take_while(|it| !is_inline(it)).collect(),
+            _ => return None,
+        };
+        paths.retain(|it| !it.starts_with('-'));
+        let paths = Vec::from_iter(paths.into_iter().map(PathBuf::from));
+        (!paths.is_empty()).then_some(Self::Expected { paths, calls: 0 })
+    }
+}
+
+impl Task {
+    /// Handles the entry or the return of a system call, if the thread has yet to open its script.
+    pub(super) fn follow_script(&mut self, host: &mut dyn Host, files: &Files) -> Result<()> {
+        let tracee = self.id;
+        let Some(script) = self.script.take() else {
+            return Ok(());
+        };
+        let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+        self.script = match script {
+            Script::Expected { paths, calls } => match opened_path(tracee, &call) {
+                Some(path) if paths.contains(&path) => {
+                    files::check_paths(files, tracee, &call)?;
+                    let copy = host.script(&path)?.or_else(|| copy(tracee, &call));
+                    let opening = copy.map(|it| redirect(tracee, &call, it));
+                    opening.transpose().context(ACTION)?
+                }
+                _ => {
+                    let calls = calls + u32::from(call.has_returned());
+                    (calls < CALLS_MAX).then_some(Script::Expected { paths, calls })
+                }
+            },
+            Script::Opening { mut original, .. } => {
+                original.set_result(call.number);
+                ptrace::set_registers(tracee.tid, *original).context(ACTION)?;
+                // A process in a sandbox cannot reach the companion's descriptors.
+                if original.result() < 0 {
+                    repeat_syscall(tracee, original.syscall_number())?;
+                }
+                None
+            }
+        };
+        Ok(())
+    }
+}
+
+/// Returns the index of the path among the arguments of `open` or `openat`.
+fn path_index(call: &Syscall) -> usize {
+    usize::from(call.number == libc::SYS_openat)
+}
+
+/// Returns the path that `call` is about to open for reading.
+fn opened_path(tracee: Tracee, call: &Syscall) -> Option<PathBuf> {
+    let arguments = &call.arguments[path_index(call)..];
+    let is_open = !call.has_returned()
+        && matches!(call.number, libc::SYS_open | libc::SYS_openat)
+        && arguments[1] as i32 & libc::O_ACCMODE == libc::O_RDONLY;
+    is_open.then(|| tracee.read_path(arguments[0]).ok())?
+}
+
+/// Copies the file that `call` opens, if that is a readable regular file.
+fn copy(tracee: Tracee, call: &Syscall) -> Option<File> {
+    let address = call.arguments[path_index(call)];
+    let path = files::translate(tracee, libc::AT_FDCWD as u64, address)?;
+    let metadata = path.metadata().ok();
+    metadata.filter(|it| it.is_file() && it.len() <= SCRIPT_BYTES_MAX)?;
+    let mut copy = File::from(memfd_create(path.file_name()?, MemfdFlags::CLOEXEC).ok()?);
+    io::copy(&mut File::open(path).ok()?, &mut copy).ok()?;
+    Some(copy)
+}
+
+fn redirect(tracee: Tracee, call: &Syscall, copy: File) -> io::Result<Script> {
+    let mut registers = ptrace::registers(tracee.tid)?;
+    let (original, address) = (
+        Box::new(registers),
+        registers.stack_pointer() - STACK_OFFSET,
+    );
+    let path = [procfs::path_of(&copy).as_os_str().as_bytes(), &[0]].concat();
+    tracee.write(address, &path[..])?;
+    registers.set_argument(path_index(call), address);
+    ptrace::set_registers(tracee.tid, registers)?;
+    Ok(Script::Opening {
+        _copy: copy,
+        original,
+    })
+}
