@@ -107,8 +107,7 @@ pub fn output_copies(dir: &Path) -> [PathBuf; 2] {
 }
 
 fn state_root(number: u64) -> String {
-    // The name is part of the stored format.
-    format!("{}/native", root(number))
+    format!("{}/unmodified", root(number))
 }
 
 fn contact_root(number: u64, slot: usize) -> String {
