@@ -27,6 +27,7 @@ pub(crate) struct Thread<'a> {
 }
 
 impl Thread<'_> {
+    /// Returns whether the thread is in the companion's namespace of the given `kind`, such as `mnt`.
     fn shares_namespace(&self, kind: &str) -> bool {
         let link = |task: &str| fs::read_link(format!("/proc/{task}/ns/{kind}")).ok();
         link(&self.tid.to_string()) == link("thread-self")
@@ -43,18 +44,17 @@ impl Thread<'_> {
         let root = fs::read_link(format!("/proc/{}/root", self.tid)).ok()?;
         let inside = Path::new("/").join(path.strip_prefix(root).ok()?);
         let within_file_system = mount.root.join(inside.strip_prefix(&mount.point).ok()?);
-        let own = Mount::list("self")
-            .into_iter()
-            .filter(|it| it.device == mount.device);
-        let paths = own.filter_map(|it| {
-            Some(
-                it.point
-                    .iter()
-                    .chain(within_file_system.strip_prefix(&it.root).ok()?)
-                    .collect(),
-            )
-        });
-        Some(paths.collect())
+
+        let mut paths = Vec::new();
+        for own in Mount::list("self") {
+            if own.device == mount.device
+                && let Ok(below) = within_file_system.strip_prefix(&own.root)
+            {
+                // Unlike `join`, this adds no slash for an empty path.
+                paths.push(own.point.iter().chain(below).collect());
+            }
+        }
+        Some(paths)
     }
 }
 
@@ -63,6 +63,7 @@ impl Caller for Thread<'_> {
         (self.execute)()
     }
 
+    /// Returns the paths at which the companion finds `file`.
     fn locate(&mut self, file: &File) -> Vec<PathBuf> {
         let Ok(path) = fs::read_link(procfs::path_of(file)) else {
             return Vec::new();
@@ -83,12 +84,9 @@ impl Caller for Thread<'_> {
 
     fn has_same_rights(&mut self) -> bool {
         *self.same_rights.get_or_init(|| {
-            let (own, other) = (
-                credentials("thread-self"),
-                credentials(&self.tid.to_string()),
-            );
+            let own = Credentials::of("thread-self");
             own.is_some()
-                && own == other
+                && own == Credentials::of(&self.tid.to_string())
                 && self.shares_namespace("user")
                 && self.shares_namespace("mnt")
         })
@@ -103,23 +101,33 @@ impl Caller for Thread<'_> {
     }
 }
 
-/// Returns the ids, the effective capabilities and the security label of a directory in `/proc`.
-fn credentials(task: &str) -> Option<(String, u64, Option<Vec<u8>>)> {
-    let status =
-        String::from_utf8_lossy(&fs::read(format!("/proc/{task}/status")).ok()?).into_owned();
-    let is_id = |line: &&str| {
-        ["Uid", "Gid", "Groups"]
-            .iter()
-            .any(|it| line.starts_with(it))
-    };
-    // The companion keeps this capability, which grants no access to files.
-    let capabilities =
-        procfs::field(&status, "CapEff", 16)? & !rustix::thread::CapabilitySet::SYS_PTRACE.bits();
-    Some((
-        status.lines().filter(is_id).collect(),
-        capabilities,
-        fs::read(format!("/proc/{task}/attr/current")).ok(),
-    ))
+/// The properties of a thread that determine its access to files.
+#[derive(PartialEq, Eq)]
+struct Credentials {
+    /// The lines of its `status` file that have user and group ids.
+    ids: String,
+    effective_capabilities: u64,
+    security_label: Option<Vec<u8>>,
+}
+
+impl Credentials {
+    /// Reads the credentials from the directory `task` in `/proc`.
+    fn of(task: &str) -> Option<Self> {
+        let status = fs::read(format!("/proc/{task}/status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        let has_ids = |line: &&str| {
+            ["Uid", "Gid", "Groups"]
+                .iter()
+                .any(|it| line.starts_with(it))
+        };
+        // The companion keeps this capability, which grants no access to files.
+        let ignored = rustix::thread::CapabilitySet::SYS_PTRACE.bits();
+        Some(Self {
+            ids: status.lines().filter(has_ids).collect(),
+            effective_capabilities: procfs::field(&status, "CapEff", 16)? & !ignored,
+            security_label: fs::read(format!("/proc/{task}/attr/current")).ok(),
+        })
+    }
 }
 
 /// A line of `/proc/PID/mountinfo`. `procfs-core` neither unescapes paths nor accepts all bytes.

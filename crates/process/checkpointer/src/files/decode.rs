@@ -13,9 +13,10 @@ use zerocopy::IntoBytes as _;
 
 use super::resolve::{DirectoryCache, Resolved, Resolver};
 use crate::error::{Context as _, Result};
-use crate::procfs;
+use crate::sys::abi::Buffer;
 use crate::sys::{self, ptrace::Syscall};
 use crate::tracer::Tracee;
+use crate::{arch, procfs};
 
 /// The kernel writes at most this much in one call.
 pub(super) const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
@@ -59,6 +60,7 @@ struct Paths<'a> {
 }
 
 impl Paths<'_> {
+    /// Returns the directory entry that `argument` names, which need not exist.
     fn entry(&mut self, argument: PathArgument) -> io::Result<Entry> {
         let mut resolver = argument.resolver(self.tracee, self.cache.as_deref_mut());
         resolver.entry(&self.tracee.read_path(argument.address)?)
@@ -98,68 +100,77 @@ pub(crate) enum Request {
 impl Request {
     /// Returns `None` for a call that changes no file. This needs no file I/O.
     pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Option<Self> {
-        let [a, b, c, d, e, _] = call.arguments;
-        let (at, path) = (PathArgument::at, |address| {
-            PathArgument::at(AT_FDCWD as u64, address)
-        });
-        let follows = |flags: u64| flags as c_int & AT_SYMLINK_NOFOLLOW == 0;
-        Some(match call.number {
-            SYS_creat => Self::open(path(a), O_CREAT | O_TRUNC)?,
-            SYS_open => Self::open(path(a), b as c_int)?,
-            SYS_openat => Self::open(at(a, b), c as c_int)?,
-            SYS_openat2 => {
-                let [flags, _, rules] = tracee.read::<[u64; 3]>(c).ok()?;
-                Self::open(
-                    PathArgument {
-                        is_confined: rules & RESOLVE_IN_ROOT != 0,
-                        ..at(a, b)
-                    },
-                    flags as c_int,
-                )?
+        let call = arch::to_portable(call);
+        let at = PathArgument::at;
+        let named = |address| at(AT_FDCWD as u64, address);
+        let has = |flags: u64, flag: c_int| flags as c_int & flag != 0;
+        Some(match (call.number, call.arguments) {
+            (SYS_openat, [directory, path, flags, ..]) => {
+                Self::open(at(directory, path), flags as c_int)?
             }
-            SYS_truncate if b as i64 >= 0 => Self::Truncate(path(a), b),
-            SYS_ftruncate if b as i64 >= 0 => Self::Resize(a as c_int, b),
-            SYS_fallocate if (c | d) as i64 >= 0 => {
-                Self::Allocate(a as c_int, c..c + d, b as c_int)
+            (SYS_openat2, [directory, path, how, ..]) => {
+                let [flags, _mode, rules] = tracee.read::<[u64; 3]>(how).ok()?;
+                let mut path = at(directory, path);
+                path.is_confined = rules & RESOLVE_IN_ROOT != 0;
+                Self::open(path, flags as c_int)?
             }
-            SYS_chmod | SYS_chown | SYS_utime | SYS_utimes | SYS_setxattr | SYS_removexattr => {
-                Self::SetAttributes(path(a))
+
+            // A negative size makes these calls fail.
+            (SYS_truncate, [path, size, ..]) if size as i64 >= 0 => {
+                Self::Truncate(named(path), size)
             }
-            SYS_lchown | SYS_lsetxattr | SYS_lremovexattr => {
-                Self::SetAttributes(path(a).following(false))
+            (SYS_ftruncate, [file, size, ..]) if size as i64 >= 0 => {
+                Self::Resize(file as c_int, size)
             }
-            SYS_fchmod | SYS_fchown | SYS_fsetxattr | SYS_fremovexattr => {
-                Self::SetAttributes(at(a, 0))
+            (SYS_fallocate, [file, mode, start, length, ..]) if (start | length) as i64 >= 0 => {
+                Self::Allocate(file as c_int, start..start + length, mode as c_int)
             }
-            SYS_fchmodat | SYS_futimesat => Self::SetAttributes(at(a, b)),
-            SYS_utimensat => Self::SetAttributes(at(a, b).following(follows(d))),
-            SYS_fchownat => Self::SetAttributes(at(a, b).following(follows(e))),
-            SYS_mkdir => Self::Create(path(a), Creation::Directory),
-            SYS_mkdirat => Self::Create(at(a, b), Creation::Directory),
-            SYS_mknod => Self::Create(path(a), Creation::Other),
-            SYS_mknodat => Self::Create(at(a, b), Creation::Other),
-            SYS_symlink => Self::Create(path(b), Creation::Other),
-            SYS_symlinkat => Self::Create(at(b, c), Creation::Other),
+
+            (SYS_setxattr | SYS_removexattr, [path, ..]) => Self::SetAttributes(named(path)),
+            (SYS_lsetxattr | SYS_lremovexattr, [path, ..]) => {
+                Self::SetAttributes(named(path).following(false))
+            }
+            (SYS_fchmod | SYS_fchown | SYS_fsetxattr | SYS_fremovexattr, [file, ..]) => {
+                Self::SetAttributes(at(file, 0))
+            }
+            (SYS_fchmodat, [directory, path, ..]) => Self::SetAttributes(at(directory, path)),
+            (SYS_utimensat, [directory, path, _, flags, ..])
+            | (SYS_fchownat, [directory, path, _, _, flags, _]) => {
+                let follows = !has(flags, AT_SYMLINK_NOFOLLOW);
+                Self::SetAttributes(at(directory, path).following(follows))
+            }
+
+            (SYS_mkdirat, [directory, path, ..]) => {
+                Self::Create(at(directory, path), Creation::Directory)
+            }
+            (SYS_mknodat, [directory, path, ..]) | (SYS_symlinkat, [_, directory, path, ..]) => {
+                Self::Create(at(directory, path), Creation::Other)
+            }
             // A Unix socket's address is its family, followed by a path unless it is abstract.
-            SYS_bind if matches!(tracee.read::<[u8; 3]>(b), Ok([1, 0, 1..=255])) => {
-                Self::Create(path(b + 2), Creation::Other)
+            (SYS_bind, [_, address, ..])
+                if matches!(tracee.read::<[u8; 3]>(address), Ok([1, 0, 1..=255])) =>
+            {
+                Self::Create(named(address + 2), Creation::Other)
             }
-            SYS_link => Self::Link(path(a).following(false), path(b)),
-            SYS_linkat => Self::Link(
-                at(a, b).following(e as c_int & AT_SYMLINK_FOLLOW != 0),
-                at(c, d),
+            (SYS_linkat, [old_directory, old, new_directory, new, flags, _]) => {
+                let old = at(old_directory, old).following(has(flags, AT_SYMLINK_FOLLOW));
+                Self::Link(old, at(new_directory, new))
+            }
+            (SYS_unlinkat, [directory, path, flags, ..]) => match flags as c_int {
+                0 => Self::Unlink(at(directory, path)),
+                AT_REMOVEDIR => Self::RemoveDirectory(at(directory, path)),
+                _ => return None,
+            },
+            (SYS_renameat2, [old_directory, old, new_directory, new, flags, _]) => Self::Rename(
+                at(old_directory, old),
+                at(new_directory, new),
+                flags as c_uint,
             ),
-            SYS_unlink => Self::Unlink(path(a)),
-            SYS_rmdir => Self::RemoveDirectory(path(a)),
-            SYS_unlinkat if c as c_int == AT_REMOVEDIR => Self::RemoveDirectory(at(a, b)),
-            SYS_unlinkat if c as c_int == 0 => Self::Unlink(at(a, b)),
-            SYS_rename => Self::Rename(path(a), path(b), 0),
-            SYS_renameat => Self::Rename(at(a, b), at(c, d), 0),
-            SYS_renameat2 => Self::Rename(at(a, b), at(c, d), e as c_uint),
             _ => return None,
         })
     }
 
+    /// Classifies an `open` call with `flags`. Returns `None` if it neither creates nor truncates.
     fn open(path: PathArgument, flags: c_int) -> Option<Self> {
         if flags & (O_CREAT | O_TRUNC) == 0 || flags & O_PATH != 0 {
             None
@@ -207,12 +218,12 @@ impl Request {
         }
     }
 
+    /// Resolves the paths and descriptors of this request, with the errors that the call would have.
     fn look_up(&self, mut paths: Paths<'_>) -> io::Result<Option<Operation>> {
         let tracee = paths.tracee;
         let open = |number| {
-            open_if_writable(tracee, number)
-                .filter(|it| it.1.is_file())
-                .map(|it| it.0)
+            let (file, stat) = open_if_writable(tracee, number)?;
+            stat.is_file().then_some(file)
         };
         Ok(Some(match *self {
             Self::Open(path, flags) => match paths.resolve(path)? {
@@ -241,6 +252,8 @@ impl Request {
     }
 }
 
+/// Returns the operation that truncates `file` to `size`, if it is a regular file that the program
+/// may write.
 fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
     // The root of a container may write the user's read-only files.
     let is_permitted = match rustix::fs::access(procfs::path_of(&file), Access::WRITE_OK) {
@@ -255,30 +268,39 @@ fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
 /// Returns an `O_PATH` descriptor of a file that the thread has open for writing as `number`.
 pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, Stat)> {
     let link = format!("/proc/{}/fd/{number}", tracee.tid);
-    std::fs::symlink_metadata(&link)
-        .ok()
-        .filter(|it| it.mode() & S_IWUSR != 0)?;
+    // The permissions of the link show the access mode of the descriptor.
+    if std::fs::symlink_metadata(&link).ok()?.mode() & S_IWUSR == 0 {
+        return None;
+    }
     let file = sys::open(link, OFlags::PATH).ok()?;
     let stat = Stat::identify(&file).ok()?;
     Some((file, stat))
 }
 
-/// Returns `None` for a write that fails because of its arguments.
+/// Decodes a call of the `write` family. Returns `None` if it fails because of its arguments.
 pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Write>> {
     let [_, address, count, offset, _, flags] = call.arguments;
-    let mut buffers = vec![[address, count]];
+    let mut buffers = vec![Buffer {
+        address,
+        length: count,
+    }];
     if !matches!(call.number, SYS_write | SYS_pwrite64) {
         if count > UIO_MAXIOV as u64 {
             return Ok(None);
         }
-        buffers.resize(count as usize, [0; 2]);
+        buffers.resize(count as usize, Buffer::default());
         if tracee.read_bytes(address, buffers.as_mut_bytes()).is_err() {
             return Ok(None);
         }
     }
-    let length = buffers.iter().fold(0, |sum, it| it[1].saturating_add(sum));
-    let is_sequential = matches!(call.number, SYS_write | SYS_writev);
-    let has_offset = !is_sequential && (call.number, offset as i64) != (SYS_pwritev2, -1);
+    let length = buffers
+        .iter()
+        .fold(0, |sum, it| it.length.saturating_add(sum));
+    let has_offset = match call.number {
+        SYS_write | SYS_writev => false,
+        SYS_pwritev2 => offset as i64 != -1,
+        _ => true,
+    };
     if has_offset && (offset as i64) < 0 {
         return Ok(None);
     }
@@ -298,18 +320,19 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
     }))
 }
 
-/// Fills `rest` from `buffers`, which are addresses and lengths, after their first `skip` bytes.
+/// Fills `rest` from the program's `buffers`, after their first `skip` bytes.
 fn gather(
     tracee: Tracee,
-    buffers: &[[u64; 2]],
+    buffers: &[Buffer],
     mut skip: u64,
     mut rest: &mut [u8],
 ) -> io::Result<()> {
-    for &[address, length] in buffers {
+    for &Buffer { address, length } in buffers {
         let skipped = skip.min(length);
         let (next, tail) = rest.split_at_mut(rest.len().min((length - skipped) as usize));
         tracee.read_unprotected(address.wrapping_add(skipped), next)?;
-        (skip, rest) = (skip - skipped, tail);
+        skip -= skipped;
+        rest = tail;
     }
     Ok(())
 }
@@ -317,7 +340,7 @@ fn gather(
 /// Converts a path argument of the program to one that has the same meaning in the companion,
 /// unless the thread has another root. Use it only for what matters to checkpoints, which such a
 /// thread prevents.
-pub(crate) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
+pub(crate) fn translate(tracee: Tracee, directory: c_int, address: u64) -> Option<PathBuf> {
     let path = tracee.read_path(address).ok()?;
     let own = PathBuf::from(format!("/proc/{}", tracee.tid));
     let aliases = [
@@ -333,7 +356,7 @@ pub(crate) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<
             return Some(own.join(target).iter().chain(rest).collect());
         }
     }
-    Some(match directory as c_int {
+    Some(match directory {
         AT_FDCWD => own.join("cwd").join(path),
         number => own.join(format!("fd/{number}")).join(path),
     })

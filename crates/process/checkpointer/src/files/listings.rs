@@ -26,6 +26,7 @@ use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
+use crate::tracer::syscall_policy::DirentLayout;
 use crate::tracer::translation::{is_active, map_proc_path, restored, visible};
 
 /// Maximum number of listings of one directory. An offset is `index * SLOTS + slot`.
@@ -44,20 +45,31 @@ struct Entry {
 }
 
 impl Entry {
-    /// Returns a `struct linux_dirent64`, or a `struct linux_dirent` if `is_legacy`.
-    fn encode(&self, next_offset: u64, is_legacy: bool) -> Vec<u8> {
-        let mut bytes = [self.inode, next_offset].map(u64::to_ne_bytes).concat();
-        // The length, the type and the name's terminator take four bytes.
-        let length = (bytes.len() + self.name.len() + 4).next_multiple_of(8);
-        bytes.extend((length as u16).to_ne_bytes());
-        let kind_at = if is_legacy { length - 1 } else { bytes.len() };
-        bytes.extend(&self.name);
-        bytes.resize(length - 1, 0);
-        bytes.insert(kind_at, self.kind);
-        bytes
+    /// Returns the size of the entry in either layout.
+    fn encoded_bytes(&self) -> usize {
+        // The inode, the offset, the length, the type and the name's terminator.
+        const FIXED_BYTES: usize = 8 + 8 + 2 + 1 + 1;
+        (FIXED_BYTES + self.name.len()).next_multiple_of(8)
+    }
+
+    /// Appends the entry to `bytes`. `next_offset` is the position of the entry that follows.
+    fn encode(&self, next_offset: u64, layout: DirentLayout, bytes: &mut Vec<u8>) {
+        let end = bytes.len() + self.encoded_bytes();
+        bytes.extend_from_slice(&self.inode.to_ne_bytes());
+        bytes.extend_from_slice(&next_offset.to_ne_bytes());
+        bytes.extend_from_slice(&(self.encoded_bytes() as u16).to_ne_bytes());
+        if layout == DirentLayout::Modern {
+            bytes.push(self.kind);
+        }
+        bytes.extend_from_slice(&self.name);
+        bytes.resize(end, 0);
+        if layout == DirentLayout::Legacy {
+            bytes[end - 1] = self.kind;
+        }
     }
 }
 
+/// One pass over a directory.
 #[derive(Debug)]
 struct Listing {
     slot: u64,
@@ -81,10 +93,13 @@ impl Rest {
     /// Returns the next entry that is not hidden from the program.
     fn next(&mut self) -> Result<Option<DirEntry>, Errno> {
         loop {
-            self.error.map_or(Ok(()), Err)?;
-            let next = self.entries.next().transpose();
-            let Some(entry) = next.inspect_err(|it| self.error = Some(*it))? else {
-                return Ok(None);
+            if let Some(error) = self.error {
+                return Err(error);
+            }
+            let entry = match self.entries.next() {
+                None => return Ok(None),
+                Some(Ok(entry)) => entry,
+                Some(Err(error)) => return Err(*self.error.insert(error)),
             };
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
             if !self.recorder.is_hidden(self.entries.fd()?, name) {
@@ -95,6 +110,7 @@ impl Rest {
 }
 
 impl Listing {
+    /// Starts a listing of `directory`, whose entries are read on demand.
     fn open(directory: &File, slot: u64, recorder: Arc<Recorder>) -> io::Result<Self> {
         let own = File::open(procfs::path_of(directory));
         // A directory that has become unreadable can only be read with the program's descriptor.
@@ -117,14 +133,15 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Reads the directory up to entry `index`.
+    /// Returns entry `index`, after reading the directory that far if necessary.
     fn get(&mut self, index: usize) -> io::Result<Option<&Entry>> {
         while self.entries.len() <= index {
             let Some(entry) = self.rest.as_mut().map_or(Ok(None), Rest::next)? else {
                 self.rest = None;
                 break;
             };
-            let (inode, mut name) = (entry.ino(), entry.file_name().to_bytes().to_vec());
+            let inode = entry.ino();
+            let mut name = entry.file_name().to_bytes().to_vec();
             if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
                 let mapped = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible);
                 name = mapped.into_os_string().into_vec();
@@ -166,6 +183,7 @@ impl Listings {
         self.started.load(Relaxed) >= PRUNE_PERIOD
     }
 
+    /// Returns the listings of `directory`.
     fn of(&self, directory: FileId) -> Arc<Mutex<Vec<Listing>>> {
         Arc::clone(lock(&self.directories).entry(directory).or_default())
     }
@@ -175,6 +193,7 @@ impl Listings {
         &self,
         tracee: Tracee,
         call: &Syscall,
+        layout: DirentLayout,
         mut directory: File,
         recorder: Arc<Recorder>,
     ) -> io::Result<usize> {
@@ -187,31 +206,37 @@ impl Listings {
         let mut listings = lock(&listings);
         let offset = directory.stream_position()?;
         let find = |slot| listings.iter().position(|it| it.slot == slot);
-        let existing = find(offset % SLOTS).filter(|_| offset > 0);
-        if existing.is_none() {
-            let free = (0..SLOTS).find(|it| find(*it).is_none());
-            listings.insert(
-                0,
-                Listing::open(&directory, free.ok_or(Errno::MFILE)?, recorder)?,
-            );
-            self.started.fetch_add(1, Relaxed);
-        }
-        let listing = &mut listings[existing.unwrap_or(0)];
+        let listing = match find(offset % SLOTS) {
+            Some(position) if offset > 0 => &mut listings[position],
+            _ => {
+                let slot = (0..SLOTS)
+                    .find(|it| find(*it).is_none())
+                    .ok_or(Errno::MFILE)?;
+                listings.insert(0, Listing::open(&directory, slot, recorder)?);
+                self.started.fetch_add(1, Relaxed);
+                &mut listings[0]
+            }
+        };
         listing.used_at = Instant::now();
-        let (mut next, mut bytes) = (offset / SLOTS * SLOTS + listing.slot, Vec::new());
-        while let Some(entry) = listing.get((next / SLOTS) as usize)? {
-            let encoded = entry.encode(next + SLOTS, call.number == libc::SYS_getdents);
-            if bytes.len() + encoded.len() > capacity as u32 as usize {
+
+        let slot = listing.slot;
+        let offset_of = |index: u64| index * SLOTS + slot;
+        let mut index = offset / SLOTS;
+        let mut bytes = Vec::new();
+        while let Some(entry) = listing.get(index as usize)? {
+            if bytes.len() + entry.encoded_bytes() > capacity as u32 as usize {
                 if bytes.is_empty() {
                     return Err(Errno::INVAL.into());
                 }
                 break;
             }
-            bytes.extend(encoded);
-            next += SLOTS;
+            index += 1;
+            entry.encode(offset_of(index), layout, &mut bytes);
         }
-        (tracee.write(address, &bytes[..])).map_err(|_| Errno::FAULT)?;
-        directory.seek(SeekFrom::Start(next))?;
+        tracee
+            .write(address, &bytes[..])
+            .map_err(|_| Errno::FAULT)?;
+        directory.seek(SeekFrom::Start(offset_of(index)))?;
         Ok(bytes.len())
     }
 
@@ -219,28 +244,36 @@ impl Listings {
     /// that remains. `processes` are all that existed at `listed_at`.
     pub(crate) fn prune(&self, processes: &[Pid], listed_at: Instant) -> BTreeMap<FileId, String> {
         self.started.store(0, Relaxed);
-        let (mut open, mut used) = (BTreeMap::new(), BTreeSet::new());
+        let mut open = BTreeMap::new();
+        let mut current_slots = BTreeSet::new();
         for &pid in processes {
             for link in procfs::descriptors(pid) {
-                let id = fs::metadata(link.path()).ok().map(|it| FileId::of(&it));
-                if let Some(id) = id.filter(|it| lock(&self.directories).contains_key(it)) {
-                    let number = link.file_name().to_string_lossy().into_owned();
-                    let info = procfs::read_text(pid, &format!("fdinfo/{number}"));
-                    let offset = procfs::field(&info.unwrap_or_default(), "pos", 10);
-                    used.extend(offset.map(|it| (id, it % SLOTS)));
-                    open.insert(id, format!("/proc/{pid}/fd/{number}"));
+                let Ok(metadata) = fs::metadata(link.path()) else {
+                    continue;
+                };
+                let id = FileId::of(&metadata);
+                if !lock(&self.directories).contains_key(&id) {
+                    continue;
                 }
+                let number = link.file_name().to_string_lossy().into_owned();
+                let info = procfs::read_text(pid, &format!("fdinfo/{number}"));
+                if let Some(offset) = procfs::field(&info.unwrap_or_default(), "pos", 10) {
+                    current_slots.insert((id, offset % SLOTS));
+                }
+                open.insert(id, format!("/proc/{pid}/fd/{number}"));
             }
         }
+
         lock(&self.directories).retain(|id, listings| {
-            // Another thread is reading the directory, or has read it meanwhile.
-            let idle = Arc::get_mut(listings).and_then(|it| it.get_mut().ok());
-            let Some(listings) = idle.filter(|all| all.iter().all(|it| it.used_at < listed_at))
-            else {
+            // Keep a directory that another thread is reading, or has read since `listed_at`.
+            let Some(Ok(listings)) = Arc::get_mut(listings).map(Mutex::get_mut) else {
                 return true;
             };
+            if listings.iter().any(|it| it.used_at >= listed_at) {
+                return true;
+            }
             let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
-            listings.extend(older.filter(|it| used.contains(&(*id, it.slot))));
+            listings.extend(older.filter(|it| current_slots.contains(&(*id, it.slot))));
             open.contains_key(id)
         });
         open
@@ -288,7 +321,13 @@ mod tests {
     fn entries_have_the_layouts_of_the_kernel() {
         let (inode, kind, name) = (1, libc::DT_REG, b"abc".to_vec());
         let entry = super::Entry { inode, kind, name };
-        assert_eq!(entry.encode(2, false)[16..], *b"\x18\0\x08abc\0\0");
-        assert_eq!(entry.encode(2, true)[16..], *b"\x18\0abc\0\0\x08");
+        for (layout, expected) in [
+            (super::DirentLayout::Modern, b"\x18\0\x08abc\0\0"),
+            (super::DirentLayout::Legacy, b"\x18\0abc\0\0\x08"),
+        ] {
+            let mut bytes = Vec::new();
+            entry.encode(2, layout, &mut bytes);
+            assert_eq!(bytes[16..], *expected);
+        }
     }
 }

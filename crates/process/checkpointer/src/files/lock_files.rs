@@ -37,13 +37,15 @@ impl LockFiles {
         }
         let held = locked_inodes(processes);
         let released = self.0.extract_if(.., |id, _| !held.contains(&id.inode));
-        released.for_each(|(id, _)| recorder.on_unlocked(id));
+        for (id, _) in released {
+            recorder.on_unlocked(id);
+        }
     }
 
     /// Returns whether the `processes` hold a lock file that they have locked within `period`.
     pub(crate) fn is_any_held(&self, processes: &[Pid], period: Duration) -> bool {
-        let recent = self.0.iter().filter(|it| it.1.elapsed() < period);
-        let recent = BTreeSet::from_iter(recent.map(|it| it.0.inode));
+        let recent = self.0.iter().filter(|(_, since)| since.elapsed() < period);
+        let recent = BTreeSet::from_iter(recent.map(|(id, _)| id.inode));
         !recent.is_empty() && !recent.is_disjoint(&locked_inodes(processes))
     }
 }
@@ -63,6 +65,7 @@ pub(crate) fn warn_of_held_lock_files(processes: &[Pid]) -> Option<String> {
     ))
 }
 
+/// Returns the inodes that the `processes` have locked exclusively with `flock(2)`.
 fn locked_inodes(processes: &[Pid]) -> BTreeSet<u64> {
     let descriptors = processes.iter().flat_map(|it| procfs::descriptors(*it));
     descriptors.filter_map(|it| locked_inode(&it)).collect()

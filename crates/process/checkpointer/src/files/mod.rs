@@ -2,15 +2,15 @@
 //! which it could notice that its files were rolled back or re-created.
 
 mod caller;
+pub(crate) mod chown;
 mod decode;
-mod descriptions;
-pub(crate) mod groups;
+pub(crate) mod inode_numbers;
 mod listings;
 mod lock_files;
 mod lookups;
+mod mapped_descriptions;
 mod resolve;
 pub(crate) mod splice;
-pub(crate) mod stat;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -35,9 +35,9 @@ use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use caller::{SameRights, Thread};
 pub(crate) use decode::{Request, decode_write, open_if_writable, translate};
-pub(crate) use descriptions::MappedDescriptions;
 pub(crate) use listings::SavedListing;
-pub(crate) use lookups::{check_paths, path_calls};
+pub(crate) use lookups::check_paths;
+pub(crate) use mapped_descriptions::MappedDescriptions;
 pub(crate) use resolve::DirectoryCache;
 
 /// The state of the program's file system calls, apart from the undo log.
@@ -59,19 +59,19 @@ pub(crate) struct FileCalls {
 
 impl FileCalls {
     /// Records the path in a `call` of `inotify_add_watch(2)`.
-    pub(crate) fn on_add_watch(&mut self, tracee: Tracee, call: &Syscall) -> Outcome {
+    pub(crate) fn on_add_watch(&mut self, tracee: Tracee, call: &Syscall) {
         use rustix::fs::OFlags;
         let follows = call.arguments[2] as u32 & libc::IN_DONT_FOLLOW == 0;
         let mut flags = OFlags::PATH;
         flags.set(OFlags::NOFOLLOW, !follows);
-        if let Some(path) = translate(tracee, libc::AT_FDCWD as u64, call.arguments[1])
+        if let Some(path) = translate(tracee, libc::AT_FDCWD, call.arguments[1])
             && let Ok(file) = crate::sys::open(path, flags)
         {
             self.note_watched(&file);
         }
-        Outcome::Proceed
     }
 
+    /// Remembers the path of a `file` that is watched with inotify.
     pub(crate) fn note_watched(&mut self, file: &File) {
         if let (Ok(it), Ok(path)) = (file.metadata(), fs::read_link(procfs::path_of(file))) {
             let devices = self.watched.entry(it.ino()).or_default();
@@ -95,7 +95,7 @@ impl FileCalls {
         host: &mut dyn Host,
         tracee: Tracee,
         call: &Syscall,
-    ) -> Outcome {
+    ) {
         if let Ok(socket) = tracee.descriptor(call.arguments[0] as i32)
             && let Ok(peer) =
                 crate::sys::socket::option(socket, (libc::SOL_SOCKET, libc::SO_PEERCRED), 4)
@@ -104,11 +104,11 @@ impl FileCalls {
         {
             host.warn("SO_PEERCRED reports Plurix as the peer of a restored socket".to_owned());
         }
-        Outcome::Proceed
     }
 }
 
-/// Calls [`Files::roll_back`] for the process in `checkpoint`, or for the start of the job.
+/// Returns the job's files to their state in `checkpoint`, or at the start of the job if there is
+/// none. See [`Files::roll_back`].
 pub fn roll_back_files(
     root: Root,
     host: Arc<dyn plurix_undo::Host>,
@@ -149,11 +149,10 @@ fn is_protected(files: &Files, vma: &Vma) -> bool {
 
 /// Returns the mappings of files in `range` that `mprotect` can make writable.
 pub(crate) fn protected_mappings(files: &Files, pid: Pid, range: Range<u64>) -> Result<Vec<Vma>> {
-    let mut maps = if files.has_protected_mapping {
-        procfs::maps(pid)?
-    } else {
-        Vec::new()
-    };
+    if !files.has_protected_mapping {
+        return Ok(Vec::new());
+    }
+    let mut maps = procfs::maps(pid)?;
     maps.retain(|it| it.overlaps(&range) && is_protected(files, it));
     Ok(maps)
 }
@@ -176,18 +175,16 @@ pub(crate) fn inspect(files: &mut Files, processes: &[Pid]) -> Result<()> {
         maps.extend(procfs::maps(*pid)?);
     }
     files.has_protected_mapping = maps.iter().any(|it| is_protected(files, it));
-    let open = processes
-        .iter()
-        .flat_map(|it| procfs::descriptors(*it))
-        .filter_map(|link| {
-            Some((
-                fs::metadata(link.path()).ok()?.ino(),
-                fs::read_link(link.path()).ok()?,
-            ))
-        });
-    files.note_used(&Vec::from_iter(
-        open.chain(maps.into_iter().map(|it| (it.inode, it.name))),
-    ));
+
+    // The inode and the path of each file that is open or mapped.
+    let mut used = Vec::new();
+    for link in processes.iter().flat_map(|pid| procfs::descriptors(*pid)) {
+        if let (Ok(metadata), Ok(path)) = (fs::metadata(link.path()), fs::read_link(link.path())) {
+            used.push((metadata.ino(), path));
+        }
+    }
+    used.extend(maps.into_iter().map(|vma| (vma.inode, vma.name)));
+    files.note_used(&used);
     Ok(())
 }
 

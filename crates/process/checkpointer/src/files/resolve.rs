@@ -63,6 +63,8 @@ impl DirectoryCache {
         })
     }
 
+    /// Returns the cached directory at `path`, which is relative to the thread's descriptor `start`,
+    /// with its current status.
     fn find(&self, start: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
         let mut link = match start {
             _ if path.has_root() => "root/".into(),
@@ -103,12 +105,8 @@ fn split(path: &Path) -> (&Path, &OsStr) {
     {
         bytes = rest;
     }
-    let (directory, name) = bytes.split_at(
-        bytes
-            .iter()
-            .rposition(|it| *it == b'/')
-            .map_or(0, |it| it + 1),
-    );
+    let last_slash = bytes.iter().rposition(|it| *it == b'/');
+    let (directory, name) = bytes.split_at(last_slash.map_or(0, |it| it + 1));
     (
         Path::new(OsStr::from_bytes(directory)),
         OsStr::from_bytes(name),
@@ -143,10 +141,10 @@ impl<'a> Resolver<'a> {
     }
 
     fn root(&self) -> io::Result<File> {
-        match self.is_confined {
-            true => self.start(),
-            false => sys::open(format!("/proc/{}/root", self.tid), HANDLE),
+        if self.is_confined {
+            return self.start();
         }
+        sys::open(format!("/proc/{}/root", self.tid), HANDLE)
     }
 
     /// Returns the entry that `path` names, without following it.
@@ -178,7 +176,9 @@ impl<'a> Resolver<'a> {
         let directory = Arc::new(self.walk(None, path)?);
         let stat = Stat::of(&directory)?;
         // A link can lead through `/proc/self`, which means something else in this process.
-        if let Some(cache) = self.cache.as_mut().filter(|_| self.links == 0) {
+        if self.links == 0
+            && let Some(cache) = &mut self.cache
+        {
             cache.insert(stat.id, path, &directory);
         }
         Ok((directory, stat))
@@ -189,6 +189,8 @@ impl<'a> Resolver<'a> {
         self.resolve_from(None, path, follows)
     }
 
+    /// Like [`resolve`](Self::resolve), for a `path` that is relative to `start` if that is given.
+    /// `follows` applies to a symbolic link in the last component.
     fn resolve_from(
         &mut self,
         start: Option<File>,
@@ -222,7 +224,8 @@ impl<'a> Resolver<'a> {
         }
     }
 
-    /// Follows all components of `path`.
+    /// Opens the object at `path`, which is relative to `start` if that is given. All symbolic links
+    /// are followed, and `..` stays within the thread's root.
     fn walk(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
         let (mut directory, path) = match (path.strip_prefix("/"), start) {
             (Ok(rest), _) => (self.root()?, rest),
@@ -252,13 +255,14 @@ impl<'a> Resolver<'a> {
         Ok(directory)
     }
 
+    /// Reads the symbolic link `name` in `directory` as the thread would.
     fn read_link(&mut self, directory: &File, name: &OsStr) -> io::Result<Target> {
         self.links += 1;
         if self.links > LINKS_MAX {
             return Err(Errno::LOOP.into());
         }
         if fstatfs(directory)?.f_type == PROC_SUPER_MAGIC {
-            if Stat::identify(directory)?.id.key()[0] != PROC_ROOT_INODE {
+            if Stat::identify(directory)?.id.inode != PROC_ROOT_INODE {
                 return Ok(Target::Object(
                     openat(directory, name, HANDLE, 0.into())?.into(),
                 ));

@@ -13,23 +13,60 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::pipe::SpliceFlags;
 
-use super::Outcome;
 use super::decode::WRITE_BYTES_MAX;
 use crate::sys::{self, ptrace::Syscall};
 use crate::tracer::Tracee;
 
-pub(crate) const CALLS: [c_long; 3] = [SYS_sendfile, SYS_splice, SYS_copy_file_range];
+/// Whether the companion can make a [`Splice`] now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    Ready,
+    /// The source is an empty pipe, for which the program would wait.
+    WouldBlock,
+    /// The call is empty, or the kernel rejects it, so the program can make it itself.
+    HasNoEffect,
+}
+
+/// The source or the target of a [`Splice`].
+#[derive(Debug)]
+struct End {
+    file: File,
+    /// The offset that the call gives, if it does not use that of the file.
+    offset: Option<u64>,
+    /// Where the program has stored that offset.
+    offset_address: u64,
+}
+
+impl End {
+    fn decode(tracee: Tracee, descriptor: u64, offset_address: u64) -> Option<Self> {
+        let offset = match offset_address {
+            0 => None,
+            address => Some(tracee.read(address).ok()?),
+        };
+        let file = tracee.descriptor(descriptor as c_int).ok()?;
+        Some(Self {
+            file,
+            offset,
+            offset_address,
+        })
+    }
+
+    /// Returns the offset at which the transfer starts.
+    fn position(&mut self) -> io::Result<u64> {
+        match self.offset {
+            Some(offset) => Ok(offset),
+            None => self.file.stream_position(),
+        }
+    }
+}
 
 /// A call that moves bytes between two descriptors.
 #[derive(Debug)]
 pub(crate) struct Splice {
     tracee: Tracee,
     number: c_long,
-    source: File,
-    target: File,
-    /// The addresses of the explicit offsets of the source and the target, and their values.
-    addresses: [u64; 2],
-    offsets: [Option<u64>; 2],
+    source: End,
+    target: End,
     length: u64,
     flags: c_uint,
 }
@@ -44,48 +81,58 @@ impl Splice {
             (SYS_copy_file_range, [.., flags]) if flags as c_uint != 0 => return None,
             (_, arguments) => arguments,
         };
-        let offset = |at| (at != 0).then(|| tracee.read(at)).transpose().ok();
         Some(Self {
             tracee,
             number: call.number,
-            source: tracee.descriptor(source as c_int).ok()?,
-            target: tracee.descriptor(target as c_int).ok()?,
-            addresses: [from, to],
-            offsets: [offset(from)?, offset(to)?],
+            source: End::decode(tracee, source, from)?,
+            target: End::decode(tracee, target, to)?,
             length: length.min(WRITE_BYTES_MAX),
             flags: flags as c_uint,
         })
     }
 
-    /// Limits the call to the available bytes. Returns its outcome if it is not to be made now.
-    pub(crate) fn limit(&mut self, is_stream: bool) -> io::Result<Option<Outcome>> {
-        let source = self.source.metadata()?;
-        let is_rejected = match is_stream {
-            true => self.number == SYS_copy_file_range || self.offsets[1].is_some(),
-            false => fcntl_getfl(&self.target)?.contains(OFlags::APPEND),
-        };
-        let available = if is_rejected || self.length == 0 {
-            return Ok(Some(Outcome::Proceed));
-        } else if source.file_type().is_fifo() && self.number == SYS_splice {
-            let mut fds = [PollFd::new(&self.source, PollFlags::IN)];
-            if poll(&mut fds, Some(&Default::default()))? == 0 {
-                let waits = self.flags & SPLICE_F_NONBLOCK == 0
-                    && !fcntl_getfl(&self.source)?.contains(OFlags::NONBLOCK);
-                return match waits {
-                    true => Ok(Some(Outcome::Retry)),
-                    false => Err(io::Error::from_raw_os_error(EAGAIN)),
-                };
+    /// Limits a call whose target is a pipe or a terminal to the available bytes.
+    pub(crate) fn prepare_for_stream(&mut self) -> io::Result<Readiness> {
+        if self.number == SYS_copy_file_range || self.target.offset.is_some() {
+            return Ok(Readiness::HasNoEffect);
+        }
+        self.limit_to_available()
+    }
+
+    /// Limits a call whose target is a regular file to the available bytes.
+    pub(crate) fn prepare_for_file(&mut self) -> io::Result<Readiness> {
+        if fcntl_getfl(&self.target.file)?.contains(OFlags::APPEND) {
+            return Ok(Readiness::HasNoEffect);
+        }
+        self.limit_to_available()
+    }
+
+    /// Reduces the length to the bytes that the source has now. An error is the call's result.
+    fn limit_to_available(&mut self) -> io::Result<Readiness> {
+        if self.length == 0 {
+            return Ok(Readiness::HasNoEffect);
+        }
+        let source = &self.source.file;
+        let metadata = source.metadata()?;
+        let available = if metadata.file_type().is_fifo() && self.number == SYS_splice {
+            let mut readable = [PollFd::new(source, PollFlags::IN)];
+            if poll(&mut readable, Some(&Default::default()))? == 0 {
+                if self.flags & SPLICE_F_NONBLOCK != 0
+                    || fcntl_getfl(source)?.contains(OFlags::NONBLOCK)
+                {
+                    return Err(io::Error::from_raw_os_error(EAGAIN));
+                }
+                return Ok(Readiness::WouldBlock);
             }
-            rustix::io::ioctl_fionread(&self.source)?
-        } else if source.is_file() && (source.len() > 0 || self.source.read_at(&mut [0], 0)? == 0) {
-            let offset = self.offsets[0].map_or_else(|| self.source.stream_position(), Ok)?;
-            source.len().saturating_sub(offset)
+            rustix::io::ioctl_fionread(source)?
+        } else if metadata.is_file() && (metadata.len() > 0 || source.read_at(&mut [0], 0)? == 0) {
+            metadata.len().saturating_sub(self.source.position()?)
         } else {
             // The size of a device or of a file in `/proc` is unknown, so the program must read it.
             return Err(io::Error::from_raw_os_error(EINVAL));
         };
         self.length = self.length.min(available);
-        Ok(None)
+        Ok(Readiness::Ready)
     }
 
     /// Returns whether the source has ended.
@@ -93,20 +140,19 @@ impl Splice {
         self.length == 0
     }
 
-    /// Describes the change to a regular file.
+    /// Applies the program's limit on file sizes, and describes the change to a regular file.
     pub(crate) fn as_write(&mut self) -> io::Result<Write> {
         let size_limit = sys::file_size_limit(self.tracee.pid)?;
-        let offset = self.offsets[1].map_or_else(|| self.target.stream_position(), Ok)?;
+        let offset = self.target.position()?;
         if offset >= size_limit && self.length > 0 {
             return Err(io::Error::from_raw_os_error(EFBIG));
         }
         self.length = self.length.min(size_limit.saturating_sub(offset));
         Ok(Write {
-            file: self.target.try_clone()?,
-
+            file: self.target.file.try_clone()?,
             length: self.length,
             read: Box::new(|_, _| Err(io::ErrorKind::Unsupported.into())),
-            offset: self.offsets[1],
+            offset: self.target.offset,
             flags: 0,
             size_limit,
             is_transfer: true,
@@ -115,36 +161,42 @@ impl Splice {
 
     /// Makes the call, and returns the number of bytes.
     pub(crate) fn execute(&self) -> io::Result<usize> {
-        let (source, target, length) = (&self.source, &self.target, self.length as usize);
-        let mut offsets = self.offsets;
-        let [from, to] = offsets.each_mut().map(Option::as_mut);
-        self.advance(match self.number {
-            SYS_sendfile => rustix::fs::sendfile(target, source, from, length),
+        let (source, target) = (&self.source.file, &self.target.file);
+        let (mut from, mut to) = (self.source.offset, self.target.offset);
+        let (from, to) = (from.as_mut(), to.as_mut());
+        let length = self.length as usize;
+        let count = match self.number {
+            SYS_sendfile => rustix::fs::sendfile(target, source, from, length)?,
             SYS_splice => {
-                rustix::pipe::splice(source, from, target, to, length, SpliceFlags::NONBLOCK)
+                rustix::pipe::splice(source, from, target, to, length, SpliceFlags::NONBLOCK)?
             }
-            _ => rustix::fs::copy_file_range(source, from, target, to, length),
-        }?)
+            _ => rustix::fs::copy_file_range(source, from, target, to, length)?,
+        };
+        self.advance_offsets(count)?;
+        Ok(count)
     }
 
     /// Takes the next part of a stream from the source, after `done` bytes. It is empty at the end.
     pub(crate) fn read(&mut self, done: usize) -> io::Result<Vec<u8>> {
         const PART_BYTES: usize = 16 << 20;
         let mut bytes = vec![0; PART_BYTES.min(self.length as usize - done)];
-        let count = match self.offsets[0] {
-            Some(offset) => self.source.read_at(&mut bytes, offset + done as u64)?,
-            None => self.source.read(&mut bytes)?,
+        let count = match self.source.offset {
+            Some(offset) => self.source.file.read_at(&mut bytes, offset + done as u64)?,
+            None => self.source.file.read(&mut bytes)?,
         };
         bytes.truncate(count);
-        self.advance(done + count).map(|_| bytes)
+        self.advance_offsets(done + count)?;
+        Ok(bytes)
     }
 
-    fn advance(&self, count: usize) -> io::Result<usize> {
-        for (address, offset) in self.addresses.into_iter().zip(self.offsets) {
-            offset.map_or(Ok(()), |it| {
-                self.tracee.write(address, &(it + count as u64))
-            })?;
+    /// Updates the offsets in the program's memory for a transfer of `count` bytes in total.
+    fn advance_offsets(&self, count: usize) -> io::Result<()> {
+        for end in [&self.source, &self.target] {
+            if let Some(offset) = end.offset {
+                self.tracee
+                    .write(end.offset_address, &(offset + count as u64))?;
+            }
         }
-        Ok(count)
+        Ok(())
     }
 }

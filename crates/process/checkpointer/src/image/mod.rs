@@ -299,7 +299,7 @@ impl Image {
         drop(unnamed);
         enable_notifications(&self.open_files, &mut job.target(first))?;
         translation::activate(&self.ids);
-        job.confine(launch, true, self.last_pid)?;
+        job.confine(launch, crate::tracer::Start::Restored, self.last_pid)?;
         // Locked memory and lower limits could have made the steps above fail.
         for image in &self.processes {
             attributes::restore_future_locks(&mut job.target(restored(image.pid())))?;

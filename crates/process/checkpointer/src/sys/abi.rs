@@ -154,6 +154,11 @@ structures! {
         auxv_size: u32 = auxv_size,
         executable: i32 = exe_fd,
     }
+    /// A part of the program's memory that a call reads or fills.
+    struct Buffer: libc::iovec {
+        address: u64 = iov_base,
+        length: u64 = iov_len,
+    }
     struct BpfInstruction: libc::sock_filter {
         code: u16 = code,
         jumps: [u8; 2] = jt,

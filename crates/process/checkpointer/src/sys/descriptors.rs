@@ -69,16 +69,20 @@ pub(crate) fn set_owner(file: impl AsFd, (owner, signal): (FileOwner, c_int)) ->
     check(unsafe { libc::fcntl(file, abi::F_SETSIG, signal) }).map(drop)
 }
 
-/// Returns whether two descriptors share an open file description, by changing its signal briefly.
-pub(crate) fn share_signal(files: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
-    let call = |index: usize, command, value: c_int| {
+/// Returns whether two descriptors share an open file description. The signal for signal-driven I/O
+/// belongs to the description, so this changes it briefly through one, and reads it from the other.
+pub(crate) fn share_signal([one, other]: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
+    let fcntl = |file: BorrowedFd<'_>, command, value: c_int| {
         // SAFETY: both commands take at most an integer.
-        check(unsafe { libc::fcntl(files[index].as_raw_fd(), command, value) })
+        check(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
     };
-    let (own, others) = (call(0, abi::F_GETSIG, 0)?, call(1, abi::F_GETSIG, 0)?);
-    call(0, abi::F_SETSIG, c_int::from(own == 0))?;
-    let is_shared = call(1, abi::F_GETSIG, 0)? != others;
-    call(0, abi::F_SETSIG, own as c_int).map(|_| is_shared)
+    let original = fcntl(one, abi::F_GETSIG, 0)?;
+    let other_before = fcntl(other, abi::F_GETSIG, 0)?;
+    let changed = if original == 0 { libc::SIGHUP } else { 0 };
+    fcntl(one, abi::F_SETSIG, changed)?;
+    let other_after = fcntl(other, abi::F_GETSIG, 0)?;
+    fcntl(one, abi::F_SETSIG, original as c_int)?;
+    Ok(other_after != other_before)
 }
 
 /// Duplicates a descriptor of this process.
@@ -97,6 +101,7 @@ pub(crate) fn with_dying_child<T>(
     // SAFETY: the child only makes system calls.
     let pid = check(unsafe { libc::fork() })? as Pid;
     if pid == 0 {
+        // Die of the signal in `status` without a core dump. If there is none, exit with its code.
         let _ =
             rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
         let _ = super::namespaces::set_signal_mask(0);

@@ -28,7 +28,11 @@ impl Class {
     }
 
     pub(crate) fn remove(self, id: c_int) -> io::Result<()> {
-        let call = [libc::SYS_semctl, libc::SYS_msgctl, libc::SYS_shmctl][self as usize];
+        let call = match self {
+            Self::Semaphores => libc::SYS_semctl,
+            Self::Queue => libc::SYS_msgctl,
+            Self::Segment => libc::SYS_shmctl,
+        };
         // SAFETY: the command takes no pointers. `semctl` expects it one position later.
         check(unsafe { libc::syscall(call, id, libc::IPC_RMID, libc::IPC_RMID) }).map(drop)
     }

@@ -8,6 +8,7 @@ pub(crate) mod namespaces;
 pub(crate) mod pagemap;
 pub(crate) mod ptrace;
 pub(crate) mod socket;
+pub(crate) mod spawn;
 pub(crate) mod stop_signals;
 
 use std::fs::File;
@@ -71,24 +72,22 @@ pub(crate) fn prlimit(pid: Pid, resource: u32, new: Option<&Limit>) -> io::Resul
     Ok(old)
 }
 
-/// Returns the soft `RLIMIT_FSIZE` of `pid` in bytes. For the process of another user, `prlimit`
-/// needs a capability that root lacks in most containers.
+/// Returns the soft `RLIMIT_FSIZE` of `pid` in bytes.
 pub(crate) fn file_size_limit(pid: Pid) -> io::Result<u64> {
-    match prlimit(pid, libc::RLIMIT_FSIZE, None) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
-            let values = limits
-                .lines()
-                .find_map(|it| it.strip_prefix("Max file size"));
-            match values
-                .and_then(|it| it.split_whitespace().next())
-                .ok_or(error)?
-            {
-                "unlimited" => Ok(u64::MAX),
-                soft => soft.parse().map_err(io::Error::other),
-            }
-        }
-        limit => Ok(limit?.soft),
+    let error = match prlimit(pid, libc::RLIMIT_FSIZE, None) {
+        Ok(limit) => return Ok(limit.soft),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => error,
+        Err(error) => return Err(error),
+    };
+    // For another user's process, `prlimit` needs a capability that root lacks in most containers.
+    let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
+    let columns = limits
+        .lines()
+        .find_map(|it| it.strip_prefix("Max file size"));
+    match columns.and_then(|it| it.split_whitespace().next()) {
+        Some("unlimited") => Ok(u64::MAX),
+        Some(soft) => soft.parse().map_err(io::Error::other),
+        None => Err(error),
     }
 }
 
@@ -244,4 +243,9 @@ pub fn signal_name(signal: i32) -> String {
     // SAFETY: the result is a string that is valid until this thread's next call.
     let name = unsafe { std::ffi::CStr::from_ptr(name) };
     name.to_string_lossy().into_owned()
+}
+
+/// Returns the bit that stands for `signal` in a signal set.
+pub(crate) const fn signal_bit(signal: i32) -> u64 {
+    1 << (signal - 1)
 }

@@ -1,4 +1,4 @@
-//! The companion's namespaces, and the creation of the program's process in them.
+//! The companion's namespaces, in which a restored program keeps its ids and its clocks.
 //!
 //! ```text
 //!   caller ── fork ──► companion (PID 1) ── clone3 ──► program (a fixed PID)
@@ -12,18 +12,17 @@
 use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::ptr::null;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use libc::{c_char, c_int};
+use libc::c_int;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{self, Signal, WaitOptions};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use zerocopy::IntoBytes as _;
 
-use super::abi::CloneArguments;
 use super::{Pid, check, stop_signals};
 use crate::error::{Context as _, Error, Result};
 
@@ -101,6 +100,8 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     if process::Pid::as_raw(process::getppid()) != parent {
         return Err(Error::Gone);
     }
+    // The copy has no parent in its namespace. The pipe reveals whether the original has exited
+    // before the copy could ask to die with it.
     let (outer, alive) = io::pipe().context("watch the parent process")?;
     // SAFETY: the process has one thread.
     let child = check(unsafe { libc::fork() }).context("create a process")?;
@@ -157,10 +158,13 @@ fn mount_proc() -> io::Result<()> {
 
 /// Makes the kernel assign the ids after `id` next, if the companion has a PID namespace.
 pub(crate) fn set_last_pid(id: Pid) -> io::Result<()> {
-    match is_isolated().then(|| fs::write("/proc/sys/kernel/ns_last_pid", id.to_string())) {
+    if !is_isolated() {
+        return Ok(());
+    }
+    match fs::write("/proc/sys/kernel/ns_last_pid", id.to_string()) {
         // The id comes from a host with a higher `kernel.pid_max`.
-        Some(Err(error)) if error.raw_os_error() != Some(libc::EINVAL) => Err(error),
-        _ => Ok(()),
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+        result => result,
     }
 }
 
@@ -196,9 +200,10 @@ pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
             .map(drop)
     };
     let bind = |source: &Path, target: &Path| {
-        match source.is_dir() {
-            true => fs::create_dir(target)?,
-            false => fs::write(target, "")?,
+        if source.is_dir() {
+            fs::create_dir(target)?;
+        } else {
+            fs::write(target, "")?;
         }
         attach(source, target, libc::MS_BIND | libc::MS_REC)
     };
@@ -224,6 +229,7 @@ pub(crate) fn mount_terminals() -> io::Result<()> {
     check(unsafe { libc::mount(kind, c"/dev/pts".as_ptr(), kind, 0, options) }).map(drop)
 }
 
+/// Waits for the companion, and ends this process with its exit code, or else with SIGKILL.
 fn exit_like_child() -> ! {
     if let Ok(Some((_, status))) = process::wait(WaitOptions::empty())
         && let Some(code) = status.exit_status()
@@ -294,104 +300,4 @@ pub(crate) fn shift_clocks(shifts: [i64; 2]) -> io::Result<()> {
         offsets += &format!("{clock} {seconds} {nanoseconds}\n");
     }
     fs::write(path, offsets)
-}
-
-/// The description of a process to create.
-#[derive(Debug)]
-pub(crate) struct Spawn<'a> {
-    /// The preferred id.
-    pub(crate) pid: Pid,
-    pub(crate) path: CString,
-    pub(crate) arguments: Vec<CString>,
-    pub(crate) environment: Vec<CString>,
-    /// The process's descriptors, each with its number. All sources have higher numbers.
-    pub(crate) descriptors: Vec<(c_int, OwnedFd)>,
-    pub(crate) directory: BorrowedFd<'a>,
-    pub(crate) umask: u32,
-    /// Whether the program gets the capability to create threads with given ids.
-    pub(crate) grants_capability: bool,
-    /// Whether the process gets its own session.
-    pub(crate) starts_session: bool,
-    /// Whether address space randomization is off.
-    pub(crate) has_fixed_layout: bool,
-}
-
-impl Spawn<'_> {
-    /// Creates the process, and returns its id. It executes the program once the returned pipe is
-    /// closed, and exits with the error number if that fails.
-    pub(crate) fn start(&self) -> io::Result<(Pid, io::PipeWriter)> {
-        let pointers = |texts: &[CString]| -> Vec<_> {
-            texts.iter().map(|it| it.as_ptr()).chain([null()]).collect()
-        };
-        let (arguments, environment) = (pointers(&self.arguments), pointers(&self.environment));
-        let (gate, opener) = io::pipe()?;
-        let inherited = crate::procfs::descriptors(std::process::id() as Pid);
-        let inherited =
-            Vec::from_iter(inherited.filter_map(|it| it.file_name().to_str()?.parse().ok()));
-        let options = CloneArguments {
-            exit_signal: libc::SIGCHLD as u64,
-            ids: &raw const self.pid as u64,
-            id_count: 1,
-            ..CloneArguments::default()
-        };
-        let size = size_of_val(&options);
-        // SAFETY: the child gets a copy of the address space, and only makes system calls.
-        let exact =
-            || check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, size) }).ok();
-        let pid = match is_isolated().then(exact).flatten() {
-            Some(pid) => pid,
-            None => {
-                set_last_pid(self.pid - 1)?;
-                // SAFETY: as above.
-                check(unsafe { libc::syscall(libc::SYS_fork) })?
-            }
-        };
-        if pid != 0 {
-            return Ok((pid as Pid, opener));
-        }
-        drop(opener);
-        let _ = rustix::io::read(&gate, &mut [0]);
-        let Err(error) = self.execute(&arguments, &environment, &inherited);
-        // SAFETY: the child must not run the parent's exit handlers.
-        unsafe { libc::_exit(error.raw_os_error().unwrap_or(libc::EINVAL)) }
-    }
-
-    /// Runs in the child of a multi-threaded process, and therefore must not allocate.
-    fn execute(
-        &self,
-        arguments: &[*const c_char],
-        environment: &[*const c_char],
-        inherited: &[c_int],
-    ) -> io::Result<std::convert::Infallible> {
-        if self.starts_session {
-            process::setsid()?;
-        }
-        process::fchdir(self.directory)?;
-        process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
-        for number in inherited {
-            // SAFETY: the call only sets the close-on-exec flag. It fails for a closed descriptor.
-            unsafe { libc::fcntl(*number, libc::F_SETFD, libc::FD_CLOEXEC) };
-        }
-        for (number, source) in &self.descriptors {
-            // SAFETY: the child does not use the descriptor that this replaces.
-            check(unsafe { libc::dup2(source.as_raw_fd(), *number) })?;
-        }
-        for signal in 1..libc::SIGRTMIN() {
-            // SAFETY: the default action needs no handler.
-            unsafe { libc::signal(signal, libc::SIG_DFL) };
-        }
-        set_signal_mask(0)?;
-        let personality = u64::from(self.has_fixed_layout) * libc::ADDR_NO_RANDOMIZE as u64;
-        // SAFETY: the call takes no pointers.
-        check(unsafe { libc::personality(personality) })?;
-        if self.grants_capability {
-            let mut sets = thread::capabilities(None)?;
-            sets.inheritable = CapabilitySet::CHECKPOINT_RESTORE;
-            thread::set_capabilities(None, sets)?;
-            thread::configure_capability_in_ambient_set(sets.inheritable, true)?;
-        }
-        // SAFETY: both arrays are null-terminated, and point to NUL-terminated strings.
-        unsafe { libc::execve(self.path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
-        Err(io::Error::last_os_error())
-    }
 }

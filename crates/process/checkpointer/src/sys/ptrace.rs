@@ -10,12 +10,8 @@ use zerocopy::{FromBytes, FromZeros as _, IntoBytes};
 
 use super::abi::{Rseq, SignalInfo};
 use super::{Pid, check};
-use crate::arch::Registers;
+use crate::arch::{AUDIT_ARCH, Registers, SYSCALL_BYTES};
 
-pub(crate) const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
-const NT_X86_XSTATE: u64 = 0x202;
-/// Upper bound of the size of the XSAVE area.
-const XSAVE_BYTES_MAX: usize = 16 << 10;
 const SYSCALL_STOP: i32 = libc::SIGTRAP | 0x80;
 
 /// Kernel-internal results of an interrupted system call, which is repeated afterwards. If a signal
@@ -26,11 +22,19 @@ pub(crate) const ERESTARTNOINTR: i64 = 513;
 pub(crate) const ERESTARTNOHAND: i64 = 514;
 pub(crate) const ERESTART_RESTARTBLOCK: i64 = 516;
 
+/// `PTRACE_SYSCALL_INFO_ENTRY` and `PTRACE_SYSCALL_INFO_EXIT`.
+const AT_ENTRY: u8 = 1;
+const AT_EXIT: u8 = 2;
+
 /// A system call at which a thread has stopped, in the layout of `struct ptrace_syscall_info`.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes)]
 #[repr(C)]
 pub(crate) struct Syscall {
-    operation: [u8; 8],
+    /// The kind of stop, such as [`AT_EXIT`].
+    operation: u8,
+    padding: [u8; 3],
+    architecture: u32,
+    /// The address that follows the instruction.
     pub(crate) instruction: u64,
     stack: u64,
     /// The number of the call, or its result if it [has returned](Self::has_returned).
@@ -39,13 +43,24 @@ pub(crate) struct Syscall {
 }
 
 impl Syscall {
-    pub(crate) fn has_returned(&self) -> bool {
-        self.operation[0] == 2
+    /// Describes a 64-bit call that is about to start.
+    pub(crate) fn new(number: i64, arguments: [u64; 6]) -> Self {
+        Self {
+            operation: AT_ENTRY,
+            architecture: AUDIT_ARCH,
+            number,
+            arguments,
+            ..Self::new_zeroed()
+        }
     }
 
-    /// Returns whether the call uses the x86-64 system call numbers.
+    pub(crate) fn has_returned(&self) -> bool {
+        self.operation == AT_EXIT
+    }
+
+    /// Returns whether the call uses the 64-bit system call numbers.
     pub(crate) fn is_64_bit(&self) -> bool {
-        self.operation[4..] == AUDIT_ARCH_X86_64.to_ne_bytes()
+        self.architecture == AUDIT_ARCH
     }
 }
 
@@ -75,13 +90,18 @@ pub(crate) enum Stop {
 impl Stop {
     /// Returns the stop that has the given [`signal_info`].
     pub(crate) fn of(info: &SignalInfo) -> Self {
+        // The code of a ptrace stop is the signal, with an event above it or with bit 7 set.
         let SignalInfo { code, signal, .. } = *info;
-        match code > 0 && code & 0x7f == signal && (code > 0xff || code == SYSCALL_STOP) {
-            true => Self::decode(code << 8 | 0x7f),
-            false => Self::Signal(signal),
+        let is_ptrace_stop =
+            code > 0 && code & 0x7f == signal && (code > 0xff || code == SYSCALL_STOP);
+        if is_ptrace_stop {
+            Self::decode(libc::W_STOPCODE(code))
+        } else {
+            Self::Signal(signal)
         }
     }
 
+    /// Decodes a status of `waitpid(2)`, whose bits from 16 on are the ptrace event.
     fn decode(status: libc::c_int) -> Self {
         match (status >> 16, libc::WSTOPSIG(status)) {
             _ if libc::WIFEXITED(status) => Self::Exited(libc::WEXITSTATUS(status)),
@@ -137,10 +157,11 @@ pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
     let [_user, status, ..] = info.rest;
     let is_trapped =
         info.code == libc::CLD_TRAPPED && status as i32 >> 8 != libc::PTRACE_EVENT_EXEC;
-    match result == 0 && (info.sender == 0 || is_trapped) {
-        true => Ok(info.sender != 0),
-        false => Err(io::Error::from_raw_os_error(libc::ESRCH)),
+    let has_event = info.sender != 0;
+    if result != 0 || (has_event && !is_trapped) {
+        return Err(io::Error::from_raw_os_error(libc::ESRCH));
     }
+    Ok(has_event)
 }
 
 fn wait_flags(should_block: bool) -> libc::c_int {
@@ -218,7 +239,11 @@ pub(crate) fn resume(tid: Pid, signal: i32, stops_at_syscalls: bool) -> io::Resu
         // The caller is about to receive the stop at the call's exit.
         return Ok(());
     }
-    let request = [libc::PTRACE_CONT, libc::PTRACE_SYSCALL][usize::from(stops_at_syscalls)];
+    let request = if stops_at_syscalls {
+        libc::PTRACE_SYSCALL
+    } else {
+        libc::PTRACE_CONT
+    };
     control(request, tid, 0, signal as u64)
 }
 
@@ -286,28 +311,30 @@ pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
     get::<u64>(libc::PTRACE_GETEVENTMSG, tid).map(|it| it as Pid)
 }
 
+/// Describes the system call at whose entry or exit a thread has stopped.
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
-    let Some(is_in_call) = IS_IN_CALL.with_borrow(|it| Some(it.as_ref()?.contains_key(&tid)))
-    else {
+    let is_in_call = IS_IN_CALL.with_borrow(|threads| Some(threads.as_ref()?.contains_key(&tid)));
+    let Some(is_in_call) = is_in_call else {
         return get(libc::PTRACE_GET_SYSCALL_INFO, tid);
     };
-    let (registers, mut instruction) = (registers(tid)?, [0; 2]);
-    // A 64-bit process makes a 32-bit call with `int 0x80`.
-    let range = registers.instruction_pointer().saturating_sub(2)..registers.instruction_pointer();
+
+    // An older kernel cannot describe the call, so it is read from the registers.
+    let registers = registers(tid)?;
+    let next = registers.instruction_pointer();
+    let mut instruction = [0; SYSCALL_BYTES as usize];
+    let range = next.saturating_sub(SYSCALL_BYTES)..next;
     let _ = super::read_memory(tid, &[range], &mut instruction);
-    let is_64_bit = registers.is_64_bit() && instruction != [0xcd, 0x80];
-    let operation =
-        u64::from(AUDIT_ARCH_X86_64 * u32::from(is_64_bit)) << 32 | (2 - u64::from(is_in_call));
-    Ok(Syscall {
-        operation: operation.to_ne_bytes(),
-        instruction: registers.instruction_pointer(),
-        stack: registers.stack_pointer(),
-        number: match is_in_call {
-            true => registers.syscall_number(),
-            false => registers.result(),
-        },
-        arguments: registers.arguments(),
-    })
+    let mut call = Syscall::new(registers.syscall_number(), registers.arguments());
+    call.instruction = next;
+    call.stack = registers.stack_pointer();
+    if !registers.is_64_bit_syscall(instruction) {
+        call.architecture = 0;
+    }
+    if !is_in_call {
+        call.operation = AT_EXIT;
+        call.number = registers.result();
+    }
+    Ok(call)
 }
 
 /// Makes [`syscall`] use the registers if the kernel cannot describe the stopped thread `tid`.
@@ -364,26 +391,15 @@ pub(crate) fn rseq(tid: Pid) -> io::Result<Rseq> {
     get(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid)
 }
 
-/// Returns a thread's floating-point and vector registers, as an uncompacted XSAVE area.
-pub(crate) fn xsave(tid: Pid) -> io::Result<Vec<u8>> {
-    let mut area = vec![0; XSAVE_BYTES_MAX];
-    let mut iovec = [area.as_mut_ptr() as u64, area.len() as u64];
-    transfer_xsave(libc::PTRACE_GETREGSET, tid, &mut iovec)?;
-    area.truncate(crate::arch::xsave::BASE_BYTES.max(iovec[1] as usize));
-    Ok(area)
+/// Reads the register set `kind` of a stopped thread into `buffer`, and returns its size in bytes.
+pub(crate) fn read_register_set(tid: Pid, kind: i32, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut iovec = [buffer.as_mut_ptr() as u64, buffer.len() as u64];
+    transfer(libc::PTRACE_GETREGSET, tid, kind as u64, &mut iovec)?;
+    let [_, length] = iovec;
+    Ok(length as usize)
 }
 
-pub(crate) fn set_xsave(tid: Pid, area: &[u8]) -> io::Result<()> {
-    let mut iovec = [area.as_ptr() as u64, area.len() as u64];
-    transfer_xsave(libc::PTRACE_SETREGSET, tid, &mut iovec).map(drop)
-}
-
-/// Without XSAVE, as in QEMU's default CPU model, only the x87 and SSE registers are transferred.
-fn transfer_xsave(request: c_uint, tid: Pid, iovec: &mut [u64; 2]) -> io::Result<c_long> {
-    match transfer(request, tid, NT_X86_XSTATE, iovec) {
-        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
-            transfer(request, tid, libc::NT_PRFPREG as u64, iovec)
-        }
-        result => result,
-    }
+pub(crate) fn write_register_set(tid: Pid, kind: i32, bytes: &[u8]) -> io::Result<()> {
+    let mut iovec = [bytes.as_ptr() as u64, bytes.len() as u64];
+    transfer(libc::PTRACE_SETREGSET, tid, kind as u64, &mut iovec).map(drop)
 }

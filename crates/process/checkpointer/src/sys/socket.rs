@@ -77,6 +77,7 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
         sender: sender[..header.msg_namelen as usize].to_vec(),
         ..Peeked::default()
     };
+    // Each control message starts with a 64-bit length, a level and a type.
     let mut rest = control.as_bytes();
     while let Ok(([length @ (16..), _, level, kind], _)) = <[i32; 4]>::read_from_prefix(rest) {
         let values = rest[size_of::<cmsghdr>()..length as usize].as_chunks().0;
@@ -91,10 +92,11 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
         }
         rest = &rest[(length as usize).next_multiple_of(8)..];
     }
-    match header.msg_flags & MSG_CTRUNC {
-        0 => Ok(peeked),
-        _ => Err(io::Error::from_raw_os_error(EMFILE)),
+    // The kernel truncates the control data if it cannot create a descriptor.
+    if header.msg_flags & MSG_CTRUNC != 0 {
+        return Err(io::Error::from_raw_os_error(EMFILE));
     }
+    Ok(peeked)
 }
 
 /// Returns where the last message in the next `length` bytes of a Unix stream starts. The buffer's

@@ -19,7 +19,9 @@ static SENDERS: Mutex<BTreeSet<Pid>> = Mutex::new(BTreeSet::new());
 
 /// Notes that process `pid` of the job sends such a signal.
 pub(crate) fn add_sender(pid: Pid) {
-    SENDERS.lock().iter_mut().for_each(|it| _ = it.insert(pid));
+    if let Ok(mut senders) = SENDERS.lock() {
+        senders.insert(pid);
+    }
 }
 
 /// Returns whether the `sender` of such a signal is outside the job.
@@ -55,9 +57,10 @@ pub(super) fn pass_on(signal: i32) {
 
 /// Changes the signals that the signalfd `file` accepts.
 pub(crate) fn set_accepted(file: &fs::File, mask: u64) -> io::Result<()> {
-    let (call, file) = (libc::SYS_signalfd, file.as_raw_fd());
+    let file = file.as_raw_fd();
     // SAFETY: `mask` is a kernel signal set of 8 bytes.
-    super::check(unsafe { libc::syscall(call, file, &raw const mask, 8_usize) }).map(drop)
+    super::check(unsafe { libc::syscall(libc::SYS_signalfd4, file, &raw const mask, 8_usize, 0) })
+        .map(drop)
 }
 
 /// Redirects to this process each SIGTERM and SIGHUP that `child` receives with `sigwait`. Blocks
@@ -66,13 +69,7 @@ pub(crate) fn set_accepted(file: &fs::File, mask: u64) -> io::Result<()> {
 /// # Errors
 /// If `child` cannot be traced, or none of its threads is in `sigwait`.
 pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
-    let call = format!("{} ", libc::SYS_rt_sigtimedwait);
-    let mut threads = fs::read_dir(format!("/proc/{child}/task"))?.flatten();
-    let waiter = threads.find_map(|it| {
-        let state = fs::read_to_string(it.path().join("syscall")).ok()?;
-        (state.strip_prefix(&call)).and(it.file_name().to_str()?.parse().ok())
-    });
-    ptrace::attach(waiter.ok_or(io::ErrorKind::NotFound)?)?;
+    ptrace::attach(find_signal_waiter(child)?)?;
     while let Some((tid, stop)) = ptrace::wait(true)? {
         match stop {
             Stop::Exited(_) | Stop::Killed(_) => break,
@@ -83,6 +80,7 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
                 if registers.syscall_number() == libc::SYS_rt_sigtimedwait
                     && let signal @ (SIGTERM | SIGHUP) = registers.result() as i32
                 {
+                    // The child sees an interrupted call instead of the signal, and waits again.
                     ptrace::skip_syscall(tid, -i64::from(libc::EINTR))?;
                     super::kill(std::process::id() as i32, signal)?;
                 }
@@ -91,4 +89,18 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns a thread of process `pid` that is in `sigwait`.
+fn find_signal_waiter(pid: u32) -> io::Result<Pid> {
+    let prefix = format!("{} ", libc::SYS_rt_sigtimedwait);
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
+        let call = fs::read_to_string(thread.path().join("syscall")).unwrap_or_default();
+        if call.starts_with(&prefix)
+            && let Ok(tid) = thread.file_name().to_string_lossy().parse()
+        {
+            return Ok(tid);
+        }
+    }
+    Err(io::ErrorKind::NotFound.into())
 }

@@ -43,7 +43,7 @@ pub struct Allocations {
 }
 
 impl Allocations {
-    /// The system calls to record.
+    /// The system calls that allocate memory.
     pub(crate) const CALLS: [c_long; 3] = [SYS_mmap, SYS_mremap, SYS_brk];
 
     /// Returns the memory that is copied for a thread with the given stack pointer.
@@ -57,7 +57,7 @@ impl Allocations {
         self.ranges.get(&address)
     }
 
-    /// Records one of the [`CALLS`](Self::CALLS), which has returned `result`.
+    /// Records a call of `mmap`, `mremap` or `brk`, which has returned `result`.
     pub(super) fn record(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
         let [_, length, third, flags, ..] = call.arguments;
         let range = match call.number {
@@ -79,7 +79,9 @@ impl Allocations {
             SYS_mmap if third as c_int == PROT_NONE => return,
             _ => (range.end, block(tracee)),
         };
-        if let Some(origin) = origin.filter(|_| end > range.start && self.ranges.len() < COUNT_MAX)
+        if let Some(origin) = origin
+            && end > range.start
+            && self.ranges.len() < COUNT_MAX
         {
             self.ranges.insert(range.start..end, origin);
         }
@@ -89,36 +91,40 @@ impl Allocations {
     /// given registers.
     pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
         // `brk` returns the end of the new memory, and the other calls return its start.
-        let address = result.saturating_sub(u64::from(caller.syscall_number() == SYS_brk));
+        let address = match caller.syscall_number() {
+            SYS_brk => result.saturating_sub(1),
+            _ => result,
+        };
         let below = 0..address.saturating_add(1);
         let found = self.ranges.overlapping(below).next_back();
         if let Some((range, Origin::Block { registers, stack })) = found
             && RESERVED.contains(&registers[0])
         {
-            let (registers, stack) = (
-                [
-                    caller.instruction_pointer(),
-                    caller.stack_pointer(),
-                    caller.frame_pointer(),
-                ],
-                stack.clone(),
-            );
-            self.ranges
-                .insert(range.clone(), Origin::Block { registers, stack });
+            let origin = Origin::Block {
+                registers: unwind_registers(&caller),
+                stack: stack.clone(),
+            };
+            self.ranges.insert(range.clone(), origin);
         }
     }
 }
 
+/// Records the call stack of a thread that has just allocated memory.
 fn block(tracee: Tracee) -> Option<Origin> {
-    let it = ptrace::registers(tracee.tid).ok()?;
+    let registers = ptrace::registers(tracee.tid).ok()?;
     let mut stack = vec![0; STACK_BYTES as usize];
-    let ranges = [Allocations::stack_range(it.stack_pointer())];
+    let ranges = [Allocations::stack_range(registers.stack_pointer())];
     let length = sys::read_memory(tracee.tid, &ranges, &mut stack).ok()?;
     stack.truncate(length);
-    let registers = [
-        it.instruction_pointer(),
-        it.stack_pointer(),
-        it.frame_pointer(),
-    ];
+    let registers = unwind_registers(&registers);
     Some(Origin::Block { registers, stack })
+}
+
+/// Returns the registers from which a stack is unwound.
+fn unwind_registers(registers: &Registers) -> [u64; 3] {
+    [
+        registers.instruction_pointer(),
+        registers.stack_pointer(),
+        registers.frame_pointer(),
+    ]
 }

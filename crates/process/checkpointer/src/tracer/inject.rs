@@ -1,52 +1,27 @@
 //! Runs system calls in a stopped thread, for state that only the process itself can access.
 //!
-//! The calls of a [`Batch`] run in the [`stub`] without stopping in between. The
-//! stub lives in a reserved part of the address space, which is not part of a checkpoint.
-//!
-//! ```text
-//!   RESERVED.start   DATA                    OUTPUT          VDSO                 RESERVED.end
-//!   │ stub, handler  │ arguments, call table │ shared memory │ the vDSO after a restore │
-//! ```
+//! The calls of a [`Batch`] run in the [`stub`] without stopping in between. The stub lives in the
+//! [reserved](super::reserved) part of the address space.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::time::Instant;
 
 use libc::c_long;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::fast_path::{self, FastPath};
-use super::{SPIN, Tracee};
+use super::reserved::{DATA, HANDLER, OVERFLOW, RESERVED};
+use super::{Events, Tracee};
 use crate::arch::{handler, stub};
 use crate::error::{Context as _, Error, Result, unsupported};
-use crate::files::MappedDescriptions;
 use crate::memory::PAGE_BYTES;
-use crate::procfs;
-use crate::sys::abi::CloneArguments;
 use crate::sys::ptrace::{self, Stop};
-use crate::sys::{self, Pid, namespaces};
+use crate::sys::{self, Pid};
 
-/// Below the lowest address of a position-independent executable. No randomized layout has mappings
-/// there, and the sanitizers leave the range to the application.
-pub(crate) const RESERVED: Range<u64> = 0x5540_0000_0000..0x5540_0100_0000;
-pub(crate) const DATA: u64 = RESERVED.start + PAGE_BYTES;
-pub(crate) const VDSO: u64 = RESERVED.end - (1 << 20);
-/// The code and the shared memory of the [`fast_path`].
-pub(crate) const HANDLER: u64 = DATA - handler::BYTES as u64;
-pub(crate) const OUTPUT: u64 = GRANTS - fast_path::output_buffer::BYTES;
-pub(crate) const GRANTS: u64 = VDSO - plurix_undo::GrantTable::BYTES;
-/// The part of the data area that is mapped only while a large batch runs, because it would count
-/// against the program's limits on virtual and locked memory.
-pub(crate) const OVERFLOW: Range<u64> = DATA + (128 << 10)..OUTPUT;
-
-/// Buffers for the [translated](super::translation) arguments of running threads, and the size of
-/// each. The end of the mapped data holds a `siginfo_t` for each thread.
-pub(super) const ARGUMENTS: Range<u64> = DATA + (32 << 10)..DATA + (96 << 10);
-pub(super) const ARGUMENT_BYTES: u64 = 256;
-/// A word with which the companion finds out whether two processes share their memory.
-pub(super) const MARKER: u64 = ARGUMENTS.start - 8;
+/// The indexes of the first argument and of the result in an entry of the stub's table.
+const ARGUMENTS: usize = 1;
+const RESULT: usize = 7;
+const RUN: &str = "run system calls in the program";
 
 /// A list of system calls, with the memory that their arguments point to.
 #[derive(Debug, Default)]
@@ -75,7 +50,7 @@ impl Batch {
     /// Adds a call that may fail, and returns its index.
     pub(crate) fn try_call(&mut self, number: c_long, arguments: &[u64]) -> usize {
         let mut call = [number as u64, 0, 0, 0, 0, 0, 0, 0];
-        call[1..=arguments.len()].copy_from_slice(arguments);
+        call[ARGUMENTS..][..arguments.len()].copy_from_slice(arguments);
         self.calls.push(call);
         self.actions.push(None);
         self.calls.len() - 1
@@ -85,7 +60,8 @@ impl Batch {
     pub(crate) fn map(&mut self, action: &'static str, range: Range<u64>, access: i32) {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         let flags = (flags | libc::MAP_FIXED_NOREPLACE) as u64;
-        let (length, access) = (range.end - range.start, (access | libc::PROT_READ) as u64);
+        let length = range.end - range.start;
+        let access = (access | libc::PROT_READ) as u64;
         let arguments = [range.start, length, access, flags, !0];
         self.call(action, libc::SYS_mmap, &arguments);
     }
@@ -103,7 +79,7 @@ impl Batch {
     pub(crate) fn query<T>(&mut self, number: c_long, arguments: &[u64], position: usize) -> u64 {
         let address = self.put(&vec![0_u8; size_of::<T>()][..]);
         let index = self.call("read the program's state", number, arguments);
-        self.calls[index][1 + position] = address;
+        self.calls[index][ARGUMENTS + position] = address;
         address
     }
 
@@ -115,179 +91,14 @@ impl Batch {
 
     /// Returns the result of a call after the batch has run.
     pub(crate) fn result(&self, index: usize) -> io::Result<u64> {
-        match self.calls[index][7] as i64 {
+        match self.calls[index][RESULT] as i64 {
             error @ -4095..0 => Err(io::Error::from_raw_os_error(-error as i32)),
             value => Ok(value as u64),
         }
     }
 }
 
-/// The source of all events of traced threads.
-#[derive(Debug, Default)]
-pub(crate) struct Events {
-    /// Events that arrived while the companion waited for another thread.
-    deferred: VecDeque<(Pid, Stop)>,
-    pub(super) fast_path: Option<FastPath>,
-    pub(crate) mapped: MappedDescriptions,
-    /// Whether events are frequent, and a core is free to poll for them.
-    pub(super) is_polling: bool,
-    /// The threads whose system calls are emulated. The emulator must call
-    /// [`leave_handler`](Self::leave_handler) unless it knows that the handler has not made a call.
-    pub(crate) emulated: BTreeSet<Pid>,
-    /// The result of the latest [`complete_syscall`](Self::complete_syscall).
-    pub(super) completed: Option<i64>,
-    /// Set if only the stops of this thread are received.
-    only: Option<Pid>,
-}
-
 impl Events {
-    /// Creates a source that leaves the events of other threads, and the end of `tid`, to another.
-    pub(super) fn of_thread(tid: Pid) -> Self {
-        Self {
-            only: Some(tid),
-            ..Self::default()
-        }
-    }
-
-    /// Waits for a stop of thread `tid`. A blocking wait could deadlock if it is a main thread that
-    /// has been killed.
-    fn poll_thread(tid: Pid) -> io::Result<Option<(Pid, Stop)>> {
-        let start = Instant::now();
-        while !ptrace::has_stopped(tid)? {
-            if start.elapsed() < 4 * SPIN {
-                std::thread::yield_now();
-            } else if procfs::stat(tid).is_ok_and(|it| it.state != 'Z') {
-                std::thread::sleep(SPIN);
-            } else {
-                return Err(io::Error::from_raw_os_error(libc::ESRCH));
-            }
-        }
-        ptrace::wait_for(tid, false)
-    }
-
-    fn receive(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
-        if let Some(tid) = self.only {
-            return Self::poll_thread(tid).context("wait for the program");
-        }
-        let event = match self.mapped.is_empty() {
-            true => ptrace::wait(should_block),
-            false => ptrace::wait_with(should_block, |pid| self.mapped.release_all(pid)),
-        };
-        let event = event.context("wait for the program")?;
-        if let Some((pid, Stop::Executed | Stop::Exited(_) | Stop::Killed(_))) = event {
-            self.mapped.release_all(pid);
-        }
-        Ok(event.map(|(tid, stop)| match stop {
-            // This is left to the code that reads the call, which saves reading the registers.
-            Stop::Seccomp => (tid, stop),
-            Stop::Syscall if self.emulated.contains(&tid) => (tid, stop),
-            _ => (tid, self.leave_handler(tid, stop)),
-        }))
-    }
-
-    /// Moves a stopped thread out of the [`fast_path`] handler, and returns the stop to handle.
-    pub(crate) fn leave_handler(&self, tid: Pid, stop: Stop) -> Stop {
-        fast_path::on_event(self.fast_path.as_ref(), tid, stop)
-    }
-
-    /// Returns whether each of `threads` has stopped or exited. Their events remain queued.
-    pub(super) fn has_events_of(&mut self, threads: &[Pid]) -> Result<bool> {
-        while let Some(event) = self.receive(false)? {
-            self.deferred.push_back(event);
-        }
-        let has_event = |tid: &Pid| self.deferred.iter().any(|it| it.0 == *tid);
-        Ok(threads.iter().all(has_event))
-    }
-
-    /// Returns the next event of any thread.
-    pub(crate) fn next(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
-        match self.deferred.pop_front() {
-            Some(event) => Ok(Some(event)),
-            None => self.receive(should_block),
-        }
-    }
-
-    /// Returns whether [`next_deferred`](Self::next_deferred) has an event.
-    pub(crate) fn has_deferred(&self) -> bool {
-        !self.deferred.is_empty()
-    }
-
-    /// Returns an event that has already been received, without a system call.
-    pub(crate) fn next_deferred(&mut self) -> Option<(Pid, Stop)> {
-        self.deferred.pop_front()
-    }
-
-    /// Waits until thread `tid` stops. Events of other threads, and its exit, remain queued.
-    pub(crate) fn wait_for(&mut self, tid: Pid) -> Result<Stop> {
-        let mut checked = 0;
-        loop {
-            match self.deferred.get(checked) {
-                Some((id, Stop::Exited(_) | Stop::Killed(_) | Stop::Executed)) if *id == tid => {
-                    return Err(Error::Gone);
-                }
-                Some(&(id, stop)) if id == tid => {
-                    self.deferred.remove(checked);
-                    return Ok(stop);
-                }
-                Some(_) => checked += 1,
-                // Waiting only for `tid` could deadlock, because the exit of a main thread is
-                // reported after all other threads have been reaped.
-                None => {
-                    let event = self.receive(true)?;
-                    self.deferred.extend(event);
-                }
-            }
-        }
-    }
-
-    /// Waits until thread `tid`, which is about to exit, has done so, and discards that event.
-    pub(crate) fn wait_for_exit(&mut self, tid: Pid) -> Result<()> {
-        while self.wait_for(tid).is_ok() {
-            ptrace::resume(tid, 0, false).context("end a process")?;
-        }
-        self.deferred.retain(|it| it.0 != tid);
-        Ok(())
-    }
-
-    /// Lets a thread execute the system call at which it has stopped, and returns the result. The
-    /// call must not wait for another thread.
-    pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
-        ptrace::resume(tid, 0, true).context("resume the program")?;
-        let start = Instant::now();
-        while self.is_polling && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
-            std::thread::yield_now();
-        }
-        self.wait_for(tid)?;
-        let result = ptrace::syscall(tid).context("read a system call")?.number;
-        Ok(*self.completed.insert(result))
-    }
-
-    /// Makes the stopped process `creator` call `clone(2)` with `flags`, and returns the id of the
-    /// stopped child. That is `wanted` if this host permits it.
-    pub(crate) fn create(&mut self, creator: Pid, flags: i32, wanted: Pid) -> Result<Pid> {
-        const ACTION: &str = "create a process or thread within 'ulimit -u' and kernel.pid_max";
-        let (creator, mut batch) = (Tracee::main(creator), Batch::default());
-        let options = CloneArguments {
-            flags: (flags & !libc::CSIGNAL) as u64,
-            exit_signal: (flags & libc::CSIGNAL) as u64,
-            ids: batch.put(&wanted),
-            id_count: 1,
-            ..CloneArguments::default()
-        };
-        let arguments = [batch.put(&options), size_of_val(&options) as u64];
-        batch.call(ACTION, libc::SYS_clone3, &arguments);
-        if !namespaces::is_isolated() || self.run(creator, &mut batch).is_err() {
-            batch = Batch::default();
-            batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
-            namespaces::set_last_pid(wanted - 1).context(ACTION)?;
-            self.run(creator, &mut batch)?;
-            // The companion's own threads must not take the ids that are still needed.
-            namespaces::set_last_pid(1).context(ACTION)?;
-        }
-        let child = batch.result(0).context(ACTION)? as Pid;
-        self.wait_for(child).map(|_| child)
-    }
-
     /// Maps the stub into a process that has just executed a program.
     pub(crate) fn install_stub(&mut self, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "map the stub into the program";
@@ -322,28 +133,43 @@ impl Events {
         let mut run = |batch: &mut Batch| self.run_at(tracee, batch, RESERVED.start, DATA);
         if end == DATA {
             return Ok(());
-        } else if end <= OVERFLOW.start {
+        }
+        if end <= OVERFLOW.start {
             return run(batch);
-        } else if end > OVERFLOW.end {
+        }
+        if end > OVERFLOW.end {
             return unsupported("has too many kernel objects");
         }
-        let (mut before, mut after) = (Batch::default(), Batch::default());
-        before.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
-        let span = [OVERFLOW.start, end - OVERFLOW.start];
-        after.call(ACTION, libc::SYS_munmap, &span);
-        run(&mut before)?;
-        run(batch).and(run(&mut after))
+
+        // The batch exceeds the memory that is always mapped.
+        let mut map = Batch::default();
+        map.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
+        let mut unmap = Batch::default();
+        unmap.call(
+            ACTION,
+            libc::SYS_munmap,
+            &[OVERFLOW.start, end - OVERFLOW.start],
+        );
+        run(&mut map)?;
+        let result = run(batch);
+        result.and(run(&mut unmap))
     }
 
+    /// Copies `batch` to the address `data`, runs it in the stub at `code`, and copies it back.
     fn run_at(&mut self, tracee: Tracee, batch: &mut Batch, code: u64, data: u64) -> Result<()> {
         let mut memory = [&batch.data[..], batch.calls.as_bytes()].concat();
-        let (table, count) = (data + batch.data.len() as u64, batch.calls.len() as u64);
-        (tracee.write(data, &memory[..])).context("write to the program's memory")?;
-        self.run_stub(tracee, code, table, count)?;
-        (tracee.read_bytes(data, &mut memory)).context("read the program's memory")?;
-        let table = memory.split_off(batch.data.len());
+        let table = data + batch.data.len() as u64;
+        tracee
+            .write(data, &memory[..])
+            .context("write to the program's memory")?;
+        self.run_stub(tracee, code, table, batch.calls.len() as u64)?;
+        tracee
+            .read_bytes(data, &mut memory)
+            .context("read the program's memory")?;
+        let results = memory.split_off(batch.data.len());
         batch.data = memory;
-        batch.calls.as_mut_bytes().copy_from_slice(&table);
+        batch.calls.as_mut_bytes().copy_from_slice(&results);
+
         for (index, action) in batch.actions.iter().enumerate() {
             if let (Some(action), Err(source)) = (action, batch.result(index)) {
                 let action = (*action).to_owned();
@@ -353,53 +179,51 @@ impl Events {
         Ok(())
     }
 
+    /// Runs the stub at `code` for the `count` calls in `table`, with all signals blocked.
     fn run_stub(&mut self, tracee: Tracee, code: u64, table: u64, count: u64) -> Result<()> {
-        const ACTION: &str = "run system calls in the program";
         let tid = tracee.tid;
-        let saved = ptrace::registers(tid).context(ACTION)?;
-        let mask = ptrace::signal_mask(tid).context(ACTION)?;
+        let saved = ptrace::registers(tid).context(RUN)?;
+        let mask = ptrace::signal_mask(tid).context(RUN)?;
         let mut registers = saved;
         stub::enter(&mut registers, code, table, count);
-        ptrace::set_signal_mask(tid, !0).context(ACTION)?;
-        ptrace::set_registers(tid, registers).context(ACTION)?;
+        ptrace::set_signal_mask(tid, !0).context(RUN)?;
+        ptrace::set_registers(tid, registers).context(RUN)?;
+
+        let was_suspended = self.run_until_stub_ends(tid, code + stub::END)?;
+
+        // The thread is in signal delivery, after which the kernel restarts an interrupted call.
+        ptrace::set_registers(tid, saved).context(RUN)?;
+        ptrace::set_signal_mask(tid, mask).context(RUN)?;
+        if was_suspended {
+            sys::kill(tracee.pid, libc::SIGSTOP).context(RUN)?;
+        }
+        Ok(())
+    }
+
+    /// Resumes thread `tid` until it stops for the stub's own SIGSTOP at `end`. Returns whether
+    /// another SIGSTOP was discarded meanwhile, since that signal cannot be blocked.
+    fn run_until_stub_ends(&mut self, tid: Pid, end: u64) -> Result<bool> {
+        let is_at_end = || -> Result<bool> {
+            Ok(ptrace::registers(tid).context(RUN)?.instruction_pointer() == end)
+        };
         let mut was_suspended = false;
         loop {
-            ptrace::resume(tid, 0, false).context(ACTION)?;
+            ptrace::resume(tid, 0, false).context(RUN)?;
             match self.wait_for(tid)? {
-                Stop::Signal(libc::SIGSTOP) => {
-                    if ptrace::registers(tid)
-                        .context(ACTION)?
-                        .instruction_pointer()
-                        == code + stub::END
-                    {
-                        break;
-                    }
-                    was_suspended = true;
-                }
+                Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(was_suspended),
+                Stop::Signal(libc::SIGSTOP) => was_suspended = true,
                 // A SIGCONT causes this stop, and may have discarded the stub's SIGSTOP.
-                Stop::Interrupted
-                    if ptrace::registers(tid)
-                        .context(ACTION)?
-                        .instruction_pointer()
-                        == code + stub::END =>
-                {
-                    let pending = ptrace::pending_signals(tid, false).context(ACTION)?;
-                    if pending.iter().all(|it| it.signal != libc::SIGSTOP) {
-                        break;
+                Stop::Interrupted if is_at_end()? => {
+                    let pending = ptrace::pending_signals(tid, false).context(RUN)?;
+                    if pending.iter().all(|info| info.signal != libc::SIGSTOP) {
+                        return Ok(was_suspended);
                     }
                 }
                 Stop::Signal(signal) => {
-                    return Err(io::Error::other(format!("signal {signal}"))).context(ACTION);
+                    return Err(io::Error::other(format!("signal {signal}"))).context(RUN);
                 }
                 _ => {}
             }
         }
-        // The thread is in signal delivery, after which the kernel restarts an interrupted call.
-        ptrace::set_registers(tid, saved).context(ACTION)?;
-        ptrace::set_signal_mask(tid, mask).context(ACTION)?;
-        if was_suspended {
-            sys::kill(tracee.pid, libc::SIGSTOP).context(ACTION)?;
-        }
-        Ok(())
     }
 }

@@ -10,16 +10,17 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::{
-    Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Tracee, observed,
+    Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Tracee, kernel_state,
     seccomp,
 };
-use crate::arch::xsave;
+use crate::arch::HOST_LAYOUT;
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
 use crate::procfs;
 use crate::sys::abi::{BpfInstruction, BpfProgram};
-use crate::sys::namespaces::{self, Namespaces, Spawn};
+use crate::sys::namespaces::{self, Namespaces};
 use crate::sys::ptrace::{self, Stop};
+use crate::sys::spawn::Spawn;
 use crate::sys::{self, Limit, Pid};
 
 /// The range of process ids for a new program. The companion's threads use lower ids, and every
@@ -71,6 +72,22 @@ pub(crate) struct Skeleton<'a> {
     pub(crate) clock_shifts: Option<[i64; 2]>,
 }
 
+/// How the processes of a job have come to exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Start {
+    /// The program runs from its beginning.
+    Fresh,
+    /// The processes were restored from a checkpoint.
+    Restored,
+}
+
+/// Identifies a standard `stream` if it is a pipe or a terminal, which the companion serves.
+fn relayed_stream_id(stream: &OwnedFd) -> Option<FileId> {
+    let metadata = std::fs::metadata(procfs::path_of(stream)).ok()?;
+    let is_relayed = metadata.file_type().is_fifo() || stream.is_terminal();
+    is_relayed.then(|| FileId::of(&metadata))
+}
+
 fn c_string(text: impl AsRef<OsStr>) -> Result<CString> {
     CString::new(text.as_ref().as_bytes()).context("pass a string to the program")
 }
@@ -92,19 +109,24 @@ impl ProcessTree {
             has_fixed_layout: false,
             clock_shifts: None,
         };
-        let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
-        let (pid, program) = (process.pid, process.first());
-        program.find_loader()?;
-        program.executable.path = launch.path.clone().into();
-        let name = Path::new(&launch.name);
+        let mut tree = Self::spawn(namespaces, launch, files, &skeleton)?;
+        let pid = tree.pid;
+        tree.first().find_loader()?;
+        tree.first().executable.path = launch.path.clone().into();
+        tree.name_first_process(Path::new(&launch.name))?;
+        tree.confine(launch, Start::Fresh, pid)?;
+        tree.tasks.get(pid).examine_command();
+        tree.tasks.resume(pid, 0)?;
+        Ok(tree)
+    }
+
+    /// Names the first process after `command`. The kernel has named it after a descriptor.
+    fn name_first_process(&mut self, command: &Path) -> Result<()> {
+        let name = c_string(command.file_name().unwrap_or_default())?;
         let mut batch = Batch::default();
-        let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
-        batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
-        process.target(pid).run(&mut batch)?;
-        process.confine(launch, false, pid)?;
-        process.tasks.get(pid).examine_command();
-        process.tasks.resume(pid, 0)?;
-        Ok(process)
+        let address = batch.put(name.as_bytes_with_nul());
+        batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, address]);
+        self.target(self.pid).run(&mut batch)
     }
 
     /// Creates a process that is stopped before the first instruction of the executable.
@@ -118,11 +140,7 @@ impl ProcessTree {
         let (pid, gate) = create(&namespaces, launch, skeleton)?;
         set_limits(pid, skeleton.limits)?;
         drop(gate);
-        let id = |stream: &OwnedFd| {
-            let metadata = std::fs::metadata(procfs::path_of(stream)).ok()?;
-            (metadata.file_type().is_fifo() || stream.is_terminal()).then(|| FileId::of(&metadata))
-        };
-        let mut process = Self {
+        let mut tree = Self {
             pid,
             processes: Processes::default(),
             hot_sites: Default::default(),
@@ -138,9 +156,9 @@ impl ProcessTree {
             tasks: Default::default(),
             files,
             file_calls: Default::default(),
-            io_threads: super::parking::IoThreads::new()?,
+            io_threads: super::io_threads::IoThreads::new()?,
             may_distribute: launch.is_distributed,
-            streams: launch.streams.each_ref().map(id),
+            streams: launch.streams.each_ref().map(relayed_stream_id),
             home: None,
             unloaded: None,
             stop_signals: StopSignals::new(pid),
@@ -148,51 +166,52 @@ impl ProcessTree {
             report_orphans_at: None,
             spin_after: Instant::now(),
         };
-        loop {
-            match process.events.next(true)? {
-                Some((_, Stop::Executed)) => break,
-                Some((_, Stop::Exited(code))) => {
-                    let action = format!("execute {}", launch.path.display());
-                    return Err(io::Error::from_raw_os_error(code)).context(action);
-                }
-                Some((_, Stop::Killed(_))) => return Err(Error::Gone),
-                _ => process.tasks.resume(pid, 0)?,
-            }
-        }
+        tree.wait_for_execution(&launch.path)?;
         ptrace::probe_syscall_info(pid);
-        process.tasks.get(pid);
-        let mut program = Process {
+        tree.tasks.get(pid);
+        let mut process = Process {
             pid,
             ..Process::default()
         };
-        program.on_executed(&mut process.events, process.processes.last_space)?;
-        process.processes.by_id.insert(pid, program);
-        Ok(process)
+        process.on_executed(&mut tree.events, tree.processes.last_space)?;
+        tree.processes.by_id.insert(pid, process);
+        Ok(tree)
+    }
+
+    /// Waits until the first process has executed the file at `path`.
+    fn wait_for_execution(&mut self, path: &Path) -> Result<()> {
+        loop {
+            match self.events.next(true)? {
+                Some((_, Stop::Executed)) => return Ok(()),
+                // The child exits with the error number of the call that has failed.
+                Some((_, Stop::Exited(error))) => {
+                    let action = format!("execute {}", path.display());
+                    return Err(io::Error::from_raw_os_error(error)).context(action);
+                }
+                Some((_, Stop::Killed(_))) => return Err(Error::Gone),
+                _ => self.tasks.resume(self.pid, 0)?,
+            }
+        }
     }
 
     /// Installs the seccomp filter in all threads, and drops the companion's capabilities. New
     /// threads and processes get ids above `last_pid`.
-    pub(crate) fn confine(
-        &mut self,
-        launch: &Launch,
-        is_restored: bool,
-        last_pid: Pid,
-    ) -> Result<()> {
+    pub(crate) fn confine(&mut self, launch: &Launch, start: Start, last_pid: Pid) -> Result<()> {
         if launch.is_distributed {
             self.files.numbers = Default::default();
         }
-        if is_restored {
-            self.ids()
-                .into_iter()
-                .for_each(|it| self.tasks.find_stat_file(it));
+        if start == Start::Restored {
+            for pid in self.ids() {
+                self.tasks.find_stat_file(pid);
+            }
         }
         self.for_each(|process| {
-            let executable = &mut process.state.executable;
-            if !executable.xsave.contains(&xsave::HOST) {
-                executable.xsave.push(xsave::HOST.clone());
+            let layouts = &mut process.state.executable.register_layouts;
+            if !layouts.contains(&HOST_LAYOUT) {
+                layouts.push(HOST_LAYOUT.clone());
             }
-            let filter = seccomp::filter(process, is_restored, launch);
-            process.state.observed.credentials = observed::credentials(process.pid)?;
+            let filter = seccomp::Filter::new(process, launch, start).compile();
+            process.state.observed.credentials = kernel_state::credentials(process.pid)?;
             install_filter(process.events, process.pid, &filter)
         })?;
 
@@ -296,9 +315,10 @@ fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::P
     // A separate thread creates the time namespace, because some kernels then forbid it to create
     // threads. A new process gets one too, so that an unsuitable host is found before a failure.
     let start = || {
-        match namespaces::is_isolated() {
-            true => namespaces::shift_clocks(clock_shifts)?,
-            false => super::translation::shift_clocks(clock_shifts),
+        if namespaces::is_isolated() {
+            namespaces::shift_clocks(clock_shifts)?;
+        } else {
+            super::translation::shift_clocks(clock_shifts);
         }
         spawn.start()
     };

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use plurix_undo::Transaction;
 use rustix::event::poll;
 
-use super::{Host, ProcessTree, ignore_gone, vdso_exit};
+use super::{Host, ProcessTree, Tracee, ignore_gone, vdso_exit};
+use crate::arch::Registers;
 use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::sys::ptrace::{self, Stop};
@@ -27,8 +28,37 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_millis(50);
 const FILE_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const ACTION: &str = "stop the program";
 
+/// Marks an error as fatal: it has left a thread at an event that was not handled.
 fn unhandled(error: Error) -> Error {
     Error::Unhandled(error.into())
+}
+
+/// What a pause does about the job's transactions on databases.
+#[derive(Debug, PartialEq, Eq)]
+enum TransactionAction {
+    Capture,
+    /// Let the job run, and pause it again.
+    Wait,
+    /// Skip this checkpoint, because a restore could overwrite the changes of others.
+    Refuse,
+}
+
+impl TransactionAction {
+    /// Chooses the action for a pause that has `waited` for the end of `transaction`.
+    fn choose(transaction: Option<Transaction>, waited: Duration) -> Self {
+        let timeout = match transaction {
+            None => return Self::Capture,
+            Some(Transaction::Private) => TRANSACTION_TIMEOUT,
+            Some(_) => SHARED_TRANSACTION_TIMEOUT,
+        };
+        if waited < timeout {
+            Self::Wait
+        } else if transaction == Some(Transaction::SharedWrite) {
+            Self::Refuse
+        } else {
+            Self::Capture
+        }
+    }
 }
 
 impl ProcessTree {
@@ -63,6 +93,8 @@ impl ProcessTree {
         }
         self.pause_locally(host)?;
         self.leave_transactions(host)?;
+        self.tasks.assert_paused();
+        assert!(self.io_threads.oldest().is_none(), "T4: a thread is parked");
         self.paused = self.processes.ids();
         self.events.drain_output(host, &self.tasks)?;
         Ok(self.files.recorder.revoke_grants()?)
@@ -82,28 +114,25 @@ impl ProcessTree {
     /// Lets the paused job run on briefly while it is in a transaction on a database. Other
     /// processes would abort that after a failure, without the restored program noticing.
     fn leave_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
-        let start = Instant::now();
-        while !self.may_distribute
-            && let Some(transaction) = self.find_transaction()
-        {
-            let is_overdue = start.elapsed()
-                >= match transaction {
-                    Transaction::Private => TRANSACTION_TIMEOUT,
-                    _ => SHARED_TRANSACTION_TIMEOUT,
-                };
-            if is_overdue && transaction != Transaction::SharedWrite {
-                break;
-            }
-            self.resume()?;
-            if is_overdue {
-                return unsupported("has a write lock on a file that other processes use");
-            }
-            self.run_while(host, Duration::from_millis(1) + start.elapsed() / 8, |_| {
-                true
-            })?;
-            self.pause_locally(host)?;
+        if self.may_distribute {
+            return Ok(());
         }
-        Ok(())
+        let start = Instant::now();
+        loop {
+            match TransactionAction::choose(self.find_transaction(), start.elapsed()) {
+                TransactionAction::Capture => return Ok(()),
+                TransactionAction::Refuse => {
+                    self.resume()?;
+                    return unsupported("has a write lock on a file that other processes use");
+                }
+                TransactionAction::Wait => {
+                    self.resume()?;
+                    let run_time = Duration::from_millis(1) + start.elapsed() / 8;
+                    self.run_while(host, run_time, |_| true)?;
+                    self.pause_locally(host)?;
+                }
+            }
+        }
     }
 
     /// Handles events for up to `timeout`, as long as `condition` holds.
@@ -130,6 +159,7 @@ impl ProcessTree {
         Ok(())
     }
 
+    /// Sleeps for up to `timeout`, until a thread has an event or an I/O thread has replied.
     fn wait_for_event(&self, timeout: Duration) {
         let mut sources = [self.namespaces.poll_children(), self.io_threads.poll_fd()];
         // The result is irrelevant, because the callers check all conditions again.
@@ -150,8 +180,10 @@ impl ProcessTree {
     /// Checks that no paused process has been killed. Otherwise, memory that was read during the
     /// pause may be incomplete.
     pub fn check_paused(&self) -> Result<()> {
-        let check = |pid: &Pid| ptrace::registers(*pid).map(drop);
-        (self.paused.iter().try_for_each(check)).context("inspect the program")
+        for &pid in &self.paused {
+            ptrace::registers(pid).context("inspect the program")?;
+        }
+        Ok(())
     }
 
     /// Resumes the threads after [`pause`](Self::pause). Does nothing if they are running.
@@ -164,7 +196,10 @@ impl ProcessTree {
 
     /// Resumes the paused threads, except those of process `pid`.
     pub(crate) fn resume_except(&mut self, pid: Option<Pid>) -> Result<()> {
-        let paused = (self.tasks.iter()).filter(|it| it.is_paused && Some(it.id.pid) != pid);
+        let paused = self
+            .tasks
+            .iter()
+            .filter(|it| it.is_paused && Some(it.id.pid) != pid);
         for tid in Vec::from_iter(paused.map(|it| it.id.tid)) {
             self.tasks.get(tid).is_paused = false;
             ignore_gone(self.tasks.resume_interrupted(tid, 0))?;
@@ -179,12 +214,16 @@ impl ProcessTree {
             return Err(Error::Gone);
         }
         let checked = self.for_each(|process| {
-            let program = &process.state;
-            if (program.borrows_memory_since).is_some_and(|it| it.elapsed() >= VFORK_TIMEOUT) {
+            let state = &process.state;
+            if let Some(since) = state.borrows_memory_since
+                && since.elapsed() >= VFORK_TIMEOUT
+            {
                 return unsupported("shares its address space with another process");
             }
-            program.obstacle.as_ref().map_or(Ok(()), unsupported)?;
-            program.observed.check_objects(process.pid)?;
+            if let Some(obstacle) = &state.obstacle {
+                return unsupported(obstacle);
+            }
+            state.observed.check_objects(process.pid)?;
             process.tasks.check(process.pid)
         });
         checked.map(drop)
@@ -195,24 +234,26 @@ impl ProcessTree {
         self.check_obstacles()?;
         let all = self.processes.ids();
         let checked = self.for_each(|process| {
-            let (pid, program) = (process.pid, &mut *process.state);
+            let pid = process.pid;
+            let state = &mut *process.state;
             let shares_with = |other: &Pid| {
                 let shares = |kind| super::is_shared([pid, *other], kind, [0; 2]).unwrap_or(false);
                 *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
             };
-            if program.may_share_files && all.iter().any(shares_with) {
+            if state.may_share_files && all.iter().any(shares_with) {
                 return unsupported("shares its descriptor table or working directory");
             }
             let threads = process.tasks.threads(pid);
             for tid in &threads {
-                process.tasks.get(*tid).check_vdso(&program.kernel_code)?;
+                process.tasks.get(*tid).check_vdso(&state.kernel_code)?;
             }
             process.tasks.check_job_control(pid)?;
-            program.observed.check_threads(pid, &threads)
+            state.observed.check_threads(pid, &threads)
         });
         checked.map(drop)
     }
 
+    /// Interrupts all running threads, and handles events until each of them is paused.
     fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
         let running = self.tasks.iter().filter(|it| !it.is_paused);
         for tid in Vec::from_iter(running.map(|it| it.id.tid)) {
@@ -222,24 +263,18 @@ impl ProcessTree {
         let mut checked_at = started_at;
         while !self.has_ended() {
             self.handle_replies(host).map_err(unhandled)?;
-            match self.events.next(false)? {
-                Some((tid, stop)) => ignore_gone(self.on_event_while_stopping(host, tid, stop))?,
-                None if self
-                    .events
-                    .fast_path
-                    .as_ref()
-                    .is_some_and(|it| it.mailbox.is_busy()) =>
-                {
-                    self.wait_for_event(super::SPIN)
-                }
+            if let Some((tid, stop)) = self.events.next(false)? {
+                ignore_gone(self.on_event_while_stopping(host, tid, stop))?;
+            } else if self.is_mailbox_busy() {
+                self.wait_for_event(super::SPIN);
+            } else if self.tasks.iter().all(|it| it.is_paused) && self.io_threads.oldest().is_none()
+            {
                 // A thread stops only after it has reported the threads that it has created.
-                None if self.tasks.iter().all(|it| it.is_paused)
-                    && self.io_threads.oldest().is_none() =>
-                {
-                    return Ok(());
-                }
-                None => self.wait_for_event(VFORK_TIMEOUT),
+                return Ok(());
+            } else {
+                self.wait_for_event(VFORK_TIMEOUT);
             }
+
             if checked_at.elapsed() >= VFORK_TIMEOUT {
                 self.check_obstacles()?;
                 checked_at = Instant::now();
@@ -254,29 +289,60 @@ impl ProcessTree {
         Err(Error::Gone)
     }
 
+    /// Returns whether the mailbox is still recording the call of a thread that has stopped.
+    fn is_mailbox_busy(&self) -> bool {
+        let fast_path = self.events.fast_path.as_ref();
+        fast_path.is_some_and(|it| it.mailbox.is_busy())
+    }
+
+    /// Pauses thread `tid` if it can be captured at `stop`. Otherwise lets it run, and interrupts it
+    /// again.
     fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
-        let mut run_time = Duration::ZERO;
-        if let Stop::Interrupted | Stop::Suspended = stop {
-            let tracee = self.on_stop(tid, stop)?;
-            let program = self.processes.get(tracee.pid);
-            let registers = ptrace::registers(tid).context(ACTION)?;
-            let vdso = &program.kernel_code;
-            if stop == Stop::Suspended || !vdso.contains(&registers.instruction_pointer()) {
-                if program.borrows_memory_since.is_none() {
-                    self.tasks.get(tid).is_paused = true;
-                    return self.hide_interruption(tracee);
-                }
-            } else if registers.syscall_number() >= 0
-                && !registers.is_restarting()
-                && vdso_exit::step_out(&mut self.events, tracee, vdso)?
-            {
-                // The thread stops again before it executes another instruction.
-                self.tasks.interrupt(&mut self.processes, tid)?;
-                return self.tasks.resume(tid, 0);
-            } else {
-                run_time = self.tasks.get(tid).vdso_backoff.next(registers);
-            }
+        if !matches!(stop, Stop::Interrupted | Stop::Suspended) {
+            return self.interrupt_after(host, tid, stop, Duration::ZERO);
         }
+        let tracee = self.on_stop(tid, stop)?;
+        let process = self.processes.get(tracee.pid);
+        let registers = ptrace::registers(tid).context(ACTION)?;
+        let is_in_vdso = process
+            .kernel_code
+            .contains(&registers.instruction_pointer());
+        if is_in_vdso && stop == Stop::Interrupted {
+            return self.leave_vdso(host, tracee, registers);
+        }
+        if process.borrows_memory_since.is_some() {
+            return self.interrupt_after(host, tid, stop, Duration::ZERO);
+        }
+        self.tasks.get(tid).is_paused = true;
+        self.hide_interruption(tracee)
+    }
+
+    /// Moves a thread that was interrupted in the vDSO onward, and interrupts it again.
+    fn leave_vdso(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        registers: Registers,
+    ) -> Result<()> {
+        let vdso = &self.processes.get(tracee.pid).kernel_code;
+        let has_completed_call = registers.syscall_number() >= 0 && !registers.is_restarting();
+        if has_completed_call && vdso_exit::step_out(&mut self.events, tracee, vdso)? {
+            // The thread stops again before it executes another instruction.
+            self.tasks.interrupt(&mut self.processes, tracee.tid)?;
+            return self.tasks.resume(tracee.tid, 0);
+        }
+        let run_time = self.tasks.get(tracee.tid).vdso_backoff.next(registers);
+        self.interrupt_after(host, tracee.tid, Stop::Interrupted, run_time)
+    }
+
+    /// Handles `stop` as usual, and interrupts the thread when it has run for `run_time`.
+    fn interrupt_after(
+        &mut self,
+        host: &mut dyn Host,
+        tid: Pid,
+        stop: Stop,
+        run_time: Duration,
+    ) -> Result<()> {
         ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?;
         std::thread::sleep(run_time);
         self.tasks.interrupt(&mut self.processes, tid)
@@ -284,9 +350,35 @@ impl ProcessTree {
 
     /// Fails if process `pid` is stopped, which prevents its [distribution](crate::distributed).
     pub(crate) fn check_running(&self, pid: Pid) -> Result<()> {
-        match (self.tasks.iter()).any(|it| it.is_suspended && it.id.pid == pid) {
-            true => unsupported("is stopped by a signal"),
-            false => Ok(()),
+        if self
+            .tasks
+            .iter()
+            .any(|it| it.is_suspended && it.id.pid == pid)
+        {
+            return unsupported("is stopped by a signal");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_write_to_a_shared_database_prevents_a_checkpoint() {
+        use Transaction::{Private, SharedRead, SharedWrite};
+        use TransactionAction::{Capture, Refuse, Wait};
+        for (transaction, waited, expected) in [
+            (None, Duration::ZERO, Capture),
+            (Some(Private), Duration::ZERO, Wait),
+            (Some(Private), TRANSACTION_TIMEOUT, Capture),
+            (Some(SharedRead), TRANSACTION_TIMEOUT, Wait),
+            (Some(SharedRead), SHARED_TRANSACTION_TIMEOUT, Capture),
+            (Some(SharedWrite), TRANSACTION_TIMEOUT, Wait),
+            (Some(SharedWrite), SHARED_TRANSACTION_TIMEOUT, Refuse),
+        ] {
+            assert_eq!(TransactionAction::choose(transaction, waited), expected);
         }
     }
 }

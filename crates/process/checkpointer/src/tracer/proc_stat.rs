@@ -15,14 +15,15 @@ use libc::*;
 use super::processes::Processes;
 use super::task::Task;
 use super::{Tasks, Tracee, translation};
-use crate::arch::Registers;
+use crate::arch::{self, Registers};
 use crate::error::{Context as _, Result};
 use crate::image::{CpuTime, TICK};
 use crate::procfs;
 use crate::sys::Pid;
+use crate::sys::abi::Buffer;
 use crate::sys::ptrace::{self, Syscall};
 
-/// Positions among the fields after the name.
+/// Positions among the fields of a `stat` file that follow the name. See `proc_pid_stat(5)`.
 const IDS: [usize; 4] = [1, 2, 3, 5];
 const CPU_TIMES: usize = 11;
 const START_TIME: usize = 19;
@@ -38,7 +39,8 @@ pub(crate) struct StartTimes {
 }
 
 impl StartTimes {
-    /// `shift` is that of the boot clock in nanoseconds, and a multiple of [`TICK`].
+    /// Creates the times for a job whose boot clock is ahead by `shift` nanoseconds, which is a
+    /// multiple of [`TICK`].
     pub(super) fn new(shift: i64) -> Self {
         Self {
             shift: shift / TICK,
@@ -60,6 +62,14 @@ impl StartTimes {
     }
 }
 
+/// The corrected contents of a file, from which partial reads continue.
+#[derive(Debug)]
+pub(super) struct StatText {
+    path: PathBuf,
+    text: Vec<u8>,
+}
+
+/// Returns whether the contents of a file in `/proc` with this name need corrections.
 fn is_corrected(path: &Path) -> bool {
     path.ends_with("stat") || path.ends_with("status") && translation::is_active()
 }
@@ -83,26 +93,33 @@ fn status_text(text: &str) -> String {
 /// Returns the path of descriptor `number` if that is the `stat` file of a process or a thread.
 fn stat_path(tid: Pid, number: i32) -> Option<PathBuf> {
     let path = fs::read_link(format!("/proc/{tid}/fd/{number}")).ok()?;
-    (path.strip_prefix("/proc").ok()?.parent()?.file_name()).filter(|_| is_corrected(&path))?;
-    Some(path)
+    // `/proc/stat` describes the whole host.
+    let is_of_task = path.starts_with("/proc") && path.parent()? != Path::new("/proc");
+    (is_of_task && is_corrected(&path)).then_some(path)
 }
 
 impl Tasks {
     /// Watches the threads of process `pid` if it has a `stat` file open, and otherwise ends that.
     pub(super) fn find_stat_file(&mut self, pid: Pid) {
-        let all = std::iter::once(pid).flat_map(procfs::descriptors);
-        let all = all.filter_map(|it| it.file_name().to_str()?.parse().ok());
-        let mut numbers = self.stat_files.remove(&pid).into_iter().chain(all);
-        let found = numbers.find(|it| stat_path(pid, *it).is_some());
-        self.stat_files.extend(found.map(|it| (pid, it)));
+        let is_stat_file = |number: &i32| stat_path(pid, *number).is_some();
+        if self.stat_files.get(&pid).is_some_and(is_stat_file) {
+            return;
+        }
+        let mut numbers =
+            procfs::descriptors(pid).filter_map(|it| it.file_name().to_str()?.parse().ok());
+        match numbers.find(is_stat_file) {
+            Some(number) => self.stat_files.insert(pid, number),
+            None => self.stat_files.remove(&pid),
+        };
     }
 }
 
 impl StartTimes {
     /// Requests the result of `call` if it opens a file named `stat` after a restore.
     pub(super) fn before_open(&self, task: &mut Task, call: &Syscall) {
-        let path = call.arguments[usize::from(call.number == SYS_openat)];
-        task.is_opening_stat = matches!(call.number, SYS_open | SYS_openat)
+        let call = arch::to_portable(call);
+        let [_, path, ..] = call.arguments;
+        task.is_opening_stat = call.number == SYS_openat
             && !self.original.is_empty()
             && task.id.read_path(path).is_ok_and(|it| is_corrected(&it));
     }
@@ -118,14 +135,15 @@ impl StartTimes {
         let has_opened = std::mem::take(&mut tasks.get(tid).is_opening_stat);
         if tasks.stat_files.contains_key(&pid) {
             let mut registers = ptrace::registers(tid).context(ACTION)?;
-            match registers.syscall_number() {
+            let call = Syscall::new(registers.syscall_number(), registers.arguments());
+            match arch::to_portable(&call).number {
                 SYS_read | SYS_pread64 | SYS_readv | SYS_preadv if registers.result() >= 0 => {
                     // If the file's process has just been reaped, the kernel's text remains.
                     let result = self.read_stat(tasks, processes, tracee, &registers);
                     registers.set_result(result.unwrap_or(registers.result()));
                     ptrace::set_registers(tid, registers).context(ACTION)?;
                 }
-                SYS_close | SYS_close_range | SYS_dup2 | SYS_dup3 | SYS_execve => {
+                SYS_close | SYS_close_range | SYS_dup3 | SYS_execve => {
                     tasks.find_stat_file(pid);
                 }
                 _ => {}
@@ -155,31 +173,37 @@ impl StartTimes {
         let path = stat_path(tracee.tid, number as i32)?;
         let mut file = tracee.descriptor(number as i32).ok()?;
         let is_sequential = matches!(registers.syscall_number(), SYS_read | SYS_readv);
-        let start = match is_sequential {
-            true => (file.stream_position().ok()?).checked_sub(registers.result() as u64)?,
-            false => offset,
+        let kernel_bytes = registers.result() as u64;
+        let start = if is_sequential {
+            file.stream_position().ok()?.checked_sub(kernel_bytes)?
+        } else {
+            offset
         };
         // As in the kernel, partial reads continue the text that the first one has generated.
         let text = match tasks.get(tracee.pid).stat_text.take() {
-            Some((old, text)) if start > 0 && old == path => text,
+            Some(previous) if start > 0 && previous.path == path => previous.text,
             _ => self.stat_text(tasks, processes, &path)?,
         };
-        let buffers: Vec<[u64; 2]> = match registers.syscall_number() {
-            SYS_read | SYS_pread64 => vec![[address, count]],
-            _ => Vec::from_iter((0..count).map_while(|it| tracee.read(address + 16 * it).ok())),
+        let buffers = match registers.syscall_number() {
+            SYS_read | SYS_pread64 => vec![Buffer {
+                address,
+                length: count,
+            }],
+            _ => Vec::from_iter(tracee.read_buffers(address, count)),
         };
         let mut rest = text.get(start as usize..).unwrap_or_default().to_vec();
-        let result = (rest.len() as u64).min(buffers.iter().map(|it| it[1]).sum());
+        let capacity = buffers.iter().map(|buffer| buffer.length).sum();
+        let result = (rest.len() as u64).min(capacity);
         // Zeros replace the end of the kernel's text if that was longer.
-        rest.resize(result.max(registers.result() as u64) as usize, 0);
-        for [address, length] in buffers {
+        rest.resize(result.max(kernel_bytes) as usize, 0);
+        for Buffer { address, length } in buffers {
             let bytes = rest.drain(..rest.len().min(length as usize));
             tracee.write(address, bytes.as_slice()).ok()?;
         }
         if is_sequential {
             file.seek(SeekFrom::Start(start + result)).ok()?;
         }
-        tasks.get(tracee.pid).stat_text = Some((path, text));
+        tasks.get(tracee.pid).stat_text = Some(StatText { path, text });
         Some(result as i64)
     }
 
@@ -190,7 +214,12 @@ impl StartTimes {
         if path.ends_with("status") {
             return Some(status_text(&String::from_utf8_lossy(&line)).into());
         }
-        let (head, tail) = line.split_at_checked(line.iter().rposition(|it| *it == b')')? + 2)?;
+        // The line is `ID (NAME) FIELDS`, and the name may contain any byte.
+        let name_start = line.iter().position(|it| *it == b' ')?;
+        let fields_start = line.iter().rposition(|it| *it == b')')? + 2;
+        let name = line.get(name_start..fields_start)?;
+        let tail = &line[fields_start..];
+
         // The state `t` is a stop for the tracer, which a reader of its own file would always see.
         let tail = str::from_utf8(tail).ok()?.replace('t', "R");
         let mut fields = Vec::from_iter(tail.split(' ').map(str::to_owned));
@@ -210,7 +239,6 @@ impl StartTimes {
             }
         }
         let id = translation::visible(id).to_string();
-        let name = &head[head.iter().position(|it| *it == b' ')?..];
         Some([id.as_bytes(), name, fields.join(" ").as_bytes()].concat())
     }
 }

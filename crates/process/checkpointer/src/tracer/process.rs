@@ -9,9 +9,9 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::{Batch, Events, Observed, RESERVED, Tasks, Tracee};
-use crate::arch::{stub, xsave};
+use crate::arch::{self, HOST_LAYOUT, RegisterLayout, stub};
 use crate::error::{Context as _, Result};
-use crate::files::{FileCalls, FileId, Files, Outcome};
+use crate::files::{FileCalls, FileId, Files};
 use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
 use crate::sys::{Pid, ptrace};
@@ -20,7 +20,7 @@ use crate::{CpuFeatures, procfs};
 /// Separates the randomized addresses of executables from those of other mappings.
 const MMAP_BASE_MIN: u64 = 0x6800_0000_0000;
 
-/// The program that one process executes.
+/// One process of the job.
 #[derive(Debug, Default)]
 pub(crate) struct Process {
     pub(crate) pid: Pid,
@@ -69,8 +69,8 @@ pub(crate) struct Executable {
     pub(crate) mmap_base: Option<u64>,
     pub(crate) vdso: Vdso,
     pub(crate) cpu: CpuFeatures,
-    /// The distinct XSAVE layouts of the hosts that the process has been on.
-    pub(crate) xsave: Vec<xsave::Layout>,
+    /// The distinct register layouts of the hosts that the process has been on.
+    pub(crate) register_layouts: Vec<RegisterLayout>,
     /// Whether the main thread has exited and is only kept for the other threads.
     pub(crate) has_main_exited: bool,
     /// Whether `/proc/self/exe` is that of the job's first process, because it cannot be restored.
@@ -81,9 +81,11 @@ pub(crate) struct Executable {
 impl Process {
     /// Returns the state that the child of a `fork` inherits.
     pub(super) fn inherit(&self) -> Self {
-        let (mut executable, mut observed) = (self.executable.clone(), self.observed.clone());
+        let mut executable = self.executable.clone();
         executable.has_main_exited = false;
-        (observed.memory.lock_flags, observed.permitted_tracer) = (0, None);
+        let mut observed = self.observed.clone();
+        observed.memory.lock_flags = 0;
+        observed.permitted_tracer = None;
         Self {
             executable,
             observed,
@@ -97,10 +99,13 @@ impl Process {
 
     /// Locates the dynamic loader of a new process, if it has one.
     pub(super) fn find_loader(&mut self) -> Result<()> {
-        let (auxv, maps) = (procfs::read(self.pid, "auxv")?, procfs::maps(self.pid)?);
-        let mut entries = auxv.as_chunks().0.chunks_exact(2);
-        if let Some([_, base]) = entries.find(|it| it[0] == libc::AT_BASE.to_ne_bytes())
-            && let Some(first) = maps.iter().find(|it| it.range.start.to_ne_bytes() == *base)
+        let auxiliary_vector = procfs::read(self.pid, "auxv")?;
+        let maps = procfs::maps(self.pid)?;
+        let (words, _) = auxiliary_vector.as_chunks();
+        let (entries, _) = words.as_chunks();
+        let mut entries = entries.iter().map(|entry| entry.map(u64::from_ne_bytes));
+        if let Some([_, base]) = entries.find(|[key, _]| *key == libc::AT_BASE)
+            && let Some(first) = maps.iter().find(|it| it.range.start == base)
             && let Some(last) = maps.iter().rfind(|it| it.inode == first.inode)
         {
             self.executable.loader = first.range.start..last.range.end;
@@ -108,67 +113,84 @@ impl Process {
         Ok(())
     }
 
-    /// Prepares the new address space after the process has executed a program.
+    /// Prepares the new address space, numbered `space`, after the process has executed a program.
     pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
+        let former = std::mem::take(&mut self.executable);
+        self.observed.memory = Default::default();
+        self.mapping_flags = None;
+        self.stops.clear();
+        self.space = space;
+        self.borrows_memory_since = None;
+
         let main = Tracee::main(self.pid);
-        let former = std::mem::take(&mut self.executable).path;
-        (self.observed.memory, self.mapping_flags, self.stops) = Default::default();
-        (self.space, self.borrows_memory_since) = (space, None);
         events.install_stub(main)?;
         let maps = procfs::maps(self.pid)?;
-        xsave::make_portable(main, &maps)?;
-        let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
-        // A program that executes itself again runs the in-memory copy of its file.
-        let name = Path::new(&former).file_name().unwrap_or_default().display();
-        let copy = format!("/memfd:{name} (deleted)");
-        let path = path.ok().filter(|it| *it != *copy);
+        arch::make_portable(main, &maps)?;
         let vdso = Vdso::find(main, &maps)?;
         if super::translation::shifts_clocks() {
             vdso.shift_clocks(main)?;
         }
         self.kernel_code = vdso.range.clone();
+
         let stack = maps.iter().find(|it| it.is_named("[stack]"));
         let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
         let mut ends = maps.iter().map(|it| it.range.end);
         self.executable = Executable {
             stack_end,
-            mmap_base: ends.rfind(|it| (MMAP_BASE_MIN..stack_end).contains(it)),
+            mmap_base: ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end)),
             family: space,
-            path: path.map_or(former, Into::into),
+            path: executed_path(self.pid, former.path),
             vdso,
             cpu: CpuFeatures::of_host(),
-            xsave: vec![xsave::HOST.clone()],
+            register_layouts: vec![HOST_LAYOUT.clone()],
             ..Executable::default()
         };
         Ok(())
     }
 
-    /// Keeps the main thread asleep if it exits before the other threads. The kernel would
-    /// otherwise deny access to the memory and the descriptors of the process.
-    pub(super) fn exit_thread(&mut self, events: &mut Events, tracee: Tracee) -> Result<Outcome> {
+    /// Handles `exit(2)`. If the main thread exits before the others, it is kept asleep until the
+    /// last of them ends the process. The kernel would otherwise deny access to the memory and the
+    /// descriptors of the process.
+    pub(super) fn exit_thread(&mut self, events: &mut Events, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "handle the exit of a thread";
         let threads = procfs::status(self.pid)?.threads;
         let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         if tracee.tid == self.pid && threads > 1 {
-            let mut batch = Batch::default();
-            let get = libc::PR_GET_TID_ADDRESS as u64;
-            let address = batch.query::<u64>(libc::SYS_prctl, &[get], 1);
-            events.run(tracee, &mut batch)?;
-            // Wake a thread that joins the main thread, as the kernel does on exit.
-            let (address, mut batch) = (batch.get(address), Batch::default());
-            if tracee.write(address, &0_u32).is_ok() {
-                batch.try_call(libc::SYS_futex, &[address, libc::FUTEX_WAKE as u64, 1]);
-                events.run(tracee, &mut batch)?;
-            }
+            wake_joiner(events, tracee)?;
             ptrace::set_signal_mask(tracee.tid, !0).context(ACTION)?;
             registers.jump_to(RESERVED.start + stub::END);
             self.executable.has_main_exited = true;
         } else if self.executable.has_main_exited && threads == 2 {
             registers.set_syscall_number(libc::SYS_exit_group);
         }
-        ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-        Ok(Outcome::Proceed)
+        ptrace::set_registers(tracee.tid, registers).context(ACTION)
     }
+}
+
+/// Returns the path of the file that process `pid` has just executed. A program that executes
+/// itself again runs the in-memory copy of its file, and keeps its `former` path.
+fn executed_path(pid: Pid, former: OsString) -> OsString {
+    let name = Path::new(&former).file_name().unwrap_or_default().display();
+    let in_memory_copy = format!("/memfd:{name} (deleted)");
+    match std::fs::read_link(format!("/proc/{pid}/exe")) {
+        Ok(path) if path != *in_memory_copy => path.into(),
+        _ => former,
+    }
+}
+
+/// Wakes a thread that joins the stopped `tracee`, as the kernel does on exit. See
+/// `set_tid_address(2)`.
+fn wake_joiner(events: &mut Events, tracee: Tracee) -> Result<()> {
+    let mut query = Batch::default();
+    let answer = query.query::<u64>(libc::SYS_prctl, &[libc::PR_GET_TID_ADDRESS as u64], 1);
+    events.run(tracee, &mut query)?;
+    let futex = query.get(answer);
+    if tracee.write(futex, &0_u32).is_ok() {
+        let mut wake = Batch::default();
+        wake.try_call(libc::SYS_futex, &[futex, libc::FUTEX_WAKE as u64, 1]);
+        events.run(tracee, &mut wake)?;
+    }
+    Ok(())
 }
 
 /// A process that is being captured or restored, with the state that the whole job shares.

@@ -1,10 +1,11 @@
 //! The processes of a job, from `fork` to their exit.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Instant;
 
-use super::stop_signals::signal_argument;
 use super::{Events, Process, Tracee};
+use crate::arch;
 use crate::error::{Error, Result};
 use crate::files::Outcome;
 use crate::procfs;
@@ -48,14 +49,19 @@ impl Processes {
         child.borrows_memory_since = shares(abi::KCMP_VM).then(Instant::now);
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         self.last_space += 1;
-        (child.pid, child.parent, child.space) = (pid, parent, self.last_space);
+        child.pid = pid;
+        child.parent = parent;
+        child.space = self.last_space;
+
         let family = child.executable.family;
         let is_copy = child.borrows_memory_since.is_none();
         // With `CLONE_PARENT`, the child's first event has led to the wrong creator.
         if is_copy && self.by_id.get(&pid).is_none_or(|it| it.parent != parent) {
-            let all = self.by_id.values_mut();
-            let relatives = all.filter(|it| it.executable.family == family);
-            relatives.for_each(|it| it.forks += 1);
+            for process in self.by_id.values_mut() {
+                if process.executable.family == family {
+                    process.forks += 1;
+                }
+            }
         }
         self.by_id.entry(pid).or_insert(child);
     }
@@ -87,63 +93,103 @@ impl Processes {
         Some(process)
     }
 
-    /// Reports the original path of an executable, although its process runs a copy or was
-    /// restored.
-    pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
-        let arguments = &call.arguments[usize::from(call.number == libc::SYS_readlinkat)..];
-        let path = tracee.read_path(arguments[0]).unwrap_or_default();
-        let result = || {
-            let path = path.to_str()?.strip_prefix("/proc/")?;
-            let pid = match path.strip_suffix("/exe")? {
-                "self" => tracee.pid,
-                id => id.parse().ok()?,
-            };
-            let process = self.by_id.get(&pid).filter(|it| it.obstacle.is_none())?;
-            let target = process.executable.path.as_encoded_bytes();
-            let target = &target[..target.len().min(arguments[2] as u32 as usize)];
-            tracee.write(arguments[1], target).ok()?;
-            Some(target.len() as i64)
-        };
-        result().map_or(Outcome::Proceed, Outcome::Return)
+    /// Returns whether any process uses the address space of its parent, as after `vfork`.
+    pub(super) fn is_any_borrowing_memory(&self) -> bool {
+        self.by_id
+            .values()
+            .any(|it| it.borrows_memory_since.is_some())
     }
 
-    /// Notes the recipients if `call` sends SIGKILL, whose sender cannot be determined later.
-    pub(super) fn before_send(&mut self, sender: Tracee, call: &Syscall) {
-        if call.arguments[signal_argument(call.number)] as i32 != libc::SIGKILL {
-            return;
-        }
-        let group = |pid| procfs::stat(pid).map_or(0, |it| it.pgrp);
-        let target = match call.arguments[0] as Pid {
-            number if call.number == libc::SYS_pidfd_send_signal => {
-                let info = procfs::read_text(sender.tid, &format!("fdinfo/{number}"));
-                let pid = procfs::field(&info.unwrap_or_default(), "Pid", 10);
-                // Flags can extend the scope.
-                (pid.filter(|_| call.arguments[3] as i32 == 0)).map_or(-1, |it| it as Pid)
-            }
-            0 => -group(sender.pid),
-            tid => procfs::status(tid).map_or(tid, |it| it.tgid),
+    /// Answers a `call` that reads the link `/proc/PID/exe` with the original path of the
+    /// executable, although the process runs a copy or was restored. Other links are read as usual.
+    pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
+        let [_, link, buffer, capacity, ..] = arch::to_portable(call).arguments;
+        let link = tracee.read_path(link).unwrap_or_default();
+        let Some(process) = self.owner_of_exe_link(tracee, &link) else {
+            return Outcome::Proceed;
         };
+        let target = process.executable.path.as_encoded_bytes();
+        let length = target.len().min(capacity as u32 as usize);
+        match tracee.write(buffer, &target[..length]) {
+            Ok(()) => Outcome::Return(length as i64),
+            Err(_) => Outcome::Proceed,
+        }
+    }
+
+    /// Returns the process whose executable `link` refers to for `reader`, if the path is known.
+    fn owner_of_exe_link(&self, reader: Tracee, link: &Path) -> Option<&Process> {
+        let pid = match link
+            .to_str()?
+            .strip_prefix("/proc/")?
+            .strip_suffix("/exe")?
+        {
+            "self" => reader.pid,
+            id => id.parse().ok()?,
+        };
+        self.by_id.get(&pid).filter(|it| it.obstacle.is_none())
+    }
+
+    /// Notes the recipients of a `call` that sends SIGKILL, whose sender cannot be determined later.
+    pub(super) fn before_kill(&mut self, sender: Tracee, call: &Syscall) {
+        let recipients = Recipients::of(sender, call);
         for (&pid, process) in &mut self.by_id {
-            process.expects_kill |=
-                [pid, -1].contains(&target) || (target < 0 && target == -group(pid));
+            process.expects_kill |= match recipients {
+                Recipients::Process(recipient) => pid == recipient,
+                Recipients::Group(group) => group_of(pid) == group,
+                Recipients::All => true,
+            };
         }
     }
 }
 
+/// The processes that may receive a signal.
+#[derive(Debug, Clone, Copy)]
+enum Recipients {
+    Process(Pid),
+    Group(Pid),
+    All,
+}
+
+impl Recipients {
+    /// Decodes a `call` of the `kill` family.
+    fn of(sender: Tracee, call: &Syscall) -> Self {
+        let [target, _, _, flags, ..] = call.arguments.map(|it| it as i32);
+        if call.number == libc::SYS_pidfd_send_signal {
+            let info = procfs::read_text(sender.tid, &format!("fdinfo/{target}"));
+            return match procfs::field(&info.unwrap_or_default(), "Pid", 10) {
+                // Flags can extend the scope.
+                Some(pid) if flags == 0 => Self::Process(pid as Pid),
+                _ => Self::All,
+            };
+        }
+        match target {
+            ..-1 => Self::Group(target.wrapping_neg()),
+            -1 => Self::All,
+            0 => Self::Group(group_of(sender.pid)),
+            tid => Self::Process(procfs::status(tid).map_or(tid, |status| status.tgid)),
+        }
+    }
+}
+
+/// Returns the process group of `pid`, or zero if the process is gone.
+fn group_of(pid: Pid) -> Pid {
+    procfs::stat(pid).map_or(0, |stat| stat.pgrp)
+}
+
 #[cfg(test)]
 mod tests {
-    use zerocopy::FromZeros as _;
-
     use super::*;
 
     #[test]
     fn a_sigkill_is_expected_only_by_its_recipient() {
         // No real process has such a large id.
         let ids = [1, 2].map(|it| (1 << 30) + it);
-        let (mut processes, mut call) = (Processes::default(), Syscall::new_zeroed());
-        processes.by_id = ids.map(|it| (it, Process::default())).into();
-        (call.number, call.arguments) = (libc::SYS_kill, [ids[1] as u64, 9, 0, 0, 0, 0]);
-        processes.before_send(Tracee::main(ids[0]), &call);
+        let mut processes = Processes {
+            by_id: ids.map(|it| (it, Process::default())).into(),
+            last_space: 0,
+        };
+        let call = Syscall::new(libc::SYS_kill, [ids[1] as u64, 9, 0, 0, 0, 0]);
+        processes.before_kill(Tracee::main(ids[0]), &call);
         assert_eq!(ids.map(|it| processes.get(it).expects_kill), [false, true]);
     }
 }

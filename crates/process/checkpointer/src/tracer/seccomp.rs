@@ -1,115 +1,29 @@
-//! The seccomp filter that selects the system calls at which the program stops for the companion.
-//! All other calls run at their native speed.
+//! Compiles the [table of system calls](syscall_table) into the seccomp filter that selects the
+//! calls at which the program stops. All other calls run at their native speed.
+//!
+//! The filter finds the call's number by binary search, because kernels before 5.11 run it for
+//! every call, and then applies that call's rules in their order.
 //!
 //! `seccompiler` cannot build this filter. It tests neither the instruction pointer nor a range of
 //! call numbers, has one action for all rules, and kills a process that makes a 32-bit call.
 
+use std::collections::BTreeSet;
 use std::mem::offset_of;
 use std::ops::Range;
 
 use libc::*;
-use rustix::process;
+use rustix::process::{getegid, geteuid};
 
-use super::stop_signals::{SEND_CALLS, signal_argument};
-use super::translation::{self, DEADLINE_CALLS, ID_CALLS, ID_COMMANDS, PATH_CALLS, SHIFTED_CLOCKS};
-use super::{Allocations, HANDLER, Launch, RESERVED, Target, fast_path, observed};
-use crate::arch::{handler, stub};
-use crate::files::{self, splice, stat};
+use super::syscall_policy::{Action, Exemption, Mode, Policy, Rule, Test};
+use super::{HANDLER, Launch, RESERVED, Start, Target, translation};
+use crate::arch::{AUDIT_ARCH, handler, stub, syscall_table};
 use crate::sys::abi::BpfInstruction;
 use crate::sys::namespaces;
-use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
-/// Calls that always stop.
-const TRACED: &[c_long] = &[
-    SYS_write,
-    SYS_writev,
-    SYS_pwrite64,
-    SYS_pwritev,
-    SYS_pwritev2,
-    SYS_creat,
-    SYS_truncate,
-    SYS_ftruncate,
-    SYS_fallocate,
-    SYS_rename,
-    SYS_renameat,
-    SYS_renameat2,
-    SYS_mkdir,
-    SYS_mkdirat,
-    SYS_mknod,
-    SYS_mknodat,
-    SYS_link,
-    SYS_linkat,
-    SYS_symlink,
-    SYS_symlinkat,
-    SYS_unlink,
-    SYS_unlinkat,
-    SYS_rmdir,
-    SYS_chmod,
-    SYS_fchmod,
-    SYS_fchmodat,
-    SYS_chown,
-    SYS_fchown,
-    SYS_lchown,
-    SYS_fchownat,
-    SYS_setxattr,
-    SYS_fsetxattr,
-    SYS_lsetxattr,
-    SYS_removexattr,
-    SYS_fremovexattr,
-    SYS_lremovexattr,
-    SYS_utime,
-    SYS_utimes,
-    SYS_futimesat,
-    SYS_utimensat,
-    SYS_openat2,
-    SYS_getdents,
-    SYS_getdents64,
-    SYS_readlink,
-    SYS_readlinkat,
-    SYS_rt_sigtimedwait,
-    SYS_rt_sigpending,
-    SYS_inotify_add_watch,
-    SYS_signalfd,
-    SYS_signalfd4,
-    SYS_bind,
-    SYS_connect,
-    SYS_exit,
-];
-/// Calls that would change files without the companion's knowledge. They fail with `ENOSYS`, as on
-/// an older kernel, so that libraries fall back to `read` and `write`.
-const UNAVAILABLE: &[c_long] = &[
-    SYS_tee,
-    SYS_vmsplice,
-    SYS_io_setup,
-    SYS_io_uring_setup,
-    SYS_fchmodat2,
-    linux_raw_sys::general::__NR_setxattrat as c_long,
-    linux_raw_sys::general::__NR_removexattrat as c_long,
-];
-/// The last system call whose effects have been reviewed: `file_setattr` of Linux 6.17. Later calls
-/// could create state that a checkpoint misses, so they fail with `ENOSYS`.
-const LAST_KNOWN_CALL: u32 = linux_raw_sys::general::__NR_file_setattr;
-/// `ioctl` requests that would change the contents of files without the companion's knowledge.
-/// They fail with `EOPNOTSUPP`, as on other file systems.
-const UNSUPPORTED_REQUESTS: &[u32] = &[
-    FICLONE as u32,
-    FICLONERANGE as u32,
-    0x4030_5829, // FS_IOC_UNRESVSP
-    0x4030_582b, // FS_IOC_UNRESVSP64
-    0x4030_5839, // FS_IOC_ZERO_RANGE
-    0x4030_580a, // XFS_IOC_ALLOCSP
-    0x4030_580b, // XFS_IOC_FREESP
-    0x4030_5824, // XFS_IOC_ALLOCSP64
-    0x4030_5825, // XFS_IOC_FREESP64
-    0x4028_5881, // XFS_IOC_EXCHANGE_RANGE
-    0x4058_5883, // XFS_IOC_COMMIT_RANGE
-    0xc0c0_586d, // XFS_IOC_SWAPEXT
-    0xc028_660f, // EXT4_IOC_MOVE_EXT
-    0xc020_f509, // F2FS_IOC_MOVE_RANGE
-];
-/// The data of a rule whose calls need nothing but a [`translation`].
+/// The data of a stop for [`Action::Translate`].
 pub(super) const ONLY_TRANSLATED: u32 = 1;
-const NOT_READ_ONLY: c_int = O_ACCMODE | O_DIRECTORY;
+/// The number -1, which marks a call that the tracer has skipped.
+const SKIPPED_CALL: u32 = u32::MAX;
 
 /// Offsets in `struct seccomp_data`. Each selects the lower half of a 64-bit field.
 const NUMBER: u32 = offset_of!(seccomp_data, nr) as u32;
@@ -118,276 +32,366 @@ const INSTRUCTION: u32 = offset_of!(seccomp_data, instruction_pointer) as u32;
 const fn argument(index: u32) -> u32 {
     offset_of!(seccomp_data, args) as u32 + 8 * index
 }
+/// The distance from the lower to the upper half of a 64-bit field.
+const UPPER_HALF: u32 = 4;
 
-/// A condition: the field at an offset, a BPF comparison, its operand, and the required outcome.
-type Condition = (u32, u32, u32, bool);
+/// The properties of a process on which its filter depends.
+#[derive(Debug)]
+pub(super) struct Filter {
+    modes: BTreeSet<Mode>,
+    /// The code of the dynamic loader, whose files are redirected.
+    loader: Range<u64>,
+}
 
-/// A BPF program.
-#[derive(Default)]
-struct Program(Vec<BpfInstruction>);
+impl Filter {
+    /// Describes the filter for `process`.
+    pub(super) fn new(process: &Target<'_>, launch: &Launch, start: Start) -> Self {
+        let executable = &process.state.executable;
+        let candidates = [
+            (Mode::Always, true),
+            (Mode::Restored, start == Start::Restored),
+            (Mode::Distributed, launch.is_distributed),
+            (Mode::Profiled, launch.is_profiling),
+            (Mode::WithoutNamespaces, !namespaces::is_isolated()),
+            (Mode::MixedCpus, executable.register_layouts.len() > 1),
+            (Mode::RenumberedFiles, !process.files.numbers.is_empty()),
+            (Mode::CheckedPaths, process.files.checks_paths()),
+            (Mode::TranslatedIds, translation::is_active()),
+            (Mode::ShiftedClocks, translation::shifts_clocks()),
+        ];
+        let active = candidates.into_iter().filter(|(_, is_active)| *is_active);
+        Self {
+            modes: active.map(|(mode, _)| mode).collect(),
+            loader: executable.loader.clone(),
+        }
+    }
 
-impl Program {
-    fn push(&mut self, code: u32, operand: u32, jumps: [u8; 2]) {
-        self.0.push(BpfInstruction {
-            code: code as u16,
-            jumps,
-            operand,
+    /// Returns the BPF program.
+    pub(super) fn compile(&self) -> Vec<BpfInstruction> {
+        let mut segments: Vec<Segment> = Vec::new();
+        let unlisted = [&Policy::REFUSED];
+        let policies = syscall_table::BY_NUMBER.iter().chain(&unlisted);
+        for (first_number, policy) in (0..).zip(policies) {
+            let code = self.compile_policy(policy);
+            if segments.last().is_none_or(|last| last.code != code) {
+                segments.push(Segment { first_number, code });
+            }
+        }
+        segments.push(Segment {
+            first_number: SKIPPED_CALL,
+            code: compile_clause(&[], Action::Allow),
         });
+
+        let is_foreign = Comparison::equals(ARCHITECTURE, AUDIT_ARCH).negated();
+        let mut program = compile_clause(&[is_foreign], Action::Stop);
+        program.push(load(NUMBER));
+        program.extend(compile_search(&segments));
+        program
     }
 
-    /// Returns `action` if all `conditions` hold.
-    fn rule(&mut self, conditions: &[Condition], action: u32) {
-        for (index, &(offset, comparison, operand, outcome)) in conditions.iter().enumerate() {
-            let mut jumps = [0; 2];
-            jumps[usize::from(outcome)] = 2 * (conditions.len() - index) as u8 - 1;
-            self.push(BPF_LD | BPF_W | BPF_ABS, offset, [0; 2]);
-            self.push(BPF_JMP | comparison, operand, jumps);
+    /// Returns the code that decides about a call with `policy`.
+    fn compile_policy(&self, policy: &Policy) -> Vec<BpfInstruction> {
+        let mut code = self.compile_rules(policy.rules);
+        if self.modes.contains(&Mode::CheckedPaths) && !policy.paths.is_empty() {
+            code.extend(compile_clause(&[], Action::Stop));
         }
-        self.push(BPF_RET, action, [0; 2]);
-    }
+        code.extend(self.compile_rules(policy.translations));
 
-    /// Permits the calls of the fast path. The kernel cannot cache the result for a call to which
-    /// such a rule applies, so each rule names a call that would otherwise stop.
-    fn allow_handler(&mut self, files: &files::Files) {
-        // The stub maps the shared memory.
-        let code = RESERVED.start..RESERVED.start + stub::END;
-        self.allow([SYS_open, SYS_mmap, SYS_socket], code.clone());
-        let is_translated = translation::is_active();
-        if is_translated {
-            self.allow([SYS_gettid, SYS_tkill], code.start..code.end + 1);
+        // The kernel cannot cache a result that depends on the instruction pointer, so a call that
+        // never stops gets no exemption.
+        if !code.is_empty()
+            && let Some(exempt) = self.exempt_code(policy)
+        {
+            let clauses = is_called_from(exempt).into_iter();
+            let exemption = clauses.flat_map(|clause| compile_clause(&clause, Action::Allow));
+            code.splice(0..0, exemption);
         }
-        let statx = (files.checks_paths() || !files.numbers.is_empty() || is_translated)
-            .then_some(SYS_statx);
-        let calls = statx
-            .into_iter()
-            .chain(is_translated.then_some(SYS_getpid))
-            .chain([SYS_fcntl])
-            .chain(fast_path::CALLS);
-        let calls = calls.filter(|it| *it != SYS_readlink || !files.checks_paths());
-        self.allow(calls, HANDLER..HANDLER + handler::BYTES as u64);
+        code.extend(compile_clause(&[], Action::Allow));
+        code
     }
 
-    fn allow(&mut self, calls: impl IntoIterator<Item = c_long>, code: Range<u64>) {
-        for call in calls {
-            for code in called_from(code.clone()) {
-                self.on_call(call, &code, SECCOMP_RET_ALLOW);
+    /// Returns the addresses at which a call with `policy` never stops. The kernel reports the
+    /// address that follows the instruction.
+    fn exempt_code(&self, policy: &Policy) -> Option<Range<u64>> {
+        match policy.exemption? {
+            Exemption::Stub => Some(RESERVED.start..RESERVED.start + stub::END + 1),
+            Exemption::HandlerUnlessPathsAreChecked if self.modes.contains(&Mode::CheckedPaths) => {
+                None
+            }
+            Exemption::Handler | Exemption::HandlerUnlessPathsAreChecked => {
+                Some(HANDLER..HANDLER + handler::BYTES as u64)
             }
         }
     }
 
-    /// Selects the calls whose effects are [`observed`].
-    fn trace_observed(&mut self) {
-        // `posix_spawn` can reset the effective ids of each child to those of the job.
-        for (call, id) in [
-            (SYS_setresuid, process::geteuid().as_raw()),
-            (SYS_setresgid, process::getegid().as_raw()),
-        ] {
-            let arguments = [equals(0, -1), equals(1, id as c_int), equals(2, -1)];
-            self.on_call(call, &arguments, SECCOMP_RET_ALLOW);
-        }
-        self.trace_all(observed::CALLS);
-        self.trace(SYS_mmap, &[has(3, observed::MAP_FLAGS)]);
-        self.trace(SYS_eventfd2, &[has(1, EFD_SEMAPHORE)]);
-        for &(call, index, values) in observed::CALLS_WITH {
-            for value in values {
-                self.trace(call, &[equals(index, *value)]);
+    /// Returns code that applies the first of `rules` that matches, and otherwise falls through.
+    fn compile_rules(&self, rules: &[Rule]) -> Vec<BpfInstruction> {
+        let mut code = Vec::new();
+        for rule in rules.iter().filter(|rule| self.modes.contains(&rule.mode)) {
+            for clause in self.all_of(rule.tests) {
+                code.extend(compile_clause(&clause, rule.action));
             }
         }
-        for &(call, values) in observed::CALLS_EXCEPT {
-            let differs = |it: &c_int| (argument(0), BPF_JEQ, *it as u32, false);
-            self.trace(call, &Vec::from_iter(values.iter().map(differs)));
-        }
+        code
     }
 
-    /// Selects the calls that need a [`translation`]. These rules must be the last.
-    fn trace_translated(&mut self) {
-        let mut trace = |call, conditions: &[Condition]| {
-            self.on_call(call, conditions, SECCOMP_RET_TRACE | ONLY_TRANSLATED);
-        };
-        if translation::is_active() {
-            ID_CALLS.concat().into_iter().for_each(|it| trace(it, &[]));
-            for (call, commands) in ID_COMMANDS {
-                commands
-                    .iter()
-                    .for_each(|it| trace(call, &[equals(1, *it)]));
-            }
-            for call in PATH_CALLS.concat() {
-                let has_path = match call {
-                    SYS_statx => Some(lacks(2, AT_EMPTY_PATH)),
-                    SYS_newfstatat => Some(lacks(3, AT_EMPTY_PATH)),
-                    _ => None,
-                };
-                trace(call, has_path.as_slice());
-            }
-        }
-        if translation::shifts_clocks() {
-            for clock in SHIFTED_CLOCKS {
-                let is_unmarked = (argument(2), BPF_JEQ, stub::SHIFTED, false);
-                trace(SYS_clock_gettime, &[equals(0, clock), is_unmarked]);
-            }
-            DEADLINE_CALLS
-                .iter()
-                .for_each(|it| trace(*it, &[has(1, TIMER_ABSTIME)]));
-            for private in [0, FUTEX_PRIVATE_FLAG] {
-                for half in [0, 4] {
-                    let has_deadline = (argument(3) + half, BPF_JEQ, 0, false);
-                    let is_wait = equals(1, FUTEX_WAIT_BITSET | private);
-                    trace(SYS_futex, &[is_wait, has_deadline]);
+    /// Converts the conjunction of `tests` to disjunctive normal form.
+    fn all_of(&self, tests: &[Test]) -> Vec<Clause> {
+        let mut clauses = vec![Clause::new()];
+        for test in tests {
+            let mut product = Vec::new();
+            for alternative in self.alternatives(*test) {
+                for clause in &clauses {
+                    product.push([&clause[..], &alternative[..]].concat());
                 }
             }
+            clauses = product;
         }
-        // The arguments of these calls are in memory. Libraries use older calls instead.
-        if translation::is_active() {
-            self.deny(SYS_clone3);
+        clauses
+    }
+
+    /// Returns the clauses of which one holds if a call passes `test`.
+    fn alternatives(&self, test: Test) -> Vec<Clause> {
+        let equals = |index, value: u32| Comparison::equals(argument(index), value);
+        let has_any_bit =
+            |index, bits: c_int| Comparison::new(argument(index), BPF_JSET, bits as u32);
+        match test {
+            Test::HasAnyBit(index, bits) => vec![vec![has_any_bit(index, bits)]],
+            Test::HasNoBit(index, bits) => vec![vec![has_any_bit(index, bits).negated()]],
+            Test::IsOneOf(index, values) => {
+                Vec::from_iter(values.iter().map(|it| vec![equals(index, *it as u32)]))
+            }
+            Test::IsNoneOf(index, values) => {
+                let differences = values.iter().map(|it| equals(index, *it as u32).negated());
+                vec![differences.collect()]
+            }
+            Test::Above(index, limit) => vec![
+                vec![Comparison::new(argument(index), BPF_JGT, limit)],
+                vec![Comparison::new(argument(index) + UPPER_HALF, BPF_JGT, 0)],
+            ],
+            Test::IsOwnUser(index) => vec![vec![equals(index, geteuid().as_raw())]],
+            Test::IsOwnGroup(index) => vec![vec![equals(index, getegid().as_raw())]],
+            Test::IsFromLoader => is_called_from(self.loader.clone()),
         }
-        if translation::shifts_clocks() {
-            self.deny(SYS_futex_waitv);
-        }
-    }
-
-    /// Returns `action` for `call` if all `conditions` hold.
-    fn on_call(&mut self, call: c_long, conditions: &[Condition], action: u32) {
-        let is_call = (NUMBER, BPF_JEQ, call as u32, true);
-        self.rule(&[&[is_call], conditions].concat(), action);
-    }
-
-    fn trace(&mut self, call: c_long, conditions: &[Condition]) {
-        self.on_call(call, conditions, SECCOMP_RET_TRACE);
-    }
-
-    fn trace_all<'a>(&mut self, calls: impl IntoIterator<Item = &'a c_long>) {
-        calls.into_iter().for_each(|call| self.trace(*call, &[]));
-    }
-
-    /// Makes `call` fail with `ENOSYS`.
-    fn deny(&mut self, call: c_long) {
-        self.on_call(call, &[], SECCOMP_RET_ERRNO | ENOSYS as u32);
     }
 }
 
-/// Returns the alternatives that match an instruction in `code`. BPF compares only 32 bits, so each
-/// covers an aligned part of 4 GiB.
-fn called_from(code: Range<u64>) -> impl Iterator<Item = [Condition; 3]> {
-    (code.start >> 32..code.end.div_ceil(1 << 32)).map(move |part| {
+/// The code for consecutive call numbers, up to the first number of the next segment.
+struct Segment {
+    first_number: u32,
+    code: Vec<BpfInstruction>,
+}
+
+/// A test of one 32-bit word of `struct seccomp_data`.
+#[derive(Debug, Clone, Copy)]
+struct Comparison {
+    offset: u32,
+    /// A conditional jump of BPF, such as `BPF_JEQ`.
+    operator: u32,
+    operand: u32,
+    is_negated: bool,
+}
+
+/// Comparisons that must all hold.
+type Clause = Vec<Comparison>;
+
+impl Comparison {
+    fn new(offset: u32, operator: u32, operand: u32) -> Self {
+        Self {
+            offset,
+            operator,
+            operand,
+            is_negated: false,
+        }
+    }
+
+    fn equals(offset: u32, operand: u32) -> Self {
+        Self::new(offset, BPF_JEQ, operand)
+    }
+
+    fn negated(self) -> Self {
+        Self {
+            is_negated: !self.is_negated,
+            ..self
+        }
+    }
+}
+
+/// Returns the clauses of which one holds for an instruction in `code`. BPF compares only 32 bits,
+/// so each clause covers an aligned part of 4 GiB.
+fn is_called_from(code: Range<u64>) -> Vec<Clause> {
+    let mut clauses = Vec::new();
+    for part in code.start >> 32..code.end.div_ceil(1 << 32) {
         let first = code.start.max(part << 32);
         let last = code.end.min((part + 1) << 32) - 1;
-        [
-            (INSTRUCTION + 4, BPF_JEQ, part as u32, true),
-            (INSTRUCTION, BPF_JGE, first as u32, true),
-            (INSTRUCTION, BPF_JGT, last as u32, false),
-        ]
-    })
-}
-
-fn has(index: u32, bits: c_int) -> Condition {
-    (argument(index), BPF_JSET, bits as u32, true)
-}
-
-fn lacks(index: u32, bits: c_int) -> Condition {
-    (argument(index), BPF_JSET, bits as u32, false)
-}
-
-fn equals(index: u32, value: c_int) -> Condition {
-    (argument(index), BPF_JEQ, value as u32, true)
-}
-
-/// Builds the filter. The files of the dynamic loader of `process` are redirected.
-/// `is_restored` also selects the calls that can reveal a restore.
-pub(super) fn filter(
-    process: &Target<'_>,
-    is_restored: bool,
-    launch: &Launch,
-) -> Vec<BpfInstruction> {
-    let (executable, files) = (&process.state.executable, &*process.files);
-    let mut program = Program::default();
-    let is_foreign = (ARCHITECTURE, BPF_JEQ, AUDIT_ARCH_X86_64, false);
-    program.rule(&[is_foreign], SECCOMP_RET_TRACE);
-    program.allow_handler(files);
-
-    for code in called_from(executable.loader.clone()) {
-        for call in [SYS_open, SYS_openat, SYS_stat] {
-            program.trace(call, &code);
-        }
-        let has_path = lacks(3, AT_EMPTY_PATH);
-        program.trace(SYS_newfstatat, &[&code[..], &[has_path]].concat());
+        clauses.push(vec![
+            Comparison::equals(INSTRUCTION + UPPER_HALF, part as u32),
+            Comparison::new(INSTRUCTION, BPF_JGE, first as u32),
+            Comparison::new(INSTRUCTION, BPF_JGT, last as u32).negated(),
+        ]);
     }
-    program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC)]);
-    program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC)]);
+    clauses
+}
 
-    program.trace(SYS_flock, &[has(1, LOCK_EX)]);
-    program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
-    let large = files::MappedDescriptions::BYTES_MIN as u32;
-    program.trace(SYS_munmap, &[(argument(1), BPF_JGT, large, true)]);
-    program.trace(SYS_munmap, &[(argument(1) + 4, BPF_JGT, 0, true)]);
-    for call in [SYS_socket, SYS_socketpair] {
-        program.trace(call, &[equals(0, AF_UNIX), has(1, SOCK_DGRAM)]);
+/// Returns code that runs the segment of the call number in the accumulator.
+fn compile_search(segments: &[Segment]) -> Vec<BpfInstruction> {
+    if let [only] = segments {
+        return only.code.clone();
     }
-    program.trace(SYS_mprotect, &[has(2, PROT_WRITE)]);
-    program.trace(SYS_pkey_mprotect, &[has(2, PROT_WRITE)]);
-    for request in UNSUPPORTED_REQUESTS {
-        let action = SECCOMP_RET_ERRNO | EOPNOTSUPP as u32;
-        program.on_call(SYS_ioctl, &[equals(1, *request as c_int)], action);
+    let (lower, upper) = segments.split_at(segments.len() / 2);
+    let lower_code = compile_search(lower);
+    // A conditional jump can skip only 255 instructions, so an unconditional one follows it.
+    let mut code = vec![
+        branch(BPF_JGE, upper[0].first_number, 0, 1),
+        statement(BPF_JMP | BPF_JA, lower_code.len() as u32),
+    ];
+    code.extend(lower_code);
+    code.extend(compile_search(upper));
+    code
+}
+
+/// Returns code that takes `action` if all comparisons of `clause` hold, and otherwise falls
+/// through.
+fn compile_clause(clause: &[Comparison], action: Action) -> Vec<BpfInstruction> {
+    let mut code = Vec::new();
+    for (index, comparison) in clause.iter().enumerate() {
+        // Each later comparison has two instructions, and the action has one.
+        let remaining = 2 * (clause.len() - index - 1) + 1;
+        let to_end = u8::try_from(remaining).expect("the table has only short clauses");
+        let Comparison {
+            operator, operand, ..
+        } = *comparison;
+        code.push(load(comparison.offset));
+        code.push(if comparison.is_negated {
+            branch(operator, operand, to_end, 0)
+        } else {
+            branch(operator, operand, 0, to_end)
+        });
     }
-    let mut signals = vec![SIGKILL, SIGTERM, SIGINT, SIGHUP];
-    if !namespaces::is_isolated() {
-        signals.extend(SIGSTOP..=SIGTTOU);
-        for operation in [
-            FUTEX_LOCK_PI,
-            FUTEX_UNLOCK_PI,
-            FUTEX_TRYLOCK_PI,
-            FUTEX_LOCK_PI2,
-        ] {
-            for private in [0, FUTEX_PRIVATE_FLAG] {
-                program.trace(SYS_futex, &[equals(1, operation | private)]);
+    code.push(statement(BPF_RET, return_value(action)));
+    code
+}
+
+fn return_value(action: Action) -> u32 {
+    match action {
+        Action::Allow => SECCOMP_RET_ALLOW,
+        Action::Stop => SECCOMP_RET_TRACE,
+        Action::Translate => SECCOMP_RET_TRACE | ONLY_TRANSLATED,
+        Action::Fail(error) => SECCOMP_RET_ERRNO | error as u32,
+    }
+}
+
+fn statement(code: u32, operand: u32) -> BpfInstruction {
+    BpfInstruction {
+        code: code as u16,
+        jumps: [0; 2],
+        operand,
+    }
+}
+
+fn load(offset: u32) -> BpfInstruction {
+    statement(BPF_LD | BPF_W | BPF_ABS, offset)
+}
+
+/// Compares the accumulator with `operand`, and skips one of two numbers of instructions.
+fn branch(operator: u32, operand: u32, skip_if_true: u8, skip_if_false: u8) -> BpfInstruction {
+    BpfInstruction {
+        jumps: [skip_if_true, skip_if_false],
+        ..statement(BPF_JMP | operator, operand)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An address in the loader, which crosses a multiple of 4 GiB, and one in the program.
+    const IN_LOADER: u64 = 1 << 40;
+    const IN_PROGRAM: u64 = 0x40_0000;
+
+    fn compile(modes: &[Mode]) -> Vec<BpfInstruction> {
+        let filter = Filter {
+            modes: modes.iter().copied().chain([Mode::Always]).collect(),
+            loader: IN_LOADER - 4096..IN_LOADER + 4096,
+        };
+        filter.compile()
+    }
+
+    /// Interprets `program` for a call at `address`.
+    fn run(program: &[BpfInstruction], number: c_long, address: u64, arguments: &[u64]) -> u32 {
+        let mut fields = [0; 8];
+        fields[0] = u64::from(AUDIT_ARCH) << 32 | u64::from(number as u32);
+        fields[1] = address;
+        fields[2..2 + arguments.len()].copy_from_slice(arguments);
+        let words: [u32; 16] = zerocopy::transmute!(fields);
+        let mut accumulator = 0;
+        let mut next = 0;
+        loop {
+            let BpfInstruction {
+                code,
+                jumps,
+                operand,
+            } = program[next];
+            let skip_for = |holds: bool| usize::from(if holds { jumps[0] } else { jumps[1] });
+            next += 1;
+            match u32::from(code) {
+                BPF_RET => return operand,
+                code if code == BPF_LD | BPF_W | BPF_ABS => {
+                    accumulator = words[operand as usize / 4]
+                }
+                code => match code & !BPF_JMP {
+                    BPF_JA => next += operand as usize,
+                    BPF_JEQ => next += skip_for(accumulator == operand),
+                    BPF_JGE => next += skip_for(accumulator >= operand),
+                    BPF_JGT => next += skip_for(accumulator > operand),
+                    BPF_JSET => next += skip_for(accumulator & operand != 0),
+                    _ => panic!("unknown instruction {code:#x}"),
+                },
             }
         }
     }
-    for signal in signals {
-        for call in SEND_CALLS {
-            program.trace(call, &[equals(signal_argument(call) as u32, signal)]);
+
+    #[test]
+    fn the_filter_selects_calls_by_mode_caller_and_arguments() {
+        use Action::{Allow, Fail, Stop, Translate};
+        use Mode::{Always, CheckedPaths, Restored, TranslatedIds};
+        let creating = [0, 0, O_CREAT as u64];
+        let cases: &[(Mode, c_long, u64, &[u64], Action)] = &[
+            (Always, SYS_read, IN_PROGRAM, &[], Allow),
+            (Always, SYS_write, IN_PROGRAM, &[], Stop),
+            (Always, SYS_write, HANDLER + 100, &[], Allow),
+            (Always, SYS_pwritev, HANDLER + 100, &[], Stop),
+            (Always, SYS_openat, IN_PROGRAM, &[], Allow),
+            (Always, SYS_openat, IN_PROGRAM, &creating, Stop),
+            (Always, SYS_openat, IN_LOADER - 1, &[], Stop),
+            (Always, SYS_openat, IN_LOADER + 1, &[], Stop),
+            (Restored, SYS_openat, IN_PROGRAM, &[], Stop),
+            (Always, SYS_munmap, IN_PROGRAM, &[0, 4096], Allow),
+            (Always, SYS_munmap, IN_PROGRAM, &[0, 1 << 32], Stop),
+            (Always, SYS_faccessat, IN_PROGRAM, &[], Allow),
+            (CheckedPaths, SYS_faccessat, IN_PROGRAM, &[], Stop),
+            (
+                TranslatedIds,
+                SYS_kill,
+                IN_PROGRAM,
+                &[5, SIGUSR1 as u64],
+                Translate,
+            ),
+            (
+                TranslatedIds,
+                SYS_kill,
+                IN_PROGRAM,
+                &[5, SIGTERM as u64],
+                Stop,
+            ),
+            (Always, SYS_io_uring_setup, IN_PROGRAM, &[], Fail(ENOSYS)),
+            (Always, 400, IN_PROGRAM, &[], Fail(ENOSYS)),
+            (Always, 1 << 30, IN_PROGRAM, &[], Fail(ENOSYS)),
+            (Always, -1, IN_PROGRAM, &[], Allow),
+        ];
+        for case @ &(mode, number, address, arguments, action) in cases {
+            let result = run(&compile(&[mode]), number, address, arguments);
+            assert_eq!(result, return_value(action), "{case:?}");
         }
     }
-    // The companion could not inspect an undumpable process, so the call succeeds without effect.
-    let undumpable = [equals(0, PR_SET_DUMPABLE), equals(1, 0)];
-    program.on_call(SYS_prctl, &undumpable, SECCOMP_RET_ERRNO);
-    if executable.xsave.len() > 1 {
-        program.trace(SYS_rt_sigreturn, &[]);
-    }
-    program.trace_all(files::path_calls(files));
-    if !files.numbers.is_empty() {
-        program.trace_all(&stat::CALLS);
-    }
-    if launch.is_profiling {
-        program.trace_all(&Allocations::CALLS);
-    }
-    // Restartable sequences rely on all threads sharing one scheduler.
-    if launch.is_distributed {
-        program.deny(SYS_rseq);
-    }
-    if is_restored {
-        let peer_credentials = [equals(1, SOL_SOCKET), equals(2, SO_PEERCRED)];
-        program.trace(SYS_getsockopt, &peer_credentials);
-        program.trace(SYS_open, &[lacks(1, NOT_READ_ONLY)]);
-        program.trace(SYS_openat, &[lacks(2, NOT_READ_ONLY)]);
-    }
-    if is_restored || launch.is_distributed {
-        program.trace_all(&[SYS_getrusage, SYS_times]);
-        program.trace(SYS_wait4, &[has(3, !0)]);
-        program.trace(SYS_clock_gettime, &[equals(0, CLOCK_PROCESS_CPUTIME_ID)]);
-        program.trace(SYS_clock_gettime, &[equals(0, CLOCK_THREAD_CPUTIME_ID)]);
-        // The CPU-time clock of a given process or thread has a negative id.
-        program.trace(SYS_clock_gettime, &[has(0, c_int::MIN)]);
-    }
-    program.trace_observed();
-    // The number -1 marks a call that the companion has skipped.
-    let is_unknown = [
-        (NUMBER, BPF_JGT, LAST_KNOWN_CALL, true),
-        (NUMBER, BPF_JEQ, !0, false),
-    ];
-    program.rule(&is_unknown, SECCOMP_RET_ERRNO | ENOSYS as u32);
-    program.trace_all(TRACED.iter().chain(&splice::CALLS));
-    UNAVAILABLE.iter().for_each(|call| program.deny(*call));
-    program.trace_translated();
-    program.rule(&[], SECCOMP_RET_ALLOW);
-    program.0
 }

@@ -4,13 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::processes::Processes;
+use super::short_transfer::Transfer;
 use super::task::Task;
-use super::transfer::Transfer;
 use super::{Tracee, ignore_gone};
 use crate::error::{Context as _, Result, unsupported};
 use crate::memory::Progress;
 use crate::procfs;
-use crate::sys::{Pid, ptrace};
+use crate::sys::{Pid, ptrace, signal_bit};
+
+/// A stopped thread that waits until all pages are loaded.
+#[derive(Debug)]
+struct HeldThread {
+    tid: Pid,
+    /// The signal to deliver, or zero if the thread has stopped at a system call.
+    signal: i32,
+}
 
 /// All traced threads.
 #[derive(Debug, Default)]
@@ -18,8 +26,7 @@ pub(crate) struct Tasks {
     pub(crate) by_id: BTreeMap<Pid, Task>,
     /// Set until all pages of a restored process are loaded.
     pub(crate) loading: Option<Arc<Progress>>,
-    /// Threads that wait until all pages are loaded, each with a signal to deliver or zero.
-    pub(super) held: Vec<(Pid, i32)>,
+    held: Vec<HeldThread>,
     /// The processes that may have a [`stat` file](super::proc_stat) open, with its descriptor.
     pub(super) stat_files: BTreeMap<Pid, i32>,
 }
@@ -29,7 +36,8 @@ impl Tasks {
     pub(crate) fn get(&mut self, tid: Pid) -> &mut Task {
         self.by_id.entry(tid).or_insert_with(|| {
             let (pid, parent) = procfs::process_and_parent(tid).unwrap_or((tid, 0));
-            if let Some(&inherited) = self.stat_files.get(&parent).filter(|_| pid == tid) {
+            let is_new_process = pid == tid;
+            if is_new_process && let Some(&inherited) = self.stat_files.get(&parent) {
                 self.stat_files.insert(pid, inherited);
             }
             Task {
@@ -47,15 +55,16 @@ impl Tasks {
         self.iter().filter(move |it| it.id.pid == pid)
     }
 
-    /// Makes thread `tid` stop, unless its process borrows the memory of its parent.
+    /// Makes thread `tid` stop, unless it has ended or its process borrows the memory of its parent.
     pub(super) fn interrupt(&mut self, processes: &mut Processes, tid: Pid) -> Result<()> {
-        match self.by_id.get_mut(&tid) {
-            Some(it) if processes.get(it.id.pid).borrows_memory_since.is_none() => {
-                it.is_interrupting = true;
-                ignore_gone(ptrace::interrupt(tid).context("stop the program"))
-            }
-            _ => Ok(()),
+        let Some(task) = self.by_id.get_mut(&tid) else {
+            return Ok(());
+        };
+        if processes.get(task.id.pid).borrows_memory_since.is_some() {
+            return Ok(());
         }
+        task.is_interrupting = true;
+        ignore_gone(ptrace::interrupt(tid).context("stop the program"))
     }
 
     /// Returns the ids of the threads of process `pid`. The main thread is first.
@@ -80,32 +89,61 @@ impl Tasks {
             ptrace::interrupt(tid).context("suspend the program")?;
         } else if let Some(transfer) = Transfer::resume(task.id)? {
             // Without a tracer, only a signal with a handler would have ended the transfer.
-            match signal != 0 && procfs::status(tid)?.sigcgt >> (signal - 1) & 1 == 1 {
-                true => transfer.end(task.id, None)?,
-                false => task.transfer = Some(transfer),
+            let has_handler = signal != 0 && procfs::status(tid)?.sigcgt & signal_bit(signal) != 0;
+            if has_handler {
+                transfer.end(task.id, None)?;
+            } else {
+                let previous = task.transfer.replace(transfer);
+                assert!(previous.is_none(), "T2: thread {tid} has two transfers");
             }
         }
         self.resume(tid, signal)
     }
 
+    /// Leaves a thread stopped until all pages are loaded. It then receives `signal`, unless that is
+    /// zero.
+    pub(super) fn hold(&mut self, tid: Pid, signal: i32) {
+        assert!(
+            self.loading.is_some(),
+            "T3: nothing would release thread {tid}"
+        );
+        self.held.push(HeldThread { tid, signal });
+    }
+
     /// Resumes the held threads if all pages are loaded.
     pub(super) fn release_held(&mut self) -> Result<()> {
-        if self.loading.take_if(|it| it.is_complete()).is_some() {
-            for (tid, signal) in std::mem::take(&mut self.held) {
-                ignore_gone(match signal {
-                    0 => self.resume(tid, 0),
-                    _ => self.resume_interrupted(tid, signal),
-                })?;
-            }
+        if self.loading.take_if(|it| it.is_complete()).is_none() {
+            return Ok(());
+        }
+        for HeldThread { tid, signal } in std::mem::take(&mut self.held) {
+            ignore_gone(match signal {
+                0 => self.resume(tid, 0),
+                _ => self.resume_interrupted(tid, signal),
+            })?;
         }
         Ok(())
+    }
+
+    /// Asserts that the threads are ready for a capture.
+    pub(super) fn assert_paused(&self) {
+        assert!(
+            self.held.is_empty(),
+            "T4: threads are held: {:?}",
+            self.held
+        );
+        for task in self.iter() {
+            assert!(task.is_paused, "T4: {:?} is not paused", task.id);
+            assert!(task.transfer.is_none(), "T2: {:?} has a transfer", task.id);
+        }
     }
 
     /// Adds a new thread or process, whose first event may come much later.
     pub(super) fn on_spawned(&mut self, parent: Pid, child: Pid) {
         let inherited = self.get(parent).obstacle.clone();
         let child = self.get(child);
-        child.obstacle = child.obstacle.take().or(inherited);
+        if child.obstacle.is_none() {
+            child.obstacle = inherited;
+        }
     }
 
     /// Makes thread `caller`, which has executed a program, the only thread of process `pid`.
@@ -121,31 +159,39 @@ impl Tasks {
         self.by_id.insert(pid, task);
     }
 
+    /// Fails while a restore is still loading pages.
     pub(super) fn check_loaded(&self) -> Result<()> {
-        let loading = self.loading.as_ref();
-        loading.map_or(Ok(()), |_| unsupported("is still being restored"))
+        if self.loading.is_some() {
+            return unsupported("is still being restored");
+        }
+        Ok(())
     }
 
     /// Fails if a thread prevents a checkpoint of process `pid`.
     pub(super) fn check(&self, pid: Pid) -> Result<()> {
-        let obstacle = self.of_process(pid).find_map(|it| it.obstacle.as_ref());
-        obstacle.map_or(Ok(()), unsupported)
+        match self.of_process(pid).find_map(|it| it.obstacle.as_ref()) {
+            Some(obstacle) => unsupported(obstacle),
+            None => Ok(()),
+        }
     }
 
     /// Fails if the paused process `pid` is between running and being stopped by a signal. The
     /// stub's SIGSTOP would interfere with that transition.
     pub(super) fn check_job_control(&self, pid: Pid) -> Result<()> {
         let status = procfs::status(pid)?;
-        let threads = self.of_process(pid);
-        let [stop, resume] = [libc::SIGSTOP, libc::SIGCONT].map(|it| 1 << (it - 1));
-        let is_changing = match threads.filter(|it| it.is_suspended).count() as u64 {
-            0 => status.shdpnd & !status.sigblk & (stop | resume) != 0,
-            count => count < status.threads || status.shdpnd & resume != 0,
+        let suspended = self.of_process(pid).filter(|it| it.is_suspended).count() as u64;
+        let stop = signal_bit(libc::SIGSTOP);
+        let resume = signal_bit(libc::SIGCONT);
+        let is_changing = if suspended == 0 {
+            let deliverable = status.shdpnd & !status.sigblk;
+            deliverable & (stop | resume) != 0
+        } else {
+            suspended < status.threads || status.shdpnd & resume != 0
         };
-        match is_changing {
-            true => unsupported("is being stopped or continued by a signal"),
-            false => Ok(()),
+        if is_changing {
+            return unsupported("is being stopped or continued by a signal");
         }
+        Ok(())
     }
 }
 

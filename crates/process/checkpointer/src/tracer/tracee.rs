@@ -11,9 +11,11 @@ use rustix::fs::OFlags;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::substitutes::{HAS_PIDFD_GETFD, pass_descriptor};
+use super::old_kernels::{HAS_PIDFD_GETFD, pass_descriptor};
+use crate::error::{Context as _, Result};
 use crate::procfs;
-use crate::sys::{self, Pid};
+use crate::sys::abi::Buffer;
+use crate::sys::{self, Pid, ptrace};
 
 /// A traced thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -29,13 +31,21 @@ impl Tracee {
         Self { tid: pid, pid }
     }
 
+    /// Makes the stopped thread execute its current system call instruction again, as call `number`.
+    pub(crate) fn repeat_syscall(self, number: i64) -> Result<()> {
+        const ACTION: &str = "repeat a system call of the program";
+        let mut registers = ptrace::registers(self.tid).context(ACTION)?;
+        registers.repeat_syscall(number);
+        ptrace::set_registers(self.tid, registers).context(ACTION)
+    }
+
     /// Reads memory that is readable for the program. On some hosts, any mapped memory can be read.
     pub(crate) fn read_bytes(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
         let range = address..address.saturating_add(buffer.len() as u64);
-        match sys::read_memory(self.tid, &[range], buffer)? == buffer.len() {
-            true => Ok(()),
-            false => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+        if sys::read_memory(self.tid, &[range], buffer)? < buffer.len() {
+            return Err(io::Error::from_raw_os_error(libc::EFAULT));
         }
+        Ok(())
     }
 
     /// Like [`read_bytes`](Self::read_bytes), but fails for protected pages on every host.
@@ -51,10 +61,17 @@ impl Tracee {
         self.read_bytes(address, buffer)
     }
 
+    /// Reads the value at `address`.
     pub(crate) fn read<T: FromBytes + IntoBytes>(self, address: u64) -> io::Result<T> {
         let mut value = T::new_zeroed();
         self.read_bytes(address, value.as_mut_bytes())?;
         Ok(value)
+    }
+
+    /// Iterates over the `count` entries of the `iovec` array at `address`, as far as it is readable.
+    pub(crate) fn read_buffers(self, address: u64, count: u64) -> impl Iterator<Item = Buffer> {
+        let entry_bytes = size_of::<Buffer>() as u64;
+        (0..count).map_while(move |index| self.read(address + index * entry_bytes).ok())
     }
 
     /// Reads a NUL-terminated path.
@@ -63,7 +80,8 @@ impl Tracee {
         const PART_BYTES: u64 = 512;
         let mut bytes = Vec::new();
         while bytes.len() < libc::PATH_MAX as usize {
-            let (start, count) = (bytes.len(), PART_BYTES - address % PART_BYTES);
+            let start = bytes.len();
+            let count = PART_BYTES - address % PART_BYTES;
             bytes.resize(start + count as usize, 0);
             self.read_bytes(address, &mut bytes[start..])?;
             if let Some(end) = memchr::memchr(0, &bytes) {
@@ -96,10 +114,11 @@ impl Tracee {
     /// Like [`descriptor`](Self::descriptor), but may only identify a file that is not regular.
     pub(crate) fn inspect(self, number: i32) -> io::Result<File> {
         let link = format!("/proc/{}/fd/{number}", self.tid);
-        match !*HAS_PIDFD_GETFD && std::fs::metadata(&link).is_ok_and(|it| !it.is_file()) {
-            true => sys::open(link, OFlags::PATH),
-            false => self.descriptor(number),
+        if !*HAS_PIDFD_GETFD && std::fs::metadata(&link).is_ok_and(|it| !it.is_file()) {
+            // This is much cheaper than making the thread pass its descriptor.
+            return sys::open(link, OFlags::PATH);
         }
+        self.descriptor(number)
     }
 
     /// Duplicates a descriptor of the program. The copy shares its offset and flags. Without

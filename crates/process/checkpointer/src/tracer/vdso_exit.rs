@@ -18,50 +18,56 @@ const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 const STEPS_MAX: usize = 64;
 const ACTION: &str = "move a thread out of the vDSO";
 
-/// The latest stop of a thread in the vDSO, and the time for which the thread was then resumed.
+/// Chooses how long a thread runs between two attempts to stop it outside the vDSO.
 #[derive(Debug, Default)]
-pub(crate) struct Backoff(Option<(Registers, Duration)>);
+pub(crate) struct Backoff {
+    /// The registers at the latest stop in the vDSO.
+    previous: Option<Registers>,
+    /// The time for which the thread was then resumed.
+    run_time: Duration,
+}
 
 impl Backoff {
     /// Returns how long to resume a thread that has stopped with `registers`. The time grows while
     /// the thread does not advance, because it has not been scheduled.
     pub(crate) fn next(&mut self, registers: Registers) -> Duration {
-        let time = match self.0 {
-            Some((old, time))
-                if old.instruction_pointer() == registers.instruction_pointer()
-                    && old.has_same_values(&registers) =>
-            {
-                RUN_TIME_MAX.min(4 * time)
-            }
-            _ => RUN_TIME_MIN,
+        let is_stuck = self.previous.is_some_and(|previous| {
+            previous.instruction_pointer() == registers.instruction_pointer()
+                && previous.has_same_values(&registers)
+        });
+        self.previous = Some(registers);
+        self.run_time = if is_stuck {
+            RUN_TIME_MAX.min(4 * self.run_time)
+        } else {
+            RUN_TIME_MIN
         };
-        self.0.insert((registers, time)).1
+        self.run_time
     }
 }
 
 /// Single-steps a thread that has completed a system call in the `vdso`, and returns whether it
 /// has left. A thread that repeats a traced call, such as `clock`, would never stop elsewhere.
 pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -> Result<bool> {
-    const TRAP: u64 = 1 << (libc::SIGTRAP - 1);
-    let (tid, status) = (tracee.tid, procfs::status(tracee.tid)?);
+    const TRAP: u64 = sys::signal_bit(libc::SIGTRAP);
+    let tid = tracee.tid;
+    let status = procfs::status(tid)?;
     // A step would consume a pending SIGTRAP, and reset the action of an ignored or blocked one.
     if (status.sigpnd | status.shdpnd | status.sigign) & TRAP != 0 {
         return Ok(false);
     }
     let mask = ptrace::signal_mask(tid).context(ACTION)?;
     ptrace::set_signal_mask(tid, !TRAP).context(ACTION)?;
-    let (mut steps, mut has_left, mut was_suspended) = (0, false, false);
+    let mut steps = 0;
+    let mut has_left = false;
+    let mut was_suspended = false;
     while steps < STEPS_MAX && !has_left {
         ptrace::step(tid).context(ACTION)?;
         match events.wait_for(tid)? {
             Stop::Signal(libc::SIGSTOP) => was_suspended = true,
             Stop::Signal(_) => {
                 steps += 1;
-                has_left = !vdso.contains(
-                    &ptrace::registers(tid)
-                        .context(ACTION)?
-                        .instruction_pointer(),
-                );
+                let registers = ptrace::registers(tid).context(ACTION)?;
+                has_left = !vdso.contains(&registers.instruction_pointer());
             }
             _ => {}
         }

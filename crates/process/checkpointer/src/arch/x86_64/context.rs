@@ -5,8 +5,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes as _;
 
+use super::xsave::{self, HOST_LAYOUT, RegisterLayout};
 use crate::arch::Registers;
-use crate::arch::xsave::{HOST, Layout};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace;
@@ -32,14 +32,14 @@ pub(crate) struct Context {
 impl Context {
     /// Combines `registers` with the floating-point and vector registers of a stopped thread.
     pub(crate) fn read(tid: Pid, registers: Registers) -> Result<Self> {
-        let area = ptrace::xsave(tid).context(ACTION)?;
-        Ok(Self::decode(registers, &area, &HOST))
+        let area = xsave::read_area(tid).context(ACTION)?;
+        Ok(Self::decode(registers, &area, &HOST_LAYOUT))
     }
 
     /// Combines `registers` with an XSAVE `area` that has the given `layout`.
-    pub(crate) fn decode(registers: Registers, area: &[u8], layout: &Layout) -> Self {
-        let bytes = area[XSAVE_BITMAP].iter();
-        let bitmap = bytes.rfold(0, |all, it| all << 8 | u64::from(*it));
+    pub(crate) fn decode(registers: Registers, area: &[u8], layout: &RegisterLayout) -> Self {
+        let mut bitmap = 0_u64;
+        bitmap.as_mut_bytes().copy_from_slice(&area[XSAVE_BITMAP]);
         let read = |(index, range): (&u32, &Range<usize>)| {
             Some((*index, area.get(range.clone())?.to_vec()))
         };
@@ -58,17 +58,19 @@ impl Context {
 
     /// Replaces the registers of a stopped thread.
     pub(crate) fn write(&self, tid: Pid) -> Result<()> {
-        ptrace::set_xsave(tid, &self.xsave(tid)?).context(ACTION)?;
+        xsave::write_area(tid, &self.xsave(tid)?).context(ACTION)?;
         ptrace::set_registers(tid, self.registers).context(ACTION)
     }
 
     /// Builds the XSAVE area in the layout of this CPU.
     fn xsave(&self, tid: Pid) -> Result<Vec<u8>> {
-        let mut area = ptrace::xsave(tid).context(ACTION)?;
+        let mut area = xsave::read_area(tid).context(ACTION)?;
         area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
         let mut bitmap = 0b11_u64;
         for (index, bytes) in &self.components {
-            let component = HOST.component(*index).and_then(|it| area.get_mut(it));
+            let component = HOST_LAYOUT
+                .component(*index)
+                .and_then(|it| area.get_mut(it));
             match component.filter(|it| it.len() == bytes.len()) {
                 Some(component) => component.copy_from_slice(bytes),
                 // A CPU may report a component as in use although it has its initial value.

@@ -49,6 +49,11 @@ pub(crate) struct Frame {
     pub(crate) lock: u64,
 }
 
+/// Returns whether the handler uses the shared memory and its locks for system call `number`.
+pub(crate) fn needs_shared_memory(number: i64) -> bool {
+    number != libc::SYS_readlink
+}
+
 /// Prepares `registers` to enter the handler, as the trampoline of the call at `site` does.
 pub(crate) fn enter(registers: &mut Registers, site: u64) {
     registers.set_instruction_pointer(HANDLER);

@@ -9,6 +9,10 @@ use crate::sys::ptrace::{ERESTART_RESTARTBLOCK, ERESTARTSYS};
 
 /// Length of the `syscall` instruction.
 pub(crate) const SYSCALL_BYTES: u64 = 2;
+/// Number of bytes below the stack pointer that a function may use.
+pub(crate) const RED_ZONE_BYTES: u64 = 128;
+/// The value by which the kernel tells the 64-bit system calls from the 32-bit ones.
+pub(crate) const AUDIT_ARCH: u32 = 0xc000_003e;
 /// The value of `orig_rax` outside a system call. The kernel then restarts nothing.
 const NO_SYSCALL: i64 = -1;
 
@@ -160,6 +164,12 @@ impl Registers {
     pub(crate) fn is_64_bit(&self) -> bool {
         const USER_CS: u64 = 0x33;
         self.cs == USER_CS
+    }
+
+    /// Returns whether the current system call, which the thread has made with `instruction`, uses
+    /// the 64-bit numbers. A 64-bit process makes a 32-bit call with `int 0x80`.
+    pub(crate) fn is_64_bit_syscall(&self, instruction: [u8; SYSCALL_BYTES as usize]) -> bool {
+        self.is_64_bit() && instruction != [0xcd, 0x80]
     }
 
     /// Returns whether the integer registers equal those of `other`, apart from the instruction

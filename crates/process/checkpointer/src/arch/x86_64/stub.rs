@@ -17,6 +17,8 @@ pub(crate) const END: u64 = 144;
 pub(crate) const CALL: u64 = 160;
 /// Offset of the instruction after that second call.
 pub(crate) const CALL_END: u64 = CALL + 12;
+/// The call with which the stub opens a path. Its arguments are those of `open(2)`.
+pub(crate) const OPEN: i64 = libc::SYS_open;
 /// As the first or fifth argument of a call, this stands for the result of the latest `open` or
 /// `socket`.
 pub(crate) const OPENED: u64 = i32::MIN as u64;
@@ -80,7 +82,7 @@ std::arch::global_asm!(
     "    .org plurix_stub + {bytes}, 0xcc",
     ".popsection",
     opened = const OPENED as i64,
-    open = const libc::SYS_open,
+    open = const OPEN,
     socket = const libc::SYS_socket,
     gettid = const libc::SYS_gettid,
     tkill = const libc::SYS_tkill,

@@ -19,11 +19,15 @@ use zerocopy::IntoBytes as _;
 use super::Context;
 use crate::error::{Context as _, Result};
 use crate::procfs::Vma;
-use crate::sys::{self, ptrace};
+use crate::sys::{self, Pid, ptrace};
 use crate::tracer::{Events, Tracee};
 
 /// Size of the x87 and SSE registers and the header, with which every area starts.
-pub(crate) const BASE_BYTES: usize = 576;
+const BASE_BYTES: usize = 576;
+/// An upper bound of the size of the area.
+const AREA_BYTES_MAX: usize = 16 << 10;
+/// The register set of `ptrace(2)` that is the area.
+const NT_X86_XSTATE: i32 = 0x202;
 /// The components of MPX, which Linux does not support and which newer CPUs lack.
 const MPX: u64 = 0b11 << 3;
 /// An upper bound of the size of a signal frame, unless the program has requested AMX.
@@ -35,13 +39,13 @@ const FRAME_DESCRIPTION: u64 = 464;
 
 /// The position of each enabled component in a CPU's uncompacted area, apart from x87 and SSE.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Layout(BTreeMap<u32, Range<usize>>);
+pub(crate) struct RegisterLayout(BTreeMap<u32, Range<usize>>);
 
 /// The layout of this host. The query is slow in a virtual machine.
-pub(crate) static HOST: LazyLock<Layout> =
-    LazyLock::new(|| Layout(super::cpuid::xsave_components()));
+pub(crate) static HOST_LAYOUT: LazyLock<RegisterLayout> =
+    LazyLock::new(|| RegisterLayout(super::cpuid::xsave_components()));
 
-impl Layout {
+impl RegisterLayout {
     pub(crate) fn component(&self, index: u32) -> Option<Range<usize>> {
         self.0.get(&index).cloned()
     }
@@ -59,6 +63,27 @@ impl Layout {
     fn matches(&self, bitmap: u64, size: usize) -> bool {
         let end = self.select(bitmap).map(|it| it.1.end).max();
         bitmap & !self.bitmap() == 0 && end.unwrap_or(BASE_BYTES) == size
+    }
+}
+
+/// Returns the floating-point and vector registers of a stopped thread, as an uncompacted area.
+pub(super) fn read_area(tid: Pid) -> io::Result<Vec<u8>> {
+    let mut area = vec![0; AREA_BYTES_MAX];
+    let length = with_register_set(|set| ptrace::read_register_set(tid, set, &mut area))?;
+    area.truncate(length.max(BASE_BYTES));
+    Ok(area)
+}
+
+pub(super) fn write_area(tid: Pid, area: &[u8]) -> io::Result<()> {
+    with_register_set(|set| ptrace::write_register_set(tid, set, area))
+}
+
+/// Calls `transfer` with the largest register set that the CPU has. Without XSAVE, as in QEMU's
+/// default CPU model, that has only the x87 and SSE registers.
+fn with_register_set<T>(mut transfer: impl FnMut(i32) -> io::Result<T>) -> io::Result<T> {
+    match transfer(NT_X86_XSTATE) {
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => transfer(libc::NT_PRFPREG),
+        result => result,
     }
 }
 
@@ -81,13 +106,15 @@ pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
 /// Makes the trampolines in `range` save only the components of this CPU, on whichever CPU they
 /// run. Their areas then keep their size, also for a thread that moves while it is inside one.
 fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
-    let (start, mut code) = (range.start, vec![0; (range.end - range.start) as usize]);
+    let start = range.start;
+    let mut code = vec![0; (range.end - start) as usize];
     sys::read_memory(tracee.tid, &[range], &mut code)?;
-    let kept = (HOST.bitmap() & !MPX) as u32;
+    let kept = (HOST_LAYOUT.bitmap() & !MPX) as u32;
     let memory = tracee.open_memory()?;
-    find_masks(&code).try_for_each(|(at, mask)| {
-        memory.write_all_at(&(mask & kept).to_ne_bytes(), start + at as u64)
-    })
+    for (offset, mask) in find_masks(&code) {
+        memory.write_all_at(&(mask & kept).to_ne_bytes(), start + offset as u64)?;
+    }
+    Ok(())
 }
 
 /// Returns the offset and the value of `MASK` in each occurrence of this sequence:
@@ -118,13 +145,20 @@ fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
     const AT_MINSIGSTKSZ: u64 = 51;
     let mut words = vec![0_u64; (stack.end - stack.start) as usize / 8];
     tracee.read_bytes(stack.start, words.as_mut_bytes())?;
-    // The auxiliary vector follows the number of arguments, the arguments and the environment.
-    let mut rest = stack.step_by(8).zip(&words).skip(words[0] as usize + 2);
-    rest.find(|it| *it.1 == 0);
-    while let (Some((_, key @ 1..)), Some((address, &value))) = (rest.next(), rest.next()) {
-        if *key == AT_MINSIGSTKSZ {
+
+    // The stack has the number of arguments, the arguments, a null, the environment, another null,
+    // and then the keys and values of the auxiliary vector.
+    let environment = words[0] as usize + 2;
+    let variables = words.iter().skip(environment).take_while(|it| **it != 0);
+    let mut index = environment + variables.count() + 1;
+    while let Some(&[key, value]) = words.get(index..index + 2)
+        && key != libc::AT_NULL
+    {
+        if key == AT_MINSIGSTKSZ {
+            let address = stack.start + 8 * (index as u64 + 1);
             tracee.write(address, &value.max(SIGNAL_FRAME_BYTES))?;
         }
+        index += 2;
     }
     Ok(())
 }
@@ -134,7 +168,7 @@ fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
 pub(crate) fn return_from_handler(
     events: &mut Events,
     tracee: Tracee,
-    layouts: &[Layout],
+    layouts: &[RegisterLayout],
 ) -> Result<()> {
     const ACTION: &str = "return from a signal handler";
     let pointer = ptrace::registers(tracee.tid)
@@ -151,12 +185,16 @@ pub(crate) fn return_from_handler(
 }
 
 /// Reads the area that `pointer` refers to, if one of the earlier CPUs has written it.
-fn foreign_area(layouts: &[Layout], tracee: Tracee, pointer: u64) -> Option<(Layout, Vec<u8>)> {
+fn foreign_area(
+    layouts: &[RegisterLayout],
+    tracee: Tracee,
+    pointer: u64,
+) -> Option<(RegisterLayout, Vec<u8>)> {
     let address: u64 = tracee.read(pointer).ok()?;
     let [_, bitmap, size]: [u64; 3] = tracee.read(address.checked_add(FRAME_DESCRIPTION)?).ok()?;
     // The area of a CPU without XSAVE has no header.
     let size = BASE_BYTES.max(size as u32 as usize);
-    let mut others = layouts.iter().filter(|it| **it != *HOST);
+    let mut others = layouts.iter().filter(|it| **it != *HOST_LAYOUT);
     let layout = others.find(|it| it.matches(bitmap, size))?;
     let mut area = vec![0; size];
     tracee.read_bytes(address, &mut area).ok()?;
@@ -169,8 +207,8 @@ mod tests {
 
     #[test]
     fn a_signal_frame_identifies_its_layout() {
-        let skylake = Layout([(2, 576..832), (5, 1088..1152), (9, 2688..2696)].into());
-        let zen = Layout([(2, 576..832), (9, 2432..2440)].into());
+        let skylake = RegisterLayout([(2, 576..832), (5, 1088..1152), (9, 2688..2696)].into());
+        let zen = RegisterLayout([(2, 576..832), (9, 2432..2440)].into());
         let matches = |bitmap, size| [&skylake, &zen].map(|it| it.matches(bitmap, size));
         assert_eq!(matches(0x227, 2696), [true, false]);
         assert_eq!(matches(0x207, 2440), [false, true]);

@@ -10,7 +10,7 @@ use libc::*;
 use plurix_coherence::{Claim, Micros, Pages};
 
 use super::Home;
-use crate::arch::{stub, xsave};
+use crate::arch::stub;
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
@@ -191,8 +191,13 @@ fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
     loop {
         ptrace::resume(tid, 0, true).context(ACTION)?;
         if tree.events.wait_for(tid)? == Stop::Seccomp {
-            let layouts = tree.target(tracee.pid).state.executable.xsave.clone();
-            xsave::return_from_handler(&mut tree.events, tracee, &layouts)?;
+            let layouts = tree
+                .target(tracee.pid)
+                .state
+                .executable
+                .register_layouts
+                .clone();
+            crate::arch::return_from_handler(&mut tree.events, tracee, &layouts)?;
         }
         if ptrace::syscall(tid).context(ACTION)?.has_returned() {
             return stop_after(tree, tid, 0);

@@ -23,7 +23,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use plurix_undo::{Recorder, SharedWords};
-use zerocopy::FromZeros as _;
 
 use crate::error::{Error, Result};
 use crate::files::{DirectoryCache, Outcome, Request, Thread};
@@ -89,8 +88,15 @@ struct Shared {
 pub(in crate::tracer) struct Mailbox {
     shared: Arc<Shared>,
     server: Option<std::thread::Thread>,
-    /// The thread of the latest calls that have stopped, their number, and the time of the last.
-    streak: (Pid, u32, Instant),
+    streak: Streak,
+}
+
+/// The latest calls that have stopped, all of one thread and in quick succession.
+#[derive(Debug)]
+struct Streak {
+    tid: Pid,
+    calls: u32,
+    latest_at: Instant,
 }
 
 impl Mailbox {
@@ -107,29 +113,35 @@ impl Mailbox {
         Ok(Self {
             shared,
             server: None,
-            streak: (0, 0, Instant::now()),
+            streak: Streak {
+                tid: 0,
+                calls: 0,
+                latest_at: Instant::now(),
+            },
         })
     }
 
     /// Notes a call of thread `tid` that has stopped, and opens the mailbox if more will follow.
     pub(in crate::tracer) fn on_stop(&mut self, tid: Pid) {
-        let (previous, count, at) = self.streak;
-        let count = if previous == tid && at.elapsed() < IDLE_AFTER {
-            count + 1
-        } else {
-            1
+        let continues = self.streak.tid == tid && self.streak.latest_at.elapsed() < IDLE_AFTER;
+        let calls = if continues { self.streak.calls + 1 } else { 1 };
+        self.streak = Streak {
+            tid,
+            calls,
+            latest_at: Instant::now(),
         };
-        self.streak = (tid, count, Instant::now());
-        match &self.server {
-            _ if count < STREAK_MIN || self.shared.is_disabled.load(SeqCst) => {}
-            Some(server) => server.unpark(),
-            None => {
-                let (shared, builder) = (Arc::clone(&self.shared), std::thread::Builder::new());
-                let server = builder
-                    .name("plurix-mailbox".to_owned())
-                    .spawn(move || shared.run());
-                self.server = server.ok().map(|it| it.thread().clone());
-            }
+        if calls < STREAK_MIN || self.shared.is_disabled.load(SeqCst) {
+            return;
+        }
+        if let Some(server) = &self.server {
+            server.unpark();
+            return;
+        }
+        let shared = Arc::clone(&self.shared);
+        let builder = std::thread::Builder::new().name("plurix-mailbox".to_owned());
+        // Without a server, the calls keep stopping.
+        if let Ok(server) = builder.spawn(move || shared.run()) {
+            self.server = Some(server.thread().clone());
         }
     }
 
@@ -170,7 +182,7 @@ impl Shared {
         self.word(word::LOCK).load(SeqCst) == ABANDONED
     }
 
-    /// The body of the server thread.
+    /// Opens the mailbox and serves it, each time that the tracer wakes this thread.
     fn run(&self) {
         let mut preempted = Duration::ZERO;
         loop {
@@ -184,10 +196,14 @@ impl Shared {
         }
     }
 
-    /// Serves calls, and closes the mailbox once polling it is no longer worthwhile.
+    /// Serves calls, and closes the mailbox once polling it is no longer worthwhile. `preempted`
+    /// accumulates the time for which other threads had the core, less half of the remaining time.
     fn serve_until_idle(&self, preempted: &mut Duration) {
-        let (lock, state) = (self.word(word::LOCK), self.word(word::STATE));
-        let (mut served_at, mut polled_at, mut cache) = (Instant::now(), Instant::now(), None);
+        let lock = self.word(word::LOCK);
+        let state = self.word(word::STATE);
+        let mut served_at = Instant::now();
+        let mut polled_at = served_at;
+        let mut cache = None;
         loop {
             let is_posted = self.poll(state::POSTED);
             if self.is_abandoned() {
@@ -198,6 +214,7 @@ impl Shared {
                 self.reply(self.serve(&mut cache));
                 served_at = Instant::now();
             }
+
             let must_close = served_at.elapsed() > IDLE_AFTER
                 || *preempted > PREEMPTED_MAX
                 || self.is_disabled.load(SeqCst);
@@ -207,6 +224,7 @@ impl Shared {
             if is_posted && !must_close {
                 continue;
             }
+
             let yielded_at = Instant::now();
             std::thread::yield_now();
             let previous = std::mem::replace(&mut polled_at, Instant::now());
@@ -217,6 +235,7 @@ impl Shared {
         }
     }
 
+    /// Publishes the next `state`, and wakes the calling thread if it sleeps.
     fn reply(&self, state: u64) {
         self.word(word::STATE).store(state, SeqCst);
         // Only the thread clears this flag. It may have seen this reply already, and have set the
@@ -238,20 +257,18 @@ impl Shared {
     fn serve(&self, cache: &mut Option<DirectoryCache>) -> u64 {
         let [pid, tid, number, arguments @ ..]: [u64; 9] =
             std::array::from_fn(|it| self.word(word::CALL + it).load(SeqCst));
-        let (tracee, mut call) = (
-            Tracee {
-                pid: pid as Pid,
-                tid: tid as Pid,
-            },
-            Syscall::new_zeroed(),
-        );
-        (call.number, call.arguments) = (number as i64, arguments);
+        let tracee = Tracee {
+            pid: pid as Pid,
+            tid: tid as Pid,
+        };
+        let call = Syscall::new(number as i64, arguments);
         if cache.as_ref().is_none_or(|it| it.tracee != tracee) {
             // This fails for a thread in another PID namespace, which knows itself by another id.
             *cache = DirectoryCache::new(tracee).ok();
         }
-        let Some(cache) = cache.as_mut().filter(|_| !self.is_disabled.load(SeqCst)) else {
-            return state::REFUSE;
+        let cache = match cache {
+            Some(cache) if !self.is_disabled.load(SeqCst) => cache,
+            _ => return state::REFUSE,
         };
         let failure = match catch_unwind(AssertUnwindSafe(|| self.record(cache, &call))) {
             Ok(Ok(Outcome::Proceed)) if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
@@ -271,6 +288,7 @@ impl Shared {
         state::REFUSE
     }
 
+    /// Passes `call` to the undo log, which may [execute](Self::execute) it.
     fn record(&self, cache: &mut DirectoryCache, call: &Syscall) -> Result<Outcome> {
         let tracee = cache.tracee;
         let request = match Request::decode(tracee, call) {
@@ -307,10 +325,14 @@ impl Shared {
         self.reply(state::EXECUTE);
         let start = Instant::now();
         while !self.poll(state::EXECUTED) {
-            match start.elapsed() {
-                _ if self.is_abandoned() => return *self.abandoned_result(),
-                waited if waited < IDLE_AFTER => std::thread::yield_now(),
-                waited => std::thread::sleep(IDLE_AFTER.min(waited / 8)),
+            if self.is_abandoned() {
+                return *self.abandoned_result();
+            }
+            let waited = start.elapsed();
+            if waited < IDLE_AFTER {
+                std::thread::yield_now();
+            } else {
+                std::thread::sleep(IDLE_AFTER.min(waited / 8));
             }
         }
         Some(self.word(word::RESULT).load(SeqCst) as i64)

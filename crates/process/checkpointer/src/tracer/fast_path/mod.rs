@@ -22,34 +22,13 @@ use libc::*;
 use plurix_undo::{GrantTable, slot};
 
 use super::{GRANTS, HANDLER, Tracee};
-use crate::arch::{Registers, handler};
+use crate::arch::{Registers, call_site, handler};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Stop};
 use mailbox::Mailbox;
 use output_buffer::OutputBuffer;
 pub(crate) use patch::free_page;
-pub(super) use patch::{disable, is_disabled, set_pid};
-
-/// The calls that the handler can perform.
-pub(super) const CALLS: [c_long; 17] = [
-    SYS_write,
-    SYS_pwrite64,
-    SYS_writev,
-    SYS_readlink,
-    SYS_fchmod,
-    SYS_fchown,
-    SYS_fsetxattr,
-    SYS_utimensat,
-    SYS_openat,
-    SYS_unlink,
-    SYS_unlinkat,
-    SYS_rename,
-    SYS_renameat,
-    SYS_renameat2,
-    SYS_link,
-    SYS_linkat,
-    SYS_copy_file_range,
-];
+pub(super) use patch::{HotSites, disable, is_disabled, set_pid};
 
 /// The memory that the companion shares with the handlers of all processes.
 #[derive(Debug)]
@@ -86,74 +65,130 @@ fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::R
     if offset >= handler::BYTES as u64 {
         // The handler of a signal may unwind the stack, which it cannot from a trampoline.
         if let Stop::Signal(_) = stop {
-            patch::leave_trampoline(tracee, registers)?;
+            call_site::leave_trampoline(tracee, registers)?;
         }
         return Ok(stop);
     }
-    let mut result = registers.result();
-    let handler::Frame {
-        number,
-        site,
-        owner,
-        lock,
-    } = handler::unwind(tracee, &mut registers)?;
-    let mut is_done = offset == handler::BUFFERED;
-    if offset > handler::DONE || (offset == handler::DONE && stop != Stop::Seccomp) {
-        let [saved, length] =
-            tracee.read::<[i64; 2]>(registers.stack_pointer() - handler::RESULT)?;
-        if offset > handler::DONE {
-            result = saved;
+
+    let position = Position::at(offset, stop);
+    let current_result = registers.result();
+    let frame = handler::unwind(tracee, &mut registers)?;
+    let result = match position {
+        Position::BeforeCall => None,
+        Position::Buffered => Some(current_result),
+        Position::AtCallExit | Position::AfterCall => {
+            let [saved_result, length] =
+                tracee.read(registers.stack_pointer() - handler::RESULT)?;
+            let result = if position == Position::AfterCall {
+                saved_result
+            } else {
+                current_result
+            };
+            let is_withdrawn = withdraw_failure(tracee, &registers, &frame, result, length);
+            (!is_withdrawn).then_some(result)
         }
-        // The repeated call stops, which lets the companion free the space of backups, or deal with
-        // an unmapped group.
-        let is_short = (1..length).contains(&result) && number != SYS_copy_file_range;
-        let is_withdrawn = (GRANTS..GRANTS + GrantTable::BYTES).contains(&lock)
-            && ([ENOSPC, EDQUOT].map(i64::from).contains(&-result)
-                || (number == SYS_fchown && result < 0)
-                || (is_short && withdraw(tracee, &registers, lock, result).is_some()));
-        is_done = !is_withdrawn;
-    }
+    };
+
     if let Some(shared) = shared {
-        let result = if is_done { result } else { -i64::from(EINTR) };
-        shared.mailbox.abandon(|it| it == owner, Some(result));
+        let result = result.unwrap_or(-i64::from(EINTR));
+        shared.mailbox.abandon(|it| it == frame.owner, Some(result));
     }
-    if is_done {
+    if let Some(result) = result {
         // If the call was interrupted, the kernel restarts it at the original instruction.
-        handler::return_from_call(&mut registers, site, result);
+        handler::return_from_call(&mut registers, frame.site, result);
         if offset > handler::DONE {
             registers.cancel_syscall();
         }
     } else {
-        registers.jump_to_syscall(site, number);
+        registers.jump_to_syscall(frame.site, frame.number);
     }
     ptrace::set_registers(tracee.tid, registers)?;
     if let Some(shared) = shared {
-        shared.grants.release(lock.wrapping_sub(GRANTS), owner);
-        shared.output.release(|it| it == owner);
+        shared
+            .grants
+            .release(frame.lock.wrapping_sub(GRANTS), frame.owner);
+        shared.output.release(|it| it == frame.owner);
     }
+
     // The original call reports an invalid buffer as `EFAULT`.
     let is_fault =
         matches!(stop, Stop::Signal(SIGSEGV | SIGBUS)) && ptrace::signal_info(tracee.tid)?.code > 0;
     Ok(if is_fault { Stop::Interrupted } else { stop })
 }
 
+/// How far the handler has got with a call when its thread stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Position {
+    /// The call has had no effect yet.
+    BeforeCall,
+    /// The bytes are in the output buffer, and the result is in its register.
+    Buffered,
+    /// The kernel has executed the call, and the result is in its register.
+    AtCallExit,
+    /// The kernel has executed the call, and the handler has saved the result on the stack.
+    AfterCall,
+}
+
+impl Position {
+    /// Classifies a `stop` at `offset` in the handler's code.
+    fn at(offset: u64, stop: Stop) -> Self {
+        // A seccomp stop has the address after the instruction, but precedes the call.
+        if offset == handler::DONE && stop != Stop::Seccomp {
+            Self::AtCallExit
+        } else if offset > handler::DONE {
+            Self::AfterCall
+        } else if offset == handler::BUFFERED {
+            Self::Buffered
+        } else {
+            Self::BeforeCall
+        }
+    }
+}
+
+/// Takes back a granted call for `length` bytes if its `result` is a failure that the companion
+/// can remedy: by freeing the space of backups, or by emulating `fchown`. Returns whether the thread
+/// must repeat the call, which then stops.
+fn withdraw_failure(
+    tracee: Tracee,
+    call: &Registers,
+    frame: &handler::Frame,
+    result: i64,
+    length: i64,
+) -> bool {
+    let is_granted = (GRANTS..GRANTS + GrantTable::BYTES).contains(&frame.lock);
+    if !is_granted {
+        return false;
+    }
+    if result < 0 {
+        return matches!(-result as c_int, ENOSPC | EDQUOT) || frame.number == SYS_fchown;
+    }
+    let is_short = (1..length).contains(&result) && frame.number != SYS_copy_file_range;
+    is_short && withdraw_short_write(tracee, call, frame.lock, result).is_some()
+}
+
 /// Makes a write repeatable that was cut short after `count` bytes, under the slot at `grant`.
 /// Returns `None` if that is impossible.
-fn withdraw(mut tracee: Tracee, call: &Registers, grant: u64, count: i64) -> Option<()> {
+fn withdraw_short_write(
+    mut tracee: Tracee,
+    call: &Registers,
+    grant: u64,
+    count: i64,
+) -> Option<()> {
     tracee.pid = crate::procfs::status(tracee.tid).ok()?.tgid;
     let mut file = tracee.descriptor(call.argument(0) as c_int).ok()?;
     let words: [u64; slot::WORDS] = tracee.read(grant).ok()?;
-    let previous = words[slot::SIZE];
+    let previous_size = words[slot::SIZE];
     let flags = rustix::fs::fcntl_getfl(&file).ok()?;
     if flags.contains(rustix::fs::OFlags::APPEND) {
         // Another process may have appended as well.
-        let is_last = file.metadata().ok()?.len() == previous + count as u64;
-        is_last.then(|| file.set_len(previous))?.ok()?;
+        if file.metadata().ok()?.len() != previous_size + count as u64 {
+            return None;
+        }
+        file.set_len(previous_size).ok()?;
     }
-    file.seek_relative(if call.next_syscall_number() == SYS_pwrite64 {
-        0
-    } else {
-        -count
-    })
-    .ok()
+    let has_moved_offset = call.next_syscall_number() != SYS_pwrite64;
+    if has_moved_offset {
+        file.seek_relative(-count).ok()?;
+    }
+    Some(())
 }

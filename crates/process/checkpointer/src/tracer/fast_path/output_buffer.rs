@@ -51,7 +51,9 @@ impl OutputBuffer {
         file.set_len(BYTES)?;
         let words = SharedWords::map(&file, BYTES as usize / 8)?;
         let keys = streams.iter().flat_map(|it| it.unwrap_or_default().key());
-        (words[STREAMS..].iter().zip(keys)).for_each(|(word, key)| word.store(key, Relaxed));
+        for (word, key) in words[STREAMS..].iter().zip(keys) {
+            word.store(key, Relaxed);
+        }
         words[END].store(START, Relaxed);
         Ok(Self {
             file,
@@ -67,6 +69,7 @@ impl OutputBuffer {
         let _ = self.words[LOCK].fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
     }
 
+    /// Lets the program add records during the next [`PERIOD`].
     pub(in crate::tracer) fn open(&mut self) {
         self.closes_at = Some(Instant::now() + PERIOD);
         self.words[LIMIT].store(BYTES, Relaxed);
@@ -95,7 +98,12 @@ impl OutputBuffer {
         let delivered = self.deliver(host, is_alone);
         if is_congested || (is_due && !is_bulk) {
             self.words[LIMIT].store(0, Relaxed);
-            self.closes_at = (!is_locked).then(|| Instant::now() + PERIOD);
+            // The thread that holds the lock may still add its record.
+            self.closes_at = if is_locked {
+                None
+            } else {
+                Some(Instant::now() + PERIOD)
+            };
         } else if is_bulk {
             self.closes_at = Some(Instant::now() + BULK_PERIOD);
         }
@@ -114,12 +122,13 @@ impl OutputBuffer {
     /// Passes the new records to `host`.
     fn deliver(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
         let end = self.end() as usize;
-        while let start = self.drained as usize + 8
-            && start - 8 < end
-        {
+        while (self.drained as usize) < end {
+            // A truncated header keeps these invalid values.
             let mut fields = [u32::MAX; 2];
+            let start = self.drained as usize + size_of_val(&fields);
             if start <= end {
-                self.words.read(start - 8, fields.as_mut_bytes());
+                self.words
+                    .read(self.drained as usize, fields.as_mut_bytes());
             }
             let [stream, length] = fields.map(|it| it as usize);
             if stream > 1 || start + length > end {
@@ -146,7 +155,9 @@ impl Events {
         host: &mut dyn Host,
         tasks: &Tasks,
     ) -> Result<()> {
-        let (shared, is_alone) = (self.fast_path.as_mut(), tasks.by_id.len() == 1);
-        shared.map_or(Ok(()), |it| it.output.drain(host, is_alone))
+        match &mut self.fast_path {
+            Some(fast_path) => fast_path.output.drain(host, tasks.by_id.len() == 1),
+            None => Ok(()),
+        }
     }
 }

@@ -8,10 +8,19 @@ use zerocopy::{Immutable, IntoBytes};
 use super::{clocks, ids, is_active, paths, shifts_clocks};
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::{self, Syscall};
-use crate::tracer::inject::{ARGUMENT_BYTES, ARGUMENTS};
+use crate::tracer::reserved::{ARGUMENT_BYTES, ARGUMENTS};
 use crate::tracer::{ProcessTree, Tracee};
 
 const ACTION: &str = "translate a system call";
+
+/// What becomes of a system call of a restored program.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::tracer) enum Translation {
+    /// The kernel executes this call, which may be the original one.
+    Execute(Syscall),
+    /// The call is skipped, and has this result.
+    Return(i64),
+}
 
 /// A system call whose arguments or results are translated.
 #[derive(Debug, Clone, Copy)]
@@ -37,12 +46,14 @@ impl Translated {
         self.tracee.write(self.buffer, value)
     }
 
-    /// Stores the arguments that differ between the two calls, from `call`, in the registers.
+    /// Sets each register whose argument the translation changes to its value in `call`.
     fn set_arguments(&self, call: &Syscall) -> Result<()> {
-        let changed = (0..6).filter(|it| self.original.arguments[*it] != self.real.arguments[*it]);
-        let mut values = changed.map(|it| (it, call.arguments[it]));
-        (values.try_for_each(|(index, value)| ptrace::set_argument(self.tracee.tid, index, value)))
-            .context(ACTION)
+        for (index, value) in call.arguments.into_iter().enumerate() {
+            if self.original.arguments[index] != self.real.arguments[index] {
+                ptrace::set_argument(self.tracee.tid, index, value).context(ACTION)?;
+            }
+        }
+        Ok(())
     }
 
     /// Gives the thread its own arguments back, which the kernel needs to restart the call.
@@ -54,55 +65,65 @@ impl Translated {
     pub(in crate::tracer) fn finish(&self, result: i64) -> Result<()> {
         // The program may have unmapped the memory meanwhile.
         let _ = clocks::after(self, result).and_then(|()| ids::correct_outputs(self, result));
-        match ids::visible_result(&self.original, result) {
-            visible if visible == result => Ok(()),
-            visible => ptrace::skip_syscall(self.tracee.tid, visible).context(ACTION),
+        let visible = ids::visible_result(&self.original, result);
+        if visible != result {
+            ptrace::skip_syscall(self.tracee.tid, visible).context(ACTION)?;
         }
+        Ok(())
     }
 }
 
 impl ProcessTree {
-    /// Converts the arguments of a selected `call`. Returns its result instead if that is known.
+    /// Converts the ids, deadlines and paths in a `call` that `tracee` is about to start.
     pub(in crate::tracer) fn translate(
         &mut self,
         tracee: Tracee,
         call: Syscall,
-    ) -> Result<Result<Syscall, i64>> {
+    ) -> Result<Translation> {
         if !(is_active() || shifts_clocks()) || !call.is_64_bit() {
-            return Ok(Ok(call));
+            return Ok(Translation::Execute(call));
         }
         if let Some(result) = ids::emulate(tracee, &call).or_else(|| paths::emulate(tracee, &call))
         {
-            return Ok(Err(result));
+            return Ok(Translation::Return(result));
         }
-        // The kernel copies an argument when the call starts, so only a few buffers are needed.
-        let translated = || self.tasks.iter().filter_map(|it| it.translated.as_ref());
-        let is_free = |buffer: &u64| translated().all(|it| it.buffer != *buffer);
-        let buffer = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free);
-        let fallback = ARGUMENTS.start
-            + tracee.tid as u64 * ARGUMENT_BYTES % (ARGUMENTS.end - ARGUMENTS.start);
+
         let mut translated = Translated {
             tracee,
             original: call,
             real: call,
-            buffer: buffer.unwrap_or(fallback),
+            buffer: self.argument_buffer(tracee),
         };
-        let (task, program) = (self.tasks.get(tracee.tid), self.processes.get(tracee.pid));
-        let converted = (|| {
-            // The path of a script's copy has the companion's real id.
-            if !task.script.as_ref().is_some_and(|it| it.is_opening()) {
-                paths::before(&mut translated, &program.executable)?;
-            }
-            clocks::before(&mut translated)?;
-            ids::before(&mut translated)
-        })();
-        if let Err(error) = converted {
-            return Ok(Err(-i64::from(error.raw_os_error().unwrap_or(EFAULT))));
+        if let Err(error) = self.convert_arguments(&mut translated) {
+            let number = error.raw_os_error().unwrap_or(EFAULT);
+            return Ok(Translation::Return(-i64::from(number)));
         }
         translated.set_arguments(&translated.real)?;
+
         let is_changed = translated.real.arguments != call.arguments;
         let has_result = ids::has_result(&call) || call.number == SYS_clock_gettime;
-        task.translated = (is_changed || has_result).then_some(translated);
-        Ok(Ok(translated.real))
+        self.tasks.get(tracee.tid).translated = (is_changed || has_result).then_some(translated);
+        Ok(Translation::Execute(translated.real))
+    }
+
+    /// Returns the address of a buffer for one converted argument of `tracee`.
+    fn argument_buffer(&self, tracee: Tracee) -> u64 {
+        let in_progress = || self.tasks.iter().filter_map(|it| it.translated.as_ref());
+        let is_free = |buffer: &u64| in_progress().all(|call| call.buffer != *buffer);
+        let free = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free);
+        // The kernel copies an argument when the call starts, so a busy buffer can be reused.
+        let offset = tracee.tid as u64 * ARGUMENT_BYTES % (ARGUMENTS.end - ARGUMENTS.start);
+        free.unwrap_or(ARGUMENTS.start + offset)
+    }
+
+    /// Derives the real arguments of `call` from the original ones.
+    fn convert_arguments(&mut self, call: &mut Translated) -> io::Result<()> {
+        let script = &self.tasks.get(call.tracee.tid).script;
+        // The path of a script's copy has the companion's real id.
+        if !script.as_ref().is_some_and(|it| it.is_opening()) {
+            paths::before(call, &self.processes.get(call.tracee.pid).executable)?;
+        }
+        clocks::before(call)?;
+        ids::before(call)
     }
 }

@@ -5,52 +5,23 @@ use std::io;
 use libc::*;
 
 use super::{Translated, real, visible};
+use crate::arch::syscall_table;
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::sys::abi::{F_GETOWN_EX, F_SETOWN_EX, FileOwner, SignalEvent, SignalInfo};
 use crate::sys::ptrace::{self, Syscall};
 use crate::tracer::Tracee;
-
-#[rustfmt::skip]
-const FIRST_ARGUMENT: &[c_long] = &[
-    SYS_kill, SYS_tkill, SYS_tgkill, SYS_rt_sigqueueinfo, SYS_rt_tgsigqueueinfo, SYS_wait4,
-    SYS_getpgid, SYS_setpgid, SYS_getsid, SYS_pidfd_open, SYS_prlimit64, SYS_process_vm_readv,
-    SYS_process_vm_writev, SYS_get_robust_list, SYS_migrate_pages, SYS_move_pages, SYS_kcmp,
-    SYS_sched_getaffinity, SYS_sched_setaffinity, SYS_sched_getparam, SYS_sched_setparam,
-    SYS_sched_getscheduler, SYS_sched_setscheduler, SYS_sched_getattr, SYS_sched_setattr,
-    SYS_sched_rr_get_interval,
-];
-#[rustfmt::skip]
-const SECOND_ARGUMENT: &[c_long] = &[
-    SYS_tgkill, SYS_rt_tgsigqueueinfo, SYS_setpgid, SYS_kcmp, SYS_ptrace, SYS_perf_event_open,
-];
-#[rustfmt::skip]
-const RESULT: &[c_long] = &[
-    SYS_getppid, SYS_getpgrp, SYS_getpgid, SYS_getsid, SYS_setsid, SYS_fork, SYS_vfork, SYS_clone,
-    SYS_wait4, SYS_set_tid_address,
-];
-#[rustfmt::skip]
-const OTHERS: &[c_long] = &[
-    SYS_getpid, SYS_gettid, SYS_waitid, SYS_getpriority, SYS_setpriority, SYS_ioprio_get,
-    SYS_ioprio_set, SYS_timer_create, SYS_clock_getres,
-];
-/// The calls that always need a translation.
-pub(in crate::tracer) const ID_CALLS: [&[c_long]; 4] =
-    [FIRST_ARGUMENT, SECOND_ARGUMENT, RESULT, OTHERS];
-/// The calls that need one if their second argument has one of some values.
-#[rustfmt::skip]
-pub(in crate::tracer) const ID_COMMANDS: [(c_long, &[c_int]); 2] = [
-    (SYS_fcntl, &[F_SETOWN, F_GETOWN, F_SETOWN_EX, F_GETOWN_EX, F_GETLK, F_OFD_GETLK]),
-    (SYS_ioctl, &[TIOCSPGRP as c_int, TIOCGPGRP as c_int, TIOCGSID as c_int]),
-];
+use crate::tracer::syscall_policy::Id;
 
 /// Converts the id in the CPU-time `clock` of a process or a thread. Other clocks are unchanged.
 pub(crate) fn map_cpu_clock(clock: clockid_t, convert: impl Fn(Pid) -> Pid) -> clockid_t {
     // The complement of the id is above three flag bits. The flags 3 mark a descriptor instead.
-    match clock < 0 && clock & 7 != 3 {
-        true => !convert(!(clock >> 3)) << 3 | clock & 7,
-        false => clock,
+    let flags = clock & 0b111;
+    if clock >= 0 || flags == 3 {
+        return clock;
     }
+    let id = !(clock >> 3);
+    !convert(id) << 3 | flags
 }
 
 /// Returns the result of `call` if it only asks for the caller's id.
@@ -62,22 +33,30 @@ pub(super) fn emulate(tracee: Tracee, call: &Syscall) -> Option<i64> {
     }
 }
 
-/// Converts the ids in the arguments of `call`.
+/// Returns whether argument `index` of `call` is the id of a thread, a process or a process group.
+fn is_id_argument(call: &Syscall, index: usize) -> bool {
+    let [first, second, ..] = call.arguments.map(|it| it as c_int);
+    match call.number {
+        // The first argument selects a process with 1, and a group with 2.
+        SYS_waitid | SYS_ioprio_get | SYS_ioprio_set => index == 1 && matches!(first, 1 | 2),
+        SYS_getpriority | SYS_setpriority => index == 1 && first != PRIO_USER as c_int,
+        SYS_fcntl => index == 2 && second == F_SETOWN,
+        number => syscall_table::policy(number)
+            .ids
+            .contains(&Id::Argument(index)),
+    }
+}
+
+/// Converts the ids in the arguments of `call`, and in the memory that they point to.
 pub(super) fn before(call: &mut Translated) -> io::Result<()> {
-    let (tracee, number, arguments) = (call.tracee, call.original.number, call.original.arguments);
-    let [first, second] = [0, 1].map(|it| arguments[it] as c_int);
-    let is_id = [
-        FIRST_ARGUMENT.contains(&number),
-        match number {
-            SYS_waitid | SYS_ioprio_get | SYS_ioprio_set => matches!(first, 1 | 2),
-            SYS_getpriority | SYS_setpriority => first != PRIO_USER as c_int,
-            _ => SECOND_ARGUMENT.contains(&number),
-        },
-        (number, second) == (SYS_fcntl, F_SETOWN),
-    ];
-    for index in (0..is_id.len()).filter(|it| is_id[*it]) {
-        let id = arguments[index] as Pid;
-        if real(id) != id {
+    let tracee = call.tracee;
+    let Syscall {
+        number, arguments, ..
+    } = call.original;
+    let [first, second, ..] = arguments.map(|it| it as c_int);
+    for (index, argument) in arguments.into_iter().enumerate() {
+        let id = argument as Pid;
+        if is_id_argument(&call.original, index) && real(id) != id {
             call.real.arguments[index] = real(id) as u64;
         }
     }
@@ -119,14 +98,19 @@ fn output(call: &Syscall) -> Option<u64> {
 
 /// Returns the address of the `siginfo_t` that `call` fills in.
 fn signal_output(call: &Syscall) -> Option<u64> {
-    let calls = [SYS_rt_sigtimedwait, SYS_waitid];
-    let index = calls.iter().position(|it| *it == call.number)?;
-    Some(call.arguments[1 + index]).filter(|it| *it != 0)
+    let address = match call.number {
+        SYS_rt_sigtimedwait => call.arguments[1],
+        SYS_waitid => call.arguments[2],
+        _ => return None,
+    };
+    (address != 0).then_some(address)
 }
 
 fn returns_id(call: &Syscall) -> bool {
-    RESULT.contains(&call.number)
-        || (call.number, call.arguments[1] as c_int) == (SYS_fcntl, F_GETOWN)
+    match call.number {
+        SYS_fcntl => call.arguments[1] as c_int == F_GETOWN,
+        number => syscall_table::policy(number).ids.contains(&Id::Result),
+    }
 }
 
 /// Returns whether `call` returns an id, or writes one to memory.
@@ -134,10 +118,12 @@ pub(super) fn has_result(call: &Syscall) -> bool {
     returns_id(call) || output(call).or(signal_output(call)).is_some()
 }
 
+/// Returns the result that the program sees if the kernel returns `result` for `call`.
 pub(super) fn visible_result(call: &Syscall, result: i64) -> i64 {
-    match result > 0 && returns_id(call) {
-        true => visible(result as Pid).into(),
-        false => result,
+    if result > 0 && returns_id(call) {
+        visible(result as Pid).into()
+    } else {
+        result
     }
 }
 
@@ -156,16 +142,19 @@ pub(super) fn correct_outputs(call: &Translated, result: i64) -> io::Result<()> 
         let address = address + std::mem::offset_of!(SignalInfo, sender) as u64;
         tracee.write(address, &visible(tracee.read(address)?))?;
     }
-    output(call).map_or(Ok(()), |it| tracee.write(it, &visible(tracee.read(it)?)))
+    if let Some(address) = output(call) {
+        tracee.write(address, &visible(tracee.read(address)?))?;
+    }
+    Ok(())
 }
 
-/// Converts the id of a new thread at `address`, unless that has been done. The thread has not run
-/// in that case, so it cannot clear the word meanwhile.
+/// Converts the real `id` of a new thread that `clone(2)` has stored at `address`. If the word is
+/// not converted yet, the thread has not run, so it cannot clear the word concurrently.
 fn correct_word(tracee: Tracee, address: u64, id: Pid) -> io::Result<()> {
-    match visible(id) != id && tracee.read::<Pid>(address)? == id {
-        true => tracee.write(address, &visible(id)),
-        false => Ok(()),
+    if visible(id) != id && tracee.read::<Pid>(address)? == id {
+        tracee.write(address, &visible(id))?;
     }
+    Ok(())
 }
 
 /// If `tracee` is at its first stop, converts the id that the kernel has stored for it.
@@ -174,15 +163,17 @@ pub(in crate::tracer) fn correct_new_thread(tracee: Tracee) -> Result<()> {
         return Ok(());
     }
     let registers = ptrace::registers(tracee.tid).context("inspect a new thread")?;
+    let is_child_of_clone = registers.syscall_number() == SYS_clone && registers.result() == 0;
+    if !is_child_of_clone {
+        return Ok(());
+    }
     let [flags, _, of_parent, of_child, ..] = registers.arguments();
     let words = [
         (CLONE_PARENT_SETTID | CLONE_VM, of_parent),
         (CLONE_CHILD_SETTID, of_child),
     ];
     for (needed, address) in words {
-        if (registers.syscall_number(), registers.result()) == (SYS_clone, 0)
-            && flags as c_int & needed == needed
-        {
+        if flags as c_int & needed == needed {
             // The kernel ignores an invalid address too.
             let _ = correct_word(tracee, address, tracee.tid);
         }

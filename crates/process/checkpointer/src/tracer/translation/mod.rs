@@ -19,12 +19,10 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use crate::sys::Pid;
-pub(super) use calls::Translated;
-pub(crate) use clocks::clock_shift;
-pub(super) use clocks::{DEADLINE_CALLS, SHIFTED_CLOCKS};
-pub(super) use ids::{ID_CALLS, ID_COMMANDS, correct_new_thread, correct_sender};
+pub(super) use calls::{Translated, Translation};
+pub(crate) use clocks::{SHIFTED_CLOCKS, clock_shift};
+pub(super) use ids::{correct_new_thread, correct_sender};
 pub(crate) use ids::{has_sender, map_cpu_clock};
-pub(super) use paths::PATH_CALLS;
 pub(crate) use paths::map_proc_path;
 
 /// The real id of each restored thread, by its id in the image.
@@ -48,8 +46,9 @@ impl Permutation {
 
     /// Extends distinct pairs of a real and a visible id to all ids.
     fn new(pairs: impl IntoIterator<Item = (Pid, Pid)>) -> Self {
-        let mut visible = BTreeMap::from_iter(pairs.into_iter().filter(|it| it.0 != it.1));
-        let invert = |map: &BTreeMap<_, _>| map.iter().map(|it| (*it.1, *it.0)).collect();
+        let mut visible =
+            BTreeMap::from_iter(pairs.into_iter().filter(|(real, visible)| real != visible));
+        let invert = |map: &BTreeMap<_, _>| map.iter().map(|(from, to)| (*to, *from)).collect();
         let real: BTreeMap<_, _> = invert(&visible);
         // A real id whose number is taken gets one of the numbers that have become free.
         let displaced = real.keys().filter(|it| !visible.contains_key(it));
@@ -60,12 +59,14 @@ impl Permutation {
         Self { visible, real }
     }
 
+    /// Converts a real `id` to the visible one.
     pub(crate) fn visible(&self, id: Pid) -> Pid {
         convert(&self.visible, id)
     }
 }
 
-/// A value below -1 names a process group.
+/// Looks up `id` in `map`, and returns an unlisted id unchanged. As in `kill(2)`, a value below -1
+/// is the negated id of a process group.
 fn convert(map: &BTreeMap<Pid, Pid>, id: Pid) -> Pid {
     match id {
         -1 | Pid::MIN => id,
@@ -78,6 +79,7 @@ pub(crate) fn visible(id: Pid) -> Pid {
     IDS.get().map_or(id, |it| it.visible(id))
 }
 
+/// Returns the kernel's id of the thread, process or group that the job knows as `id`.
 fn real(id: Pid) -> Pid {
     IDS.get().map_or(id, |it| convert(&it.real, id))
 }

@@ -7,16 +7,11 @@ use std::path::{Path, PathBuf};
 use libc::*;
 
 use super::{Translated, real, visible};
+use crate::arch::{self, syscall_table};
 use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
+use crate::tracer::syscall_policy::Id;
 use crate::tracer::{Executable, Tracee};
-
-/// The calls that look up a path, by the index of that argument. A directory precedes it.
-#[rustfmt::skip]
-pub(in crate::tracer) const PATH_CALLS: [&[c_long]; 2] = [
-    &[SYS_open, SYS_stat, SYS_lstat, SYS_access, SYS_chdir, SYS_execve, SYS_readlink],
-    &[SYS_openat, SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_faccessat2, SYS_readlinkat],
-];
 
 /// Converts the ids in `path`, which is relative to `directory`, if that is in `/proc`.
 pub(crate) fn map_proc_path(
@@ -24,62 +19,80 @@ pub(crate) fn map_proc_path(
     path: &Path,
     convert: impl Fn(Pid) -> Pid,
 ) -> PathBuf {
-    let (mut parent, mut mapped) = (directory.to_owned(), PathBuf::new());
+    let mut parent = directory.to_owned();
+    let mut mapped = PathBuf::new();
     for name in path {
         let has_ids = parent == *"/proc" || parent.starts_with("/proc") && parent.ends_with("task");
         let id = name.to_str().and_then(|it| it.parse().ok());
-        match id.filter(|_| has_ids) {
-            Some(id) => mapped.push(convert(id).to_string()),
-            None => mapped.push(name),
+        match id {
+            Some(id) if has_ids => mapped.push(convert(id).to_string()),
+            _ => mapped.push(name),
         }
         parent.push(name);
     }
     mapped
 }
 
-/// Returns the index of the path among the arguments of `call`, and the path.
-fn path_of(tracee: Tracee, call: &Syscall) -> Option<(usize, PathBuf)> {
-    let index = PATH_CALLS.iter().position(|it| it.contains(&call.number))?;
-    Some((index, tracee.read_path(call.arguments[index]).ok()?))
-}
-
-/// Returns the result of `call` if it reads the link to the caller's own directory.
+/// Answers a `call` that reads the link `/proc/self` or `/proc/thread-self` with the visible ids.
+/// Returns `None` for any other call.
 pub(super) fn emulate(tracee: Tracee, call: &Syscall) -> Option<i64> {
-    matches!(call.number, SYS_readlink | SYS_readlinkat).then_some(())?;
-    let ((index, path), pid) = (path_of(tracee, call)?, visible(tracee.pid));
-    let target = match path.to_str()? {
+    let call = arch::to_portable(call);
+    if call.number != SYS_readlinkat {
+        return None;
+    }
+    let [_, link, buffer, capacity, ..] = call.arguments;
+    let pid = visible(tracee.pid);
+    let target = match tracee.read_path(link).ok()?.to_str()? {
         "/proc/self" => pid.to_string(),
         "/proc/thread-self" => format!("{pid}/task/{}", visible(tracee.tid)),
         _ => return None,
     };
-    let length = target.len().min(call.arguments[index + 2] as u32 as usize);
-    let written = tracee.write(call.arguments[index + 1], &target.as_bytes()[..length]);
-    written.ok().map(|()| length as i64)
+    let length = target.len().min(capacity as u32 as usize);
+    tracee.write(buffer, &target.as_bytes()[..length]).ok()?;
+    Some(length as i64)
 }
 
-/// Converts the path of `call`, whose caller runs `executable`.
+/// Converts the ids in the path of `call`, whose caller runs `executable`.
 pub(super) fn before(call: &mut Translated, executable: &Executable) -> io::Result<()> {
-    let Tracee { tid, pid } = call.tracee;
-    let Some((index, path)) = path_of(call.tracee, &call.original) else {
+    let Translated {
+        tracee, original, ..
+    } = *call;
+    let policy = syscall_table::policy(original.number);
+    if !policy.ids.contains(&Id::InPath) {
+        return Ok(());
+    }
+    let arguments = policy.paths[0];
+    let Ok(path) = tracee.read_path(original.arguments[arguments.path]) else {
         return Ok(());
     };
-    let mut numbers = path.iter().filter_map(|it| it.to_str()?.parse().ok());
-    let directory = match [AT_FDCWD, call.original.arguments[0] as c_int][index] {
-        _ if path.is_absolute() || numbers.all(|it| real(it) == it) => Ok(PathBuf::new()),
-        AT_FDCWD => std::fs::read_link(format!("/proc/{tid}/cwd")),
-        number => std::fs::read_link(format!("/proc/{tid}/fd/{number}")),
-    };
-    let mut mapped = map_proc_path(&directory.unwrap_or_default(), &path, real);
+    let mut mapped = real_path(tracee, arguments.directory_in(&original.arguments), &path);
+
+    let opens_file = matches!(arch::to_portable(&original).number, SYS_execve | SYS_openat);
     if executable.has_wrong_link
-        && matches!(call.original.number, SYS_execve | SYS_open | SYS_openat)
-        && (mapped == *"/proc/self/exe" || mapped == *format!("/proc/{pid}/exe"))
+        && opens_file
+        && (mapped == *"/proc/self/exe" || mapped == *format!("/proc/{}/exe", tracee.pid))
     {
         mapped = executable.path.clone().into();
     }
-    match mapped == path {
-        true => Ok(()),
-        false => call.replace(index, &[mapped.as_os_str().as_bytes(), &[0]].concat()[..]),
+    if mapped != path {
+        let terminated = [mapped.as_os_str().as_bytes(), &[0]].concat();
+        call.replace(arguments.path, &terminated[..])?;
     }
+    Ok(())
+}
+
+/// Returns `path` with real ids. `directory` is the descriptor at which it starts, or `AT_FDCWD`.
+fn real_path(tracee: Tracee, directory: c_int, path: &Path) -> PathBuf {
+    // Reading the directory's own path takes a system call, which few paths need.
+    let mut numbers = path.iter().filter_map(|it| it.to_str()?.parse().ok());
+    let start = if path.is_absolute() || numbers.all(|id| real(id) == id) {
+        Ok(PathBuf::new())
+    } else if directory == AT_FDCWD {
+        std::fs::read_link(format!("/proc/{}/cwd", tracee.tid))
+    } else {
+        std::fs::read_link(format!("/proc/{}/fd/{directory}", tracee.tid))
+    };
+    map_proc_path(&start.unwrap_or_default(), path, real)
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
 
 /// The sockets through which the C library looks up users and hosts. Their protocols do not share
-/// writable files. `/var/run` is an alias of `/run`.
+/// writable files.
 const NAME_SERVICES: [&str; 5] = [
     "/run/nscd/socket",
     "/run/nslcd/socket",
@@ -48,16 +48,7 @@ impl MappedDescriptions {
     /// Only a mapping of more bytes than this has its description retained.
     pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
 
-    /// The calls to pass to [`on_entry`](Self::on_entry).
-    pub(crate) const CALLS: [i64; 5] = [
-        libc::SYS_munmap,
-        libc::SYS_socket,
-        libc::SYS_socketpair,
-        libc::SYS_bind,
-        libc::SYS_connect,
-    ];
-
-    /// Notes a call that is about to run. Returns `true` if the caller must set
+    /// Notes an `munmap` or a call on a socket that is about to run. Returns `true` if the caller must set
     /// [`may_be_shared`](Self::may_be_shared) when it succeeds.
     pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
         let [first, second, ..] = call.arguments;
@@ -69,6 +60,7 @@ impl MappedDescriptions {
             }
             libc::SYS_connect if is_unix() => {
                 let path = tracee.read_path(second + 2).unwrap_or_default();
+                // `/var/run` is a link to `/run`.
                 let path = Path::new("/").join(path.strip_prefix("/var").unwrap_or(&path));
                 return !NAME_SERVICES.iter().any(|it| path.starts_with(it));
             }
@@ -100,24 +92,32 @@ impl MappedDescriptions {
 
     /// Returns a retained description of the same file as `file`.
     pub(crate) fn find(&self, file: &File) -> Option<(FileId, File)> {
-        let id = (!self.is_empty()).then(|| id_of(file))??;
-        let (_, found) = self.files.iter().find(|it| it.0.1 == id)?;
+        if self.is_empty() {
+            return None;
+        }
+        let id = id_of(file)?;
+        let (_, found) = self
+            .files
+            .iter()
+            .find(|((_, retained), _)| *retained == id)?;
         Some((id, found.try_clone().ok()?))
     }
 
     /// Drops the descriptions of files that process `pid` maps nowhere but within `unmapped`.
     pub(crate) fn release_unmapped(&mut self, pid: Pid, unmapped: Range<u64>) {
-        if self.files.keys().any(|it| it.0 == pid) {
-            let remains = |it: &Vma| it.range.start < unmapped.start || it.range.end > unmapped.end;
-            let mut maps = procfs::maps(pid).unwrap_or_default();
-            maps.retain(|it| it.is_shared && remains(it));
-            self.files
-                .retain(|key, _| key.0 != pid || maps.iter().any(|it| it.inode == key.1.key()[0]));
+        if !self.files.keys().any(|(owner, _)| *owner == pid) {
+            return;
         }
+        let remains = |it: &Vma| it.range.start < unmapped.start || it.range.end > unmapped.end;
+        let mut maps = procfs::maps(pid).unwrap_or_default();
+        maps.retain(|it| it.is_shared && remains(it));
+        let is_mapped = |id: &FileId| maps.iter().any(|it| it.inode == id.inode);
+        self.files
+            .retain(|(owner, id), _| *owner != pid || is_mapped(id));
     }
 
     /// Drops the descriptions of process `pid`, whose address space has ended.
     pub(crate) fn release_all(&mut self, pid: Pid) {
-        self.files.retain(|key, _| key.0 != pid);
+        self.files.retain(|(owner, _), _| *owner != pid);
     }
 }

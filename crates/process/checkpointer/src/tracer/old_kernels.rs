@@ -12,8 +12,7 @@ use rustix::net::{self, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, So
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use zerocopy::IntoBytes as _;
 
-use super::inject::MARKER;
-use super::syscalls::repeat_syscall;
+use super::reserved::MARKER;
 use super::{Batch, Events, Tracee};
 use crate::arch::stub;
 use crate::error::{Context as _, Error, Result};
@@ -24,11 +23,13 @@ use crate::sys::{self, Limit, Pid, descriptors};
 
 const ACTION: &str = "get a descriptor of the program";
 
+/// Whether this host permits `pidfd_getfd(2)`.
 pub(crate) static HAS_PIDFD_GETFD: LazyLock<bool> = LazyLock::new(|| {
     let own = pidfd_open(getpid(), PidfdFlags::empty());
     let taken = own.and_then(|it| pidfd_getfd(it, i32::MAX, PidfdGetfdFlags::empty()));
     matches!(taken, Err(rustix::io::Errno::BADF))
 });
+/// Whether this host permits `kcmp(2)`.
 pub(crate) static HAS_KCMP: LazyLock<bool> =
     LazyLock::new(|| sys::kcmp([std::process::id() as Pid; 2], abi::KCMP_VM, [0; 2]).is_ok());
 
@@ -81,19 +82,24 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
 }
 
 /// Returns whether a stopped process has added its descriptor `number` to the instance `epoll`.
+///
+/// The process tries to add the descriptor, which fails with `EEXIST` in exactly that case.
 pub(crate) fn is_in_epoll(pid: Pid, epoll: u64, number: u64) -> bool {
-    let (events, mut batch) = (&mut Events::of_thread(pid), Batch::default());
-    let event = batch.put(&[0_u32; 3]);
-    let call = batch.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_ADD as u64, number, event]);
-    let ran = events.run(Tracee::main(pid), &mut batch);
-    let result = ran.map(|()| batch.result(call));
-    if let Ok(Ok(_)) = result {
-        batch = Batch::default();
-        batch.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_DEL as u64, number]);
-        // This fails only if the process has been killed.
-        let _ = events.run(Tracee::main(pid), &mut batch);
+    let mut events = Events::of_thread(pid);
+    let mut add = Batch::default();
+    let event = add.put(&[0_u32; 3]);
+    let call = add.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_ADD as u64, number, event]);
+    if events.run(Tracee::main(pid), &mut add).is_err() {
+        return false;
     }
-    matches!(result, Ok(Err(error)) if error.raw_os_error() == Some(EEXIST))
+    if let Err(error) = add.result(call) {
+        return error.raw_os_error() == Some(EEXIST);
+    }
+    let mut remove = Batch::default();
+    remove.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_DEL as u64, number]);
+    // This fails only if the process has been killed.
+    let _ = events.run(Tracee::main(pid), &mut remove);
+    false
 }
 
 /// Returns an error that becomes an [`Error::Unsupported`] when it gets a context.
@@ -102,6 +108,7 @@ fn refusal(reason: &str) -> io::Error {
     io::Error::other(Error::Unsupported(reason))
 }
 
+/// Makes a stopped thread send its descriptor `number` to the Unix socket at `address`.
 fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> Result<()> {
     let mut batch = Batch::default();
     // This is a `struct cmsghdr` with one descriptor.
@@ -128,7 +135,8 @@ fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut data = [IoSliceMut::new(&mut [])];
     net::recvmsg(socket, &mut data, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let (mut file, mut is_genuine) = (None, false);
+    let mut file = None;
+    let mut is_genuine = false;
     for message in control.drain() {
         match message {
             RecvAncillaryMessage::ScmRights(mut files) => file = files.next(),
@@ -143,33 +151,47 @@ fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
 
 /// Calls `inject`, which runs system calls in a stopped thread, and then recreates the stop.
 fn at_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()>) -> Result<()> {
-    let (tid, events) = (tracee.tid, &mut Events::of_thread(tracee.tid));
-    let info = ptrace::signal_info(tid).context(ACTION)?;
+    let mut events = Events::of_thread(tracee.tid);
+    let info = ptrace::signal_info(tracee.tid).context(ACTION)?;
     let stop = Stop::of(&info);
-    let call = matches!(stop, Stop::Seccomp | Stop::Syscall).then(|| ptrace::syscall(tid));
-    let call = call.transpose().context(ACTION)?;
-    let call = call.filter(|it| !it.has_returned());
-    let result = inject(events);
-    if let Some(call) = call {
-        let mask = ptrace::signal_mask(tid).context(ACTION)?;
-        ptrace::set_signal_mask(tid, !0).context(ACTION)?;
-        repeat_syscall(tracee, call.number)?;
-        let mut was_suspended = false;
-        loop {
-            ptrace::resume(tid, 0, stop == Stop::Syscall).context(ACTION)?;
-            match events.wait_for(tid)? {
-                it if it == stop => break,
-                it => was_suspended |= it == Stop::Signal(SIGSTOP),
-            }
-        }
-        ptrace::set_signal_mask(tid, mask).context(ACTION)?;
-        if was_suspended {
-            sys::kill(tracee.pid, SIGSTOP).context(ACTION)?;
-        }
+    let call = match stop {
+        Stop::Seccomp | Stop::Syscall => Some(ptrace::syscall(tracee.tid).context(ACTION)?),
+        _ => None,
+    };
+
+    let result = inject(&mut events);
+
+    if let Some(call) = call
+        && !call.has_returned()
+    {
+        enter_again(&mut events, tracee, call.number, stop)?;
     } else if let Stop::Signal(_) = stop {
-        ptrace::set_signal_info(tid, info).context(ACTION)?;
+        ptrace::set_signal_info(tracee.tid, info).context(ACTION)?;
     }
     result
+}
+
+/// Makes a thread repeat its system call `number` up to `stop`, with all signals blocked.
+fn enter_again(events: &mut Events, tracee: Tracee, number: c_long, stop: Stop) -> Result<()> {
+    let tid = tracee.tid;
+    let mask = ptrace::signal_mask(tid).context(ACTION)?;
+    ptrace::set_signal_mask(tid, !0).context(ACTION)?;
+    tracee.repeat_syscall(number)?;
+    // SIGSTOP cannot be blocked, so it is discarded and sent again.
+    let mut was_suspended = false;
+    loop {
+        ptrace::resume(tid, 0, stop == Stop::Syscall).context(ACTION)?;
+        let next = events.wait_for(tid)?;
+        if next == stop {
+            break;
+        }
+        was_suspended |= next == Stop::Signal(SIGSTOP);
+    }
+    ptrace::set_signal_mask(tid, mask).context(ACTION)?;
+    if was_suspended {
+        sys::kill(tracee.pid, SIGSTOP).context(ACTION)?;
+    }
+    Ok(())
 }
 
 /// Returns whether two threads share a kernel object, as `kcmp(2)` identifies it. For

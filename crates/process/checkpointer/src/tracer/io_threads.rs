@@ -17,7 +17,7 @@ use std::time::Instant;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd};
 
-use super::syscalls::{RETRY_PAUSE, repeat_syscall};
+use super::dispatch::RETRY_PAUSE;
 use super::{Host, ProcessTree, Tracee, ignore_gone};
 use crate::error::{Context as _, Error, Result};
 use crate::files::Outcome;
@@ -29,17 +29,21 @@ const ACTION: &str = "complete a system call of the program";
 /// The work for one call. Its argument is [`Caller::execute`](plurix_undo::Caller::execute).
 pub(super) type Work = Box<dyn FnOnce(&mut dyn FnMut() -> Option<i64>) -> Result<Outcome> + Send>;
 
+/// A message from the tracer to an I/O thread.
 enum Command {
     Serve(Work),
     /// The result of the call, or `None` if its thread has died.
     Executed(Option<i64>),
 }
 
+/// A message from an I/O thread to the tracer.
 enum Reply {
+    /// Let the parked thread execute its call, and report the result.
     Execute,
     Done(Result<Outcome>),
 }
 
+/// Where a parked thread is in its system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     AtEntry,
@@ -55,6 +59,13 @@ struct Call {
     number: i64,
     stage: Stage,
     since: Instant,
+}
+
+impl Call {
+    /// Returns whether the living thread `tid` waits for this call.
+    fn parks(&self, tid: Pid) -> bool {
+        self.tracee.tid == tid && self.stage != Stage::Abandoned
+    }
 }
 
 /// The I/O threads. There are as many as there have been concurrent calls.
@@ -89,16 +100,14 @@ impl IoThreads {
     }
 
     pub(super) fn is_parked(&self, tid: Pid) -> bool {
-        self.calls
-            .values()
-            .any(|it| it.tracee.tid == tid && it.stage != Stage::Abandoned)
+        self.calls.values().any(|call| call.parks(tid))
     }
 
     pub(super) fn poll_fd(&self) -> PollFd<'_> {
         PollFd::new(&self.wake, PollFlags::IN)
     }
 
-    /// Call this after polling, and before looking for replies.
+    /// Makes the [descriptor](Self::poll_fd) unreadable again. Call this before looking for replies.
     pub(super) fn reset(&self) {
         // The read fails if there is no reply.
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
@@ -110,8 +119,9 @@ impl IoThreads {
             .find(|it| !self.calls.contains_key(it))
             .unwrap_or_default();
         if index == self.threads.len() {
-            let ((commands, receiver), sender, wake) =
-                (channel(), self.sender.clone(), Arc::clone(&self.wake));
+            let (commands, receiver) = channel();
+            let sender = self.sender.clone();
+            let wake = Arc::clone(&self.wake);
             let reply = move |reply| {
                 // Both fail only if the tracer has ended.
                 let _ = sender.send((index, reply));
@@ -128,15 +138,18 @@ impl IoThreads {
     /// Handles an event of thread `tid`. Returns whether the thread stays parked.
     pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> bool {
         let mut calls = self.calls.iter_mut();
-        let Some((index, call)) =
-            calls.find(|it| it.1.tracee.tid == tid && it.1.stage != Stage::Abandoned)
-        else {
+        let Some((index, call)) = calls.find(|(_, call)| call.parks(tid)) else {
             return false;
         };
         let has_returned = stop == Stop::Syscall;
         if call.stage == Stage::Executing {
-            let result = has_returned.then(|| ptrace::syscall(tid).ok()).flatten();
-            let _ = self.threads[*index].send(Command::Executed(result.map(|it| it.number)));
+            let result = if has_returned {
+                ptrace::syscall(tid).ok().map(|exit| exit.number)
+            } else {
+                None
+            };
+            // This fails only if the I/O thread has ended.
+            let _ = self.threads[*index].send(Command::Executed(result));
         }
         call.stage = if has_returned {
             Stage::AtExit
@@ -147,7 +160,7 @@ impl IoThreads {
     }
 }
 
-/// The body of an I/O thread.
+/// Serves one call after another on an I/O thread, until the tracer ends.
 fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
     while let Ok(Command::Serve(work)) = commands.recv() {
         let mut execute = || {
@@ -171,6 +184,10 @@ fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
 impl ProcessTree {
     /// Runs `work` for the call `number` of a thread, which usually stays parked afterwards.
     pub(super) fn serve(&mut self, tracee: Tracee, number: i64, work: Work) -> Result<Outcome> {
+        assert!(
+            !self.io_threads.is_parked(tracee.tid),
+            "T1: {tracee:?} is parked already"
+        );
         // The event loops of distributed threads expect each event to be handled completely.
         let thread = if self.may_distribute {
             None
@@ -178,10 +195,11 @@ impl ProcessTree {
             self.io_threads.idle().ok()
         };
         let Some(index) = thread else {
-            return match self.io_threads.calls.is_empty() {
-                true => work(&mut || self.events.complete_syscall(tracee.tid).ok()),
-                false => Ok(Outcome::Retry),
-            };
+            // The work could wait for a call in progress, which in turn waits for the tracer.
+            if !self.io_threads.calls.is_empty() {
+                return Ok(Outcome::Retry);
+            }
+            return work(&mut || self.events.complete_syscall(tracee.tid).ok());
         };
         let call = Call {
             tracee,
@@ -206,11 +224,13 @@ impl ProcessTree {
             };
             match reply {
                 Reply::Execute => {
-                    match call.stage == Stage::AtEntry
+                    if call.stage == Stage::AtEntry
                         && ptrace::resume(call.tracee.tid, 0, true).is_ok()
                     {
-                        true => call.stage = Stage::Executing,
-                        false => _ = self.io_threads.threads[index].send(Command::Executed(None)),
+                        call.stage = Stage::Executing;
+                    } else {
+                        // The thread has died.
+                        let _ = self.io_threads.threads[index].send(Command::Executed(None));
                     }
                     self.io_threads.calls.insert(index, call);
                 }
@@ -223,6 +243,7 @@ impl ProcessTree {
         Ok(has_reply)
     }
 
+    /// Applies the `outcome` of a `call` to its parked thread, and resumes that thread.
     fn unpark(&mut self, call: &Call, outcome: Outcome) -> Result<()> {
         let tid = call.tracee.tid;
         if call.stage == Stage::Abandoned {
@@ -231,7 +252,7 @@ impl ProcessTree {
         match outcome {
             Outcome::Proceed => {}
             Outcome::Return(result) => ptrace::skip_syscall(tid, result).context(ACTION)?,
-            Outcome::Retry => repeat_syscall(call.tracee, call.number)?,
+            Outcome::Retry => call.tracee.repeat_syscall(call.number)?,
         }
         if call.stage == Stage::AtExit {
             return self.on_syscall_stop(call.tracee);

@@ -7,14 +7,13 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::syscalls::repeat_syscall;
 use super::task::Task;
 use super::{Host, Tracee};
-use crate::arch::Registers;
+use crate::arch::{self, Registers, syscall_table};
 use crate::error::{Context as _, Result};
 use crate::files::{self, Files};
 use crate::procfs;
@@ -79,21 +78,21 @@ impl Task {
             Script::Expected { paths, calls } => match opened_path(tracee, &call) {
                 Some(path) if paths.contains(&path) => {
                     files::check_paths(files, tracee, &call)?;
-                    let copy = host.script(&path)?.or_else(|| copy(tracee, &call));
-                    let opening = copy.map(|it| redirect(tracee, &call, it));
-                    opening.transpose().context(ACTION)?
+                    open_copy(host, tracee, &call, &path)?
                 }
-                _ => {
-                    let calls = calls + u32::from(call.has_returned());
-                    (calls < CALLS_MAX).then_some(Script::Expected { paths, calls })
-                }
+                _ if !call.has_returned() => Some(Script::Expected { paths, calls }),
+                _ if calls + 1 < CALLS_MAX => Some(Script::Expected {
+                    paths,
+                    calls: calls + 1,
+                }),
+                _ => None,
             },
             Script::Opening { mut original, .. } => {
                 original.set_result(call.number);
                 ptrace::set_registers(tracee.tid, *original).context(ACTION)?;
                 // A process in a sandbox cannot reach the companion's descriptors.
                 if original.result() < 0 {
-                    repeat_syscall(tracee, original.syscall_number())?;
+                    tracee.repeat_syscall(original.syscall_number())?;
                 }
                 None
             }
@@ -102,43 +101,51 @@ impl Task {
     }
 }
 
-/// Returns the index of the path among the arguments of `open` or `openat`.
-fn path_index(call: &Syscall) -> usize {
-    usize::from(call.number == libc::SYS_openat)
-}
-
 /// Returns the path that `call` is about to open for reading.
 fn opened_path(tracee: Tracee, call: &Syscall) -> Option<PathBuf> {
-    let arguments = &call.arguments[path_index(call)..];
-    let is_open = !call.has_returned()
-        && matches!(call.number, libc::SYS_open | libc::SYS_openat)
-        && arguments[1] as i32 & libc::O_ACCMODE == libc::O_RDONLY;
-    is_open.then(|| tracee.read_path(arguments[0]).ok())?
+    let call = arch::to_portable(call);
+    let [_, path, flags, ..] = call.arguments;
+    let is_opening = call.number == libc::SYS_openat && !call.has_returned();
+    if !is_opening || flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
+        return None;
+    }
+    tracee.read_path(path).ok()
 }
 
-/// Copies the file that `call` opens, if that is a readable regular file.
-fn copy(tracee: Tracee, call: &Syscall) -> Option<File> {
-    let address = call.arguments[path_index(call)];
-    let path = files::translate(tracee, libc::AT_FDCWD as u64, address)?;
-    let metadata = path.metadata().ok();
-    metadata.filter(|it| it.is_file() && it.len() <= SCRIPT_BYTES_MAX)?;
+/// Makes `call` open a copy of the script at `path`. Returns `None` if there can be no copy.
+fn open_copy(
+    host: &mut dyn Host,
+    tracee: Tracee,
+    call: &Syscall,
+    path: &Path,
+) -> Result<Option<Script>> {
+    let path_index = syscall_table::policy(call.number).paths[0].path;
+    let stored = host.script(path)?;
+    let Some(copy) = stored.or_else(|| copy_to_memory(tracee, call.arguments[path_index])) else {
+        return Ok(None);
+    };
+
+    let original = ptrace::registers(tracee.tid).context(ACTION)?;
+    let address = original.stack_pointer() - STACK_OFFSET;
+    let path_of_copy = [procfs::path_of(&copy).as_os_str().as_bytes(), &[0]].concat();
+    tracee.write(address, &path_of_copy[..]).context(ACTION)?;
+    let mut redirected = original;
+    redirected.set_argument(path_index, address);
+    ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
+    Ok(Some(Script::Opening {
+        _copy: copy,
+        original: Box::new(original),
+    }))
+}
+
+/// Copies the file whose path is at `address` to a memfd, if it is a small and readable file.
+fn copy_to_memory(tracee: Tracee, address: u64) -> Option<File> {
+    let path = files::translate(tracee, libc::AT_FDCWD, address)?;
+    let metadata = path.metadata().ok()?;
+    if !metadata.is_file() || metadata.len() > SCRIPT_BYTES_MAX {
+        return None;
+    }
     let mut copy = File::from(memfd_create(path.file_name()?, MemfdFlags::CLOEXEC).ok()?);
     io::copy(&mut File::open(path).ok()?, &mut copy).ok()?;
     Some(copy)
-}
-
-fn redirect(tracee: Tracee, call: &Syscall, copy: File) -> io::Result<Script> {
-    let mut registers = ptrace::registers(tracee.tid)?;
-    let (original, address) = (
-        Box::new(registers),
-        registers.stack_pointer() - STACK_OFFSET,
-    );
-    let path = [procfs::path_of(&copy).as_os_str().as_bytes(), &[0]].concat();
-    tracee.write(address, &path[..])?;
-    registers.set_argument(path_index(call), address);
-    ptrace::set_registers(tracee.tid, registers)?;
-    Ok(Script::Opening {
-        _copy: copy,
-        original,
-    })
 }

@@ -1,0 +1,65 @@
+//! The system calls that newer architectures lack.
+
+use libc::*;
+
+use crate::sys::ptrace::Syscall;
+
+/// Returns the call of all architectures that does the same as `call`, such as `openat` for `open`.
+///
+/// The result serves only to examine the call, because the thread's registers are unchanged. The
+/// times of the `utime` family keep their own formats.
+pub(crate) fn to_portable(call: &Syscall) -> Syscall {
+    const CWD: u64 = AT_FDCWD as u64;
+    const NOFOLLOW: u64 = AT_SYMLINK_NOFOLLOW as u64;
+    const CREAT_FLAGS: u64 = (O_CREAT | O_WRONLY | O_TRUNC) as u64;
+    let [first, second, third, fourth, ..] = call.arguments;
+    let (number, arguments): (c_long, &[u64]) = match call.number {
+        SYS_open => (SYS_openat, &[CWD, first, second, third]),
+        SYS_creat => (SYS_openat, &[CWD, first, CREAT_FLAGS, second]),
+        SYS_stat => (SYS_newfstatat, &[CWD, first, second]),
+        SYS_lstat => (SYS_newfstatat, &[CWD, first, second, NOFOLLOW]),
+        SYS_access => (SYS_faccessat, &[CWD, first, second]),
+        SYS_readlink => (SYS_readlinkat, &[CWD, first, second, third]),
+        SYS_chmod => (SYS_fchmodat, &[CWD, first, second]),
+        SYS_chown => (SYS_fchownat, &[CWD, first, second, third]),
+        SYS_lchown => (SYS_fchownat, &[CWD, first, second, third, NOFOLLOW]),
+        SYS_utime | SYS_utimes => (SYS_utimensat, &[CWD, first, second]),
+        SYS_futimesat => (SYS_utimensat, &[first, second, third]),
+        SYS_mkdir => (SYS_mkdirat, &[CWD, first, second]),
+        SYS_mknod => (SYS_mknodat, &[CWD, first, second, third]),
+        SYS_symlink => (SYS_symlinkat, &[first, CWD, second]),
+        SYS_link => (SYS_linkat, &[CWD, first, CWD, second]),
+        SYS_unlink => (SYS_unlinkat, &[CWD, first]),
+        SYS_rmdir => (SYS_unlinkat, &[CWD, first, AT_REMOVEDIR as u64]),
+        SYS_rename => (SYS_renameat2, &[CWD, first, CWD, second]),
+        SYS_renameat => (SYS_renameat2, &[first, second, third, fourth]),
+        SYS_dup2 => (SYS_dup3, &[first, second]),
+        SYS_signalfd => (SYS_signalfd4, &[first, second, third]),
+        SYS_epoll_wait => (SYS_epoll_pwait, &[first, second, third, fourth]),
+        _ => return *call,
+    };
+    let mut portable = *call;
+    portable.number = number;
+    portable.arguments = [0; 6];
+    portable.arguments[..arguments.len()].copy_from_slice(arguments);
+    portable
+}
+
+/// Describes the state that a successful `call` creates, if it is specific to x86 and cannot be
+/// restored. The text is phrased to follow "the program".
+pub(crate) fn obstacle(call: &Syscall) -> Option<crate::tracer::kernel_state::Obstacle> {
+    use crate::tracer::kernel_state::Obstacle;
+    let option = call.arguments[0] as c_int;
+    // The odd functions of `modify_ldt(2)` write the table.
+    let writes_table = option & 1 == 1;
+    match call.number {
+        SYS_arch_prctl => Some(Obstacle::of_process(format!(
+            "has used arch_prctl option {option:#x}"
+        ))),
+        SYS_modify_ldt if writes_table => {
+            Some(Obstacle::of_process("has a local descriptor table"))
+        }
+        SYS_iopl | SYS_ioperm => Some(Obstacle::of_thread("has access to I/O ports")),
+        _ => None,
+    }
+}

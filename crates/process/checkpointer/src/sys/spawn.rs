@@ -1,0 +1,139 @@
+//! Creates the program's process, with a given id if the host permits that.
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::ptr::null;
+
+use libc::{c_char, c_int};
+use rustix::process;
+use rustix::thread::{self, CapabilitySet};
+
+use super::abi::CloneArguments;
+use super::namespaces::{is_isolated, set_last_pid, set_signal_mask};
+use super::{Pid, check};
+
+/// The description of a process to create.
+#[derive(Debug)]
+pub(crate) struct Spawn<'a> {
+    /// The preferred id.
+    pub(crate) pid: Pid,
+    pub(crate) path: CString,
+    pub(crate) arguments: Vec<CString>,
+    pub(crate) environment: Vec<CString>,
+    /// The process's descriptors, each with its number. All sources have higher numbers.
+    pub(crate) descriptors: Vec<(c_int, OwnedFd)>,
+    pub(crate) directory: BorrowedFd<'a>,
+    pub(crate) umask: u32,
+    /// Whether the program gets the capability to create threads with given ids.
+    pub(crate) grants_capability: bool,
+    /// Whether the process gets its own session.
+    pub(crate) starts_session: bool,
+    /// Whether address space randomization is off.
+    pub(crate) has_fixed_layout: bool,
+}
+
+impl Spawn<'_> {
+    /// Creates the process, and returns its id. It executes the program once the returned pipe is
+    /// closed, and exits with the error number if that fails.
+    pub(crate) fn start(&self) -> io::Result<(Pid, io::PipeWriter)> {
+        // The child must not allocate, so everything that it needs is prepared here.
+        let pointers = |texts: &[CString]| -> Vec<_> {
+            texts.iter().map(|it| it.as_ptr()).chain([null()]).collect()
+        };
+        let arguments = pointers(&self.arguments);
+        let environment = pointers(&self.environment);
+        let (gate, opener) = io::pipe()?;
+        let inherited: Vec<c_int> = crate::procfs::descriptors(std::process::id() as Pid)
+            .filter_map(|link| link.file_name().to_str()?.parse().ok())
+            .collect();
+
+        // SAFETY: the child only makes system calls.
+        let pid = unsafe { fork_with_id(self.pid) }?;
+        if pid != 0 {
+            return Ok((pid, opener));
+        }
+        drop(opener);
+        let _ = rustix::io::read(&gate, &mut [0]);
+        let Err(error) = self.execute(&arguments, &environment, &inherited);
+        // SAFETY: the child must not run the parent's exit handlers.
+        unsafe { libc::_exit(error.raw_os_error().unwrap_or(libc::EINVAL)) }
+    }
+
+    /// Runs in the child of a multi-threaded process, and therefore must not allocate.
+    fn execute(
+        &self,
+        arguments: &[*const c_char],
+        environment: &[*const c_char],
+        inherited: &[c_int],
+    ) -> io::Result<std::convert::Infallible> {
+        if self.starts_session {
+            process::setsid()?;
+        }
+        process::fchdir(self.directory)?;
+        process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
+        for number in inherited {
+            // SAFETY: the call only sets the close-on-exec flag. It fails for a closed descriptor.
+            unsafe { libc::fcntl(*number, libc::F_SETFD, libc::FD_CLOEXEC) };
+        }
+        for (number, source) in &self.descriptors {
+            // SAFETY: the child does not use the descriptor that this replaces.
+            check(unsafe { libc::dup2(source.as_raw_fd(), *number) })?;
+        }
+        for signal in 1..libc::SIGRTMIN() {
+            // SAFETY: the default action needs no handler.
+            unsafe { libc::signal(signal, libc::SIG_DFL) };
+        }
+        set_signal_mask(0)?;
+        let personality = if self.has_fixed_layout {
+            libc::ADDR_NO_RANDOMIZE as u64
+        } else {
+            0
+        };
+        // SAFETY: the call takes no pointers.
+        check(unsafe { libc::personality(personality) })?;
+        if self.grants_capability {
+            let mut sets = thread::capabilities(None)?;
+            sets.inheritable = CapabilitySet::CHECKPOINT_RESTORE;
+            thread::set_capabilities(None, sets)?;
+            thread::configure_capability_in_ambient_set(sets.inheritable, true)?;
+        }
+        // SAFETY: both arrays are null-terminated, and point to NUL-terminated strings.
+        unsafe { libc::execve(self.path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
+        Err(io::Error::last_os_error())
+    }
+}
+
+/// Like `fork(2)`, but the child gets the id `wanted` if this host permits that.
+///
+/// # Safety
+/// The child of a process with several threads must only make system calls.
+unsafe fn fork_with_id(wanted: Pid) -> io::Result<Pid> {
+    if is_isolated() {
+        let options = CloneArguments {
+            exit_signal: libc::SIGCHLD as u64,
+            ids: &raw const wanted as u64,
+            id_count: 1,
+            ..CloneArguments::default()
+        };
+        let size = size_of_val(&options);
+        // SAFETY: the child gets a copy of the address space.
+        if let Ok(pid) = check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, size) })
+        {
+            return Ok(pid as Pid);
+        }
+    }
+    set_last_pid(wanted - 1)?;
+    // SAFETY: as above.
+    let pid = unsafe {
+        libc::syscall(
+            libc::SYS_clone,
+            libc::SIGCHLD,
+            0_usize,
+            0_usize,
+            0_usize,
+            0_usize,
+        )
+    };
+    Ok(check(pid)? as Pid)
+}

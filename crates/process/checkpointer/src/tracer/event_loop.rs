@@ -1,0 +1,113 @@
+//! Waits for the events of the job's threads, and for the replies of the I/O threads.
+
+use std::os::fd::BorrowedFd;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::{Exit, Host, ProcessTree, ignore_gone};
+use crate::error::{Context as _, Result};
+use crate::procfs;
+
+/// If events follow each other within this time, the companion polls for the next one instead of
+/// sleeping. Waking a sleeping core takes longer than most system calls.
+pub(super) const SPIN: Duration = Duration::from_micros(50);
+/// If yielding takes this long, another thread needs the core. Sleeping then gets it back sooner,
+/// so polling stops for [`SPIN_PAUSE`].
+pub(super) const TIME_SLICE: Duration = Duration::from_micros(500);
+const SPIN_PAUSE: Duration = Duration::from_millis(500);
+/// Time after the program's exit at which its remaining descendants are reported.
+pub(super) const ORPHAN_GRACE: Duration = Duration::from_secs(1);
+/// Maximum number of events between two checks of the caller's wake-up descriptor.
+const EVENTS_PER_POLL: u32 = 32;
+
+impl ProcessTree {
+    /// Handles the program's events. Returns when the program and its descendants have ended, or
+    /// with `None` when `wake` is readable.
+    pub fn run(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<Option<Exit>> {
+        let mut handled = 0;
+        let mut last_event = Instant::now();
+        while !self.has_ended() {
+            if self.home.as_ref().is_some_and(|it| it.is_due(self)) {
+                match self.with_home(|home, process| home.run(process, host, wake)) {
+                    Ok(true) => break,
+                    result => ignore_gone(result.map(drop))?,
+                }
+                continue;
+            }
+            self.report_orphans(host);
+            self.tasks.release_held()?;
+            if self.handle_replies(host)? {
+                last_event = Instant::now();
+            }
+
+            let event = self.events.next(false)?;
+            if let Some((tid, stop)) = event {
+                let is_frequent = last_event.elapsed() < 4 * SPIN;
+                self.events.is_polling = is_frequent && last_event >= self.spin_after;
+                ignore_gone(self.handle(host, tid, stop))?;
+                handled += 1;
+                last_event = Instant::now();
+            } else if self.events.is_polling && last_event.elapsed() < SPIN {
+                std::thread::yield_now();
+                if last_event.elapsed() > TIME_SLICE {
+                    self.spin_after = Instant::now() + SPIN_PAUSE;
+                }
+                continue;
+            }
+
+            if self.events.output_delay() == Some(Duration::ZERO) {
+                self.events.drain_output(host, &self.tasks)?;
+            }
+            let timeout = match event {
+                None => self.time_until_due(),
+                Some(_) if handled % EVENTS_PER_POLL == 0 => Some(Duration::ZERO),
+                Some(_) => continue,
+            };
+            if self.wait(wake, timeout)? {
+                break;
+            }
+        }
+        Ok(self.exit.filter(|_| self.has_ended()))
+    }
+
+    /// Warns once if descendants have outlived the program by [`ORPHAN_GRACE`].
+    fn report_orphans(&mut self, host: &mut dyn Host) {
+        let due = self.report_orphans_at.take_if(|at| Instant::now() >= *at);
+        if due.is_some()
+            && let Some(tid) = self.tasks.by_id.keys().next()
+        {
+            host.warn(format!(
+                "the program has exited; waiting for the processes that it has left running \
+                 ({})",
+                procfs::name(*tid)
+            ));
+        }
+    }
+
+    /// Returns how long the loop may sleep without an event, or `None` if there is no limit.
+    fn time_until_due(&self) -> Option<Duration> {
+        let distribution = self.home.as_ref().and_then(|home| home.retry_delay());
+        let orphans = self.report_orphans_at.map(|_| ORPHAN_GRACE);
+        let delays = [distribution.or(orphans), self.events.output_delay()];
+        delays.into_iter().flatten().min()
+    }
+
+    /// Waits up to `timeout` for an event, for a reply of an I/O thread, or for `wake`. Returns
+    /// whether `wake` is readable.
+    fn wait(&self, wake: BorrowedFd<'_>, timeout: Option<Duration>) -> Result<bool> {
+        let mut sources = [
+            PollFd::new(&wake, PollFlags::IN),
+            self.namespaces.poll_children(),
+            self.io_threads.poll_fd(),
+        ];
+        let timeout = timeout.and_then(|it| Timespec::try_from(it).ok());
+        rustix::io::retry_on_intr(|| poll(&mut sources, timeout.as_ref())).context("poll")?;
+        let [is_woken, _, has_reply] = sources.map(|source| !source.revents().is_empty());
+        self.namespaces.reset_children();
+        if has_reply {
+            self.io_threads.reset();
+        }
+        Ok(is_woken)
+    }
+}

@@ -1,0 +1,187 @@
+//! Restarts the blocking system calls that the tracer's stops have interrupted, so that the program
+//! notices neither `EINTR` nor a longer timeout.
+
+use std::time::{Duration, Instant};
+
+use libc::*;
+use rustix::net::sockopt::{Timeout, socket_timeout};
+
+use super::Tracee;
+use super::task::Task;
+use crate::arch::{self, Registers, SYSCALL_BYTES};
+use crate::error::{Context as _, Result};
+use crate::sys::abi::Time;
+use crate::sys::ptrace::{self, ERESTARTNOHAND, Syscall};
+
+impl Task {
+    /// Records the current system call if the kernel will continue it with `restart_syscall`.
+    pub(crate) fn note_interruption(&mut self, registers: Registers) {
+        if registers.needs_restart_block() && registers.syscall_number() != SYS_restart_syscall {
+            self.interrupted_call = Some(registers);
+        }
+    }
+
+    /// Replaces a current or imminent `restart_syscall` in `registers` with the call that it
+    /// continues, because another kernel would not know that call.
+    ///
+    /// The call is unknown if the kernel has restarted it without a stop, as the cgroup freezer
+    /// does. It then fails with `EINTR`, as in CRIU.
+    pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
+        let is_imminent = registers.next_syscall_number() == SYS_restart_syscall;
+        let is_current =
+            registers.needs_restart_block() && registers.syscall_number() == SYS_restart_syscall;
+        let return_address = if is_imminent {
+            registers.instruction_pointer() + SYSCALL_BYTES
+        } else if is_current {
+            registers.instruction_pointer()
+        } else {
+            return;
+        };
+
+        let original = self.interrupted_call.filter(|call| {
+            call.instruction_pointer() == return_address
+                && call.arguments() == registers.arguments()
+        });
+        if let Some(original) = original {
+            registers.set_syscall_number(original.syscall_number());
+            registers.set_result(original.result());
+            registers.set_instruction_pointer(return_address);
+        } else if !is_imminent {
+            registers.finish_syscall(-i64::from(EINTR));
+        }
+    }
+
+    /// Makes a system call that a stop has interrupted continue, unless a signal handler runs.
+    pub(super) fn restart_syscall(&mut self) -> Result<()> {
+        const ACTION: &str = "restart a system call";
+        let mut registers = ptrace::registers(self.id.tid).context(ACTION)?;
+        self.note_interruption(registers);
+        if registers.result() != -i64::from(EINTR) {
+            return Ok(());
+        }
+        let call = Syscall::new(registers.syscall_number(), registers.arguments());
+        let Some(limit) = TimeLimit::of(self.id, &call) else {
+            return Ok(());
+        };
+
+        let wait = self.timed_wait.get_or_insert(TimedWait {
+            number: call.number,
+            since: Instant::now(),
+        });
+        if wait.since.elapsed() < limit.timeout {
+            registers.set_result(-ERESTARTNOHAND);
+        } else {
+            // A restart begins the timeout again, so frequent checkpoints would prevent it forever.
+            registers.set_result(limit.result);
+            self.timed_wait = None;
+        }
+        ptrace::set_registers(self.id.tid, registers).context(ACTION)
+    }
+}
+
+/// A blocking system call that the kernel does not restart after a stop, or would restart with its
+/// whole timeout.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimedWait {
+    number: i64,
+    /// When the call was first interrupted.
+    since: Instant,
+}
+
+impl TimedWait {
+    /// Returns whether the call has ended, given the thread's next system call stop.
+    pub(super) fn is_over(&self, call: &Syscall) -> bool {
+        if call.has_returned() {
+            let result = call.number;
+            result != -i64::from(EINTR)
+        } else {
+            call.number != self.number
+        }
+    }
+}
+
+/// The timeout of a blocking call.
+struct TimeLimit {
+    /// [`Duration::MAX`] if the call waits forever.
+    timeout: Duration,
+    /// The result of the call when the timeout expires.
+    result: i64,
+}
+
+impl TimeLimit {
+    /// Returns the limit of `call`, if it is one that fails with `EINTR` after a stop. See
+    /// "Interruption of system calls and library functions by stop signals" in `signal(7)`.
+    fn of(tracee: Tracee, call: &Syscall) -> Option<Self> {
+        let Syscall {
+            number, arguments, ..
+        } = arch::to_portable(call);
+        let in_timespec = |index: usize| match tracee.read::<Time>(arguments[index]) {
+            Ok(time) => Duration::new(time.seconds as u64, time.fraction as u32),
+            Err(_) => Duration::MAX,
+        };
+        let of_socket = |direction| {
+            let socket = tracee.descriptor(arguments[0] as c_int).ok()?;
+            socket_timeout(socket, direction).ok()?
+        };
+        let timeout = match number {
+            SYS_read | SYS_readv | SYS_recvfrom | SYS_recvmsg | SYS_accept | SYS_accept4 => {
+                of_socket(Timeout::Recv)?
+            }
+            SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg => of_socket(Timeout::Send)?,
+            SYS_epoll_pwait => match u64::try_from(arguments[3] as c_int) {
+                Ok(milliseconds) => Duration::from_millis(milliseconds),
+                Err(_) => Duration::MAX,
+            },
+            SYS_epoll_pwait2 | SYS_semtimedop => in_timespec(3),
+            SYS_rt_sigtimedwait => in_timespec(2),
+            SYS_semop => Duration::MAX,
+            _ => return None,
+        };
+        let result = match number {
+            SYS_epoll_pwait | SYS_epoll_pwait2 => 0,
+            _ => -i64::from(EAGAIN),
+        };
+        Some(Self { timeout, result })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zerocopy::FromZeros as _;
+
+    use super::*;
+
+    fn load(registers: &mut Registers, (number, result, address): (i64, i64, u64)) {
+        registers.set_syscall_number(number);
+        registers.set_result(result);
+        registers.set_instruction_pointer(address);
+    }
+
+    #[test]
+    fn a_restart_is_attributed_only_to_the_same_call() {
+        let (mut task, mut call) = (Task::default(), Registers::new_zeroed());
+        let original = (SYS_nanosleep, -ptrace::ERESTART_RESTARTBLOCK, 102);
+        load(&mut call, original);
+        task.note_interruption(call);
+        for (found, expected) in [
+            ((SYS_restart_syscall, call.result(), 102), original),
+            ((-1, SYS_restart_syscall, 100), original),
+            (
+                (SYS_restart_syscall, call.result(), 7),
+                (-1, -EINTR as i64, 7),
+            ),
+            ((-1, SYS_restart_syscall, 7), (-1, SYS_restart_syscall, 7)),
+        ] {
+            load(&mut call, found);
+            task.resolve_restart(&mut call);
+            assert_eq!(
+                (
+                    call.syscall_number(),
+                    call.result(),
+                    call.instruction_pointer()
+                ),
+                expected
+            );
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! Follows the system calls that create kernel state which `/proc` does not show, or which is too
+//! expensive to query for every program.
+//!
+//! Each successful call has no lasting effect, is recorded for the checkpoint, or is an *obstacle*
+//! that prevents checkpoints while its effect lasts. An unknown option is an obstacle.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+
+use super::{Tasks, Tracee};
+use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
+use crate::image::{Setting, system_v};
+use crate::memory::whole_pages;
+use crate::sys::ptrace::Syscall;
+use crate::sys::{self, Pid, abi};
+use crate::{RangeSet, arch, procfs};
+
+/// The flags of `mmap(2)` that are observed.
+pub(crate) const MAP_FLAGS: c_int = MAP_LOCKED | MAP_GROWSDOWN | abi::MAP_DROPPABLE;
+
+/// What the program's system calls have revealed. It is part of each checkpoint.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Observed {
+    pub(crate) memory: ObservedMemory,
+    /// The settings that any thread has changed. All others are inherited from the host.
+    pub(crate) settings: BTreeSet<Setting>,
+    /// Whether an eventfd may be a semaphore.
+    pub(crate) has_semaphores: bool,
+    /// The argument of `PR_SET_PTRACER`, with which MPI ranks let others access their memory.
+    pub(crate) permitted_tracer: Option<u64>,
+    /// Whether the program has asked for a SIGKILL when its parent exits or its CPU time is up.
+    pub(super) has_requested_kill: bool,
+    has_set_credentials: bool,
+    /// The [`credentials`] that the program was started or restored with.
+    #[serde(skip)]
+    pub(super) credentials: String,
+    #[serde(skip)]
+    objects: BTreeSet<Object>,
+}
+
+/// The part of [`Observed`] that `execve(2)` resets.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ObservedMemory {
+    /// Whether a mapping may have flags that are more than performance hints.
+    pub(crate) has_flags: bool,
+    /// Whether a mapping may have a NUMA policy.
+    pub(crate) has_policies: bool,
+    /// The addresses at which guard regions have been installed.
+    pub(crate) guards: RangeSet,
+    /// The allocated protection keys.
+    pub(crate) keys: BTreeSet<u64>,
+    /// The registration commands of `membarrier(2)`.
+    pub(crate) barriers: BTreeSet<u64>,
+    /// The flags of the `mlockall(2)` that is in effect.
+    pub(crate) lock_flags: c_int,
+    /// Whether a futex with priority inheritance has been used. It is set only without namespaces.
+    pub(super) inherits_priority: bool,
+}
+
+/// A kernel object that cannot be restored.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Object {
+    SystemV {
+        /// The name of the file in `/proc/sysvipc` that lists the object.
+        table: &'static str,
+        description: &'static str,
+        id: u64,
+    },
+    MessageQueue(OsString),
+    Key(u64),
+    /// A directory with `F_NOTIFY`.
+    Watch {
+        descriptor: c_int,
+        inode: Option<u64>,
+    },
+}
+
+fn inode_of(pid: Pid, descriptor: c_int) -> Option<u64> {
+    let metadata = fs::metadata(format!("/proc/{pid}/fd/{descriptor}"));
+    Some(metadata.ok()?.ino())
+}
+
+/// Returns whether the table in the file at `path` is unreadable, or has a row whose columns match.
+fn may_have_row(path: &str, is_match: impl Fn(&[&str]) -> bool) -> bool {
+    let Ok(table) = fs::read_to_string(path) else {
+        return true;
+    };
+    table
+        .lines()
+        .any(|row| is_match(&Vec::from_iter(row.split_whitespace())))
+}
+
+impl Object {
+    /// Describes the object, phrased to follow "the program".
+    fn describe(&self) -> String {
+        match self {
+            Self::SystemV {
+                description, id, ..
+            } => format!("uses the System V {description} {id}"),
+            Self::Key(id) => format!("has key {id:08x} in a kernel keyring"),
+            Self::MessageQueue(name) => {
+                format!("has created the POSIX message queue /{}", name.display())
+            }
+            Self::Watch { .. } => "watches a directory with F_NOTIFY".to_owned(),
+        }
+    }
+
+    /// Returns whether the object, which process `pid` has created, may still exist.
+    fn may_exist(&self, pid: Pid) -> bool {
+        match self {
+            Self::SystemV { table, id, .. } => may_have_row(
+                &format!("/proc/sysvipc/{table}"),
+                |row| matches!(row, [_key, listed, ..] if listed.parse() == Ok(*id)),
+            ),
+            Self::Key(id) => {
+                let id = format!("{id:08x}");
+                // The flags mean revoked, dead and invalidated.
+                let is_valid = |flags: &str| !flags.contains(['R', 'D', 'i']);
+                may_have_row(
+                    "/proc/keys",
+                    |row| matches!(row, [listed, flags, ..] if *listed == id && is_valid(flags)),
+                )
+            }
+            Self::MessageQueue(_) => true,
+            Self::Watch { descriptor, inode } => inode_of(pid, *descriptor) == *inode,
+        }
+    }
+}
+
+impl Observed {
+    /// Notes the flags of `call`, if it creates a mapping.
+    pub(super) fn note_map_flags(&mut self, call: &Syscall) {
+        if call.number == SYS_mmap && call.arguments[3] as c_int & MAP_FLAGS != 0 {
+            self.memory.has_flags = true;
+        }
+    }
+
+    /// Makes each checkpoint compare the credentials with the original ones.
+    pub(super) fn note_changed_credentials(&mut self) {
+        self.has_set_credentials = true;
+    }
+
+    /// Notes what a checkpoint must query because of `call`. Returns whether its result matters.
+    pub(super) fn on_entry(&mut self, call: &Syscall) -> bool {
+        let [first, second, third, ..] = call.arguments;
+        if requests_kill(call) {
+            self.has_requested_kill = true;
+        }
+        if let Some(setting) = Setting::changed_by(call) {
+            self.settings.insert(setting);
+            return false;
+        }
+        match call.number {
+            SYS_madvise if third as c_int == abi::MADV_GUARD_INSTALL => {
+                let guard = whole_pages(first..first.saturating_add(second));
+                self.memory.guards.insert(guard);
+            }
+            SYS_madvise | SYS_process_madvise | SYS_mlock | SYS_mlock2 | SYS_mseal => {
+                self.memory.has_flags = true;
+            }
+            SYS_prctl if first as c_int == PR_SET_PTRACER => self.permitted_tracer = Some(second),
+            SYS_prctl if matches!(first as c_int, PR_CAPBSET_DROP | PR_CAP_AMBIENT) => {
+                self.note_changed_credentials();
+            }
+            SYS_eventfd2 => self.has_semaphores = true,
+            SYS_mbind => self.memory.has_policies = true,
+            // A checkpoint finds all objects in the job's own IPC namespace.
+            SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat if system_v::is_isolated() => {}
+            _ => return true,
+        }
+        false
+    }
+
+    /// Handles an observed call that has succeeded.
+    pub(super) fn on_return(
+        &mut self,
+        tasks: &mut Tasks,
+        tracee: Tracee,
+        call: &Syscall,
+        result: u64,
+    ) {
+        let Some(obstacle) = Obstacle::created_by(call) else {
+            return self.on_success(tracee, call, result);
+        };
+        for tid in tasks.threads(tracee.pid) {
+            if obstacle.affects_all_threads || tid == tracee.tid {
+                tasks.get(tid).obstacle = Some(obstacle.text.clone());
+            }
+        }
+    }
+
+    /// Fails while process `pid` has a kernel object that cannot be restored.
+    pub(super) fn check_objects(&self, pid: Pid) -> Result<()> {
+        if self.memory.inherits_priority && !sys::namespaces::is_isolated() {
+            let text = format!("uses a priority-inheritance mutex{NAMESPACE_REMEDY}");
+            return unsupported(text);
+        }
+        match self.objects.iter().find(|object| object.may_exist(pid)) {
+            Some(object) => unsupported(object.describe()),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the paused `threads` of process `pid` share what restored threads would share.
+    pub(super) fn check_threads(&mut self, pid: Pid, threads: &[Pid]) -> Result<()> {
+        self.objects.retain(|object| object.may_exist(pid));
+        for &tid in threads {
+            if self.has_set_credentials && credentials(tid)? != self.credentials {
+                return unsupported("has changed its user id, groups or capabilities");
+            }
+            for (kind, name) in [
+                (abi::KCMP_FILES, "descriptor table"),
+                (abi::KCMP_FS, "working directory"),
+            ] {
+                if !super::is_shared([pid, tid], kind, [0; 2]).context("compare two threads")? {
+                    return unsupported(format!("has a thread with its own {name}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the effect of a successful call that creates no [`Obstacle`].
+    fn on_success(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
+        let [first, second, third, ..] = call.arguments;
+        let queue = || Object::MessageQueue(tracee.read_path(first).unwrap_or_default().into());
+        let watch = || Object::Watch {
+            descriptor: first as c_int,
+            inode: inode_of(tracee.pid, first as c_int),
+        };
+        let system_v = |table, description| Object::SystemV {
+            table,
+            description,
+            id: result,
+        };
+        let Self {
+            memory, objects, ..
+        } = self;
+        match call.number {
+            SYS_mlockall => {
+                memory.has_flags = true;
+                memory.lock_flags = first as c_int;
+            }
+            SYS_munlockall => memory.lock_flags = 0,
+            SYS_membarrier => _ = memory.barriers.insert(first),
+            SYS_pkey_alloc => {
+                memory.has_flags = true;
+                memory.keys.insert(result);
+            }
+            SYS_pkey_free => _ = memory.keys.remove(&first),
+            SYS_semget => _ = objects.insert(system_v("sem", "semaphore set")),
+            SYS_msgget => _ = objects.insert(system_v("msg", "message queue")),
+            SYS_shmget => _ = objects.insert(system_v("shm", "shared memory segment")),
+            SYS_add_key | SYS_keyctl => _ = objects.insert(Object::Key(result)),
+            SYS_mq_open if second as c_int & O_CREAT != 0 => _ = objects.insert(queue()),
+            SYS_mq_unlink => _ = objects.remove(&queue()),
+            // The command is `F_NOTIFY`, for which an empty set of events ends the watch.
+            SYS_fcntl if third as c_int != 0 => _ = objects.insert(watch()),
+            SYS_fcntl => _ = objects.remove(&watch()),
+            _ => {}
+        }
+    }
+}
+
+/// Returns whether an observed `call` asks the kernel to kill its process later, when the parent
+/// exits or the CPU time is up. Only the limit on CPU time is observed.
+fn requests_kill(call: &Syscall) -> bool {
+    let [first, second, third, ..] = call.arguments;
+    match call.number {
+        SYS_prctl => first as c_int == PR_SET_PDEATHSIG && second as c_int == SIGKILL,
+        SYS_setrlimit => true,
+        SYS_prlimit64 => third != 0,
+        _ => false,
+    }
+}
+
+/// Returns whether `call` may install a seccomp filter.
+pub(super) fn adds_seccomp_filter(call: &Syscall) -> bool {
+    let option = call.arguments[0] as c_int;
+    call.number == SYS_seccomp || (call.number == SYS_prctl && option == PR_SET_SECCOMP)
+}
+
+/// State of a thread that cannot be restored.
+#[derive(Debug)]
+pub(crate) struct Obstacle {
+    /// A description that follows "the program".
+    text: String,
+    affects_all_threads: bool,
+}
+
+impl Obstacle {
+    pub(crate) fn of_thread(text: impl Into<String>) -> Self {
+        Self {
+            text: text.into(),
+            affects_all_threads: false,
+        }
+    }
+
+    pub(crate) fn of_process(text: impl Into<String>) -> Self {
+        Self {
+            text: text.into(),
+            affects_all_threads: true,
+        }
+    }
+
+    /// Returns the obstacle that `call` creates if it succeeds.
+    fn created_by(call: &Syscall) -> Option<Self> {
+        const FILTER: &str = "has installed its own seccomp filter";
+        const LANDLOCK: &str = "has restricted itself with Landlock";
+        /// A checkpoint examines these parts of a thread itself.
+        const EXAMINED: c_int = CLONE_FILES | CLONE_FS | CLONE_SYSVSEM;
+        let [first, flags, ..] = call.arguments;
+        Some(match (call.number, first as c_int) {
+            // The other operations are queries.
+            (SYS_seccomp, mode) if mode as c_uint > SECCOMP_SET_MODE_FILTER => return None,
+            (SYS_seccomp, _) if flags & SECCOMP_FILTER_FLAG_TSYNC != 0 => Self::of_process(FILTER),
+            (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP) => Self::of_thread(FILTER),
+            (SYS_prctl, option) => Self::of_process(format!("has used prctl option {option}")),
+            (SYS_landlock_restrict_self, _) if flags as c_int != 0 => Self::of_process(LANDLOCK),
+            (SYS_landlock_restrict_self, _) => Self::of_thread(LANDLOCK),
+            (abi::SYS_lsm_set_self_attr, _) => Self::of_thread("has changed its security label"),
+            (SYS_unshare, parts) if parts & !EXAMINED == 0 => return None,
+            (SYS_unshare | SYS_setns, _) => Self::of_thread("has entered another namespace"),
+            (SYS_chroot | SYS_pivot_root, _) => Self::of_process("has changed its root directory"),
+            (SYS_mount | SYS_umount2 | SYS_move_mount | SYS_mount_setattr, _) => {
+                Self::of_process("has changed its mounts")
+            }
+            _ => return arch::obstacle(call),
+        })
+    }
+}
+
+/// Returns the user ids, group ids and capabilities of a thread.
+pub(super) fn credentials(tid: Pid) -> Result<String> {
+    const NAMES: [&str; 4] = ["Uid", "Gid", "Groups", "Cap"];
+    let is_credential = |line: &&str| NAMES.iter().any(|it| line.starts_with(it));
+    let status = procfs::read_text(tid, "status")?;
+    Ok(status.lines().filter(is_credential).collect())
+}

@@ -1,0 +1,132 @@
+//! Completes blocking transfers on pipes, sockets and terminals that a stop has cut short.
+//!
+//! The kernel does not restart a call that has already moved some bytes. Programs without signal
+//! handlers rarely expect a short count, so the thread transfers the rest before the call returns.
+//!
+//! **Invariant**: at every stop that the rest of the companion sees, the registers show the
+//! program's own call with the count so far. A checkpoint therefore needs no further state.
+
+use std::fs::File;
+use std::mem::offset_of;
+
+use libc::*;
+use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::net::{SocketType, sockopt};
+
+use super::Tracee;
+use crate::arch::Registers;
+use crate::error::{Context as _, Result};
+use crate::sys::abi::Buffer;
+use crate::sys::ptrace::{self, ERESTARTNOHAND, Syscall};
+
+const ACTION: &str = "continue an interrupted transfer";
+
+/// The program's registers, while its thread makes another call for the next part of the data.
+#[derive(Debug)]
+pub(super) struct Transfer(Registers);
+
+impl Transfer {
+    /// Makes a thread that is stopped in signal delivery continue its transfer, if it has one.
+    pub(super) fn resume(tracee: Tracee) -> Result<Option<Self>> {
+        let original = ptrace::registers(tracee.tid).context(ACTION)?;
+        let Some(next) = next_call(tracee, original) else {
+            return Ok(None);
+        };
+        ptrace::set_registers(tracee.tid, next).context(ACTION)?;
+        Ok(Some(Self(original)))
+    }
+
+    /// Returns whether `exit` reports a result. A call that the companion makes the thread repeat
+    /// also has an exit, at its own instruction, and with its number in place of the result.
+    pub(super) fn is_result(&self, exit: &Syscall) -> bool {
+        exit.instruction == self.0.instruction_pointer()
+    }
+
+    /// Gives the thread its registers back. `result` is that of the other call, if it was made.
+    pub(super) fn end(mut self, tracee: Tracee, result: Option<i64>) -> Result<()> {
+        let transferred = result.unwrap_or(0).max(0);
+        self.0.set_result(self.0.result() + transferred);
+        match result {
+            None => {}
+            // The transfer resumes at the next stop.
+            Some(it) if it > 0 || it == -i64::from(EINTR) || it <= -ptrace::ERESTARTSYS => {
+                ptrace::interrupt(tracee.tid).context(ACTION)?;
+            }
+            // After an error or the end of the data, the short count is final.
+            Some(_) => self.0.cancel_syscall(),
+        }
+        ptrace::set_registers(tracee.tid, self.0).context(ACTION)
+    }
+}
+
+/// Returns the registers with which the kernel restarts a short call for its next buffer. Returns
+/// `None` unless the thread has just returned from a transfer that would have continued to block.
+fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
+    if registers.result() <= 0 || !registers.is_at_syscall_return() {
+        return None;
+    }
+    let done = registers.result() as u64;
+    let [descriptor, second, third, fourth, ..] = registers.arguments();
+    let in_buffer = || {
+        first_remaining(
+            [Buffer {
+                address: second,
+                length: third,
+            }],
+            done,
+        )
+    };
+    let in_array = |address, count| first_remaining(tracee.read_buffers(address, count), done);
+    let in_message = || {
+        let [address, count] = tracee
+            .read(second + offset_of!(msghdr, msg_iov) as u64)
+            .ok()?;
+        in_array(address, count)
+    };
+    let (number, flags, rest) = match registers.syscall_number() {
+        SYS_write => (SYS_write, 0, in_buffer()?),
+        SYS_writev => (SYS_write, 0, in_array(second, third)?),
+        number @ (SYS_sendto | SYS_recvfrom) => (number, fourth as c_int, in_buffer()?),
+        SYS_sendmsg => (SYS_sendto, third as c_int, in_message()?),
+        SYS_recvmsg => (SYS_recvfrom, third as c_int, in_message()?),
+        _ => return None,
+    };
+    let file = tracee.descriptor(descriptor as c_int).ok()?;
+    if !blocks_until_complete(&file, number, flags) {
+        return None;
+    }
+
+    let flags = (flags | MSG_NOSIGNAL) as u64;
+    registers.set_syscall_number(number);
+    registers.set_arguments([descriptor, rest.address, rest.length, flags, 0, 0]);
+    registers.set_result(-ERESTARTNOHAND);
+    Some(registers)
+}
+
+/// Returns the rest of the first of `buffers` that is incomplete after `done` bytes in total.
+fn first_remaining(buffers: impl IntoIterator<Item = Buffer>, mut done: u64) -> Option<Buffer> {
+    for Buffer { address, length } in buffers {
+        if done < length {
+            return Some(Buffer {
+                address: address + done,
+                length: length - done,
+            });
+        }
+        done -= length;
+    }
+    None
+}
+
+/// Returns whether call `number` with `flags` waits until it has moved all bytes through `file`.
+fn blocks_until_complete(file: &File, number: c_long, flags: c_int) -> bool {
+    let wants_all = match number {
+        SYS_recvfrom => {
+            flags & MSG_WAITALL != 0 && sockopt::socket_type(file) == Ok(SocketType::STREAM)
+        }
+        // A short write to a regular file has another cause, such as a full disk.
+        _ => file.metadata().is_ok_and(|it| !it.is_file()),
+    };
+    wants_all
+        && flags & (MSG_DONTWAIT | MSG_PEEK) == 0
+        && fcntl_getfl(file).is_ok_and(|it| !it.contains(OFlags::NONBLOCK))
+}
