@@ -13,24 +13,49 @@ const LINE: u64 = 64;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Installs a page that is filled with one byte, or a zero page.
-    Install(u32, Option<u8>),
-    Evict(u32),
+    Install {
+        page: u32,
+        fill: Option<u8>,
+    },
+    Evict {
+        page: u32,
+    },
     EvictAll,
-    /// Applies a remote write to a page, at an offset within it.
-    Write(u32, usize, Vec<u8>),
-    /// Reads a number of bytes at an offset.
-    Read(u64, usize),
-    ReadWord(u64),
-    /// Opens a number of bytes at an offset, and sets those at the given indices.
-    Open(u64, usize, Vec<(usize, u8)>),
-    OpenWord(u64, u32),
-    OpenPair([u64; 2], [u32; 2]),
-    Overwrite(u64, Vec<u8>),
+    Write {
+        page: u32,
+        at: usize,
+        bytes: Vec<u8>,
+    },
+    Read {
+        offset: u64,
+        count: usize,
+    },
+    ReadWord {
+        offset: u64,
+    },
+    Open {
+        offset: u64,
+        count: usize,
+        changes: Vec<(usize, u8)>,
+    },
+    OpenWord {
+        offset: u64,
+        value: u32,
+    },
+    OpenPair {
+        offsets: [u64; 2],
+        values: [u32; 2],
+    },
+    Overwrite {
+        offset: u64,
+        bytes: Vec<u8>,
+    },
     Rollback,
     Finish,
     /// Simulates a commit: rolls back, applies a remote change, and reapplies the write set.
-    Commit(u8),
+    Commit {
+        remote: u8,
+    },
 }
 
 /// Generates mostly clustered offsets, so that accesses overlap, and sometimes offsets at page
@@ -56,23 +81,23 @@ fn step() -> impl Strategy<Value = Step> {
     let count = || prop_oneof![4 => 0..200usize, 1 => 0..9000usize];
     let changes = prop::collection::vec((0..200usize, 0..3u8), 0..8);
     prop_oneof![
-        4 => (page(), any::<Option<u8>>()).prop_map(|(page, fill)| Step::Install(page, fill)),
-        1 => page().prop_map(Step::Evict),
+        4 => (page(), any::<Option<u8>>()).prop_map(|(page, fill)| Step::Install { page, fill }),
+        1 => page().prop_map(|page| Step::Evict { page }),
         1 => Just(Step::EvictAll),
         2 => (page(), 0..PAGE_BYTES, bytes())
-            .prop_map(|(page, at, bytes)| Step::Write(page, at, bytes)),
-        4 => (offset(), count()).prop_map(|(offset, count)| Step::Read(offset, count)),
-        4 => offset().prop_map(Step::ReadWord),
+            .prop_map(|(page, at, bytes)| Step::Write { page, at, bytes }),
+        4 => (offset(), count()).prop_map(|(offset, count)| Step::Read { offset, count }),
+        4 => offset().prop_map(|offset| Step::ReadWord { offset }),
         6 => (offset(), count(), changes)
-            .prop_map(|(offset, count, changes)| Step::Open(offset, count, changes)),
-        4 => (offset(), 0..3u32).prop_map(|(offset, value)| Step::OpenWord(offset, value)),
+            .prop_map(|(offset, count, changes)| Step::Open { offset, count, changes }),
+        4 => (offset(), 0..3u32).prop_map(|(offset, value)| Step::OpenWord { offset, value }),
         3 => ([offset(), offset()], [0..3u32, 0..3u32]).prop_map(|(offsets, values)| {
-            Step::OpenPair(offsets.map(|offset| offset & !3), values)
+            Step::OpenPair { offsets: offsets.map(|offset| offset & !3), values }
         }),
-        6 => (offset(), bytes()).prop_map(|(offset, bytes)| Step::Overwrite(offset, bytes)),
+        6 => (offset(), bytes()).prop_map(|(offset, bytes)| Step::Overwrite { offset, bytes }),
         1 => Just(Step::Rollback),
         1 => Just(Step::Finish),
-        3 => (0..3u8).prop_map(Step::Commit),
+        3 => (0..3u8).prop_map(|remote| Step::Commit { remote }),
     ]
 }
 
@@ -148,8 +173,8 @@ impl Harness {
     fn run(&mut self, step: &Step) {
         let idle = self.model.is_idle();
         match step {
-            Step::Install(page, fill) => self.install(*page, *fill),
-            Step::Evict(page) if idle => {
+            Step::Install { page, fill } => self.install(*page, *fill),
+            Step::Evict { page } if idle => {
                 self.heap.evict(PageNumber(*page));
                 self.model.now.remove(page);
                 self.model.end(true);
@@ -158,14 +183,18 @@ impl Harness {
                 self.heap.evict_range(PageRange::new(PageNumber(0), PAGES));
                 self.model = Model::default();
             }
-            Step::Write(page, at, bytes) if idle => self.write(*page, *at, bytes),
-            Step::Evict(..) | Step::EvictAll | Step::Write(..) => {}
-            Step::Read(offset, count) => self.read(*offset, *count),
-            Step::ReadWord(offset) => self.read_word(*offset),
-            Step::Open(offset, count, changes) => self.open(*offset, *count, changes),
-            Step::OpenWord(offset, value) => self.open_word(*offset, *value),
-            Step::OpenPair(offsets, values) => self.open_pair(*offsets, *values),
-            Step::Overwrite(offset, bytes) => self.overwrite(*offset, bytes),
+            Step::Write { page, at, bytes } if idle => self.write(*page, *at, bytes),
+            Step::Evict { .. } | Step::EvictAll | Step::Write { .. } => {}
+            Step::Read { offset, count } => self.read(*offset, *count),
+            Step::ReadWord { offset } => self.read_word(*offset),
+            Step::Open {
+                offset,
+                count,
+                changes,
+            } => self.open(*offset, *count, changes),
+            Step::OpenWord { offset, value } => self.open_word(*offset, *value),
+            Step::OpenPair { offsets, values } => self.open_pair(*offsets, *values),
+            Step::Overwrite { offset, bytes } => self.overwrite(*offset, bytes),
             Step::Rollback => {
                 self.heap.rollback();
                 self.model.end(false);
@@ -174,7 +203,7 @@ impl Harness {
                 self.heap.finish();
                 self.model.end(true);
             }
-            Step::Commit(remote) => self.commit(*remote),
+            Step::Commit { remote } => self.commit(*remote),
         }
     }
 
