@@ -1,8 +1,11 @@
 //! Bulk operations on a B+-tree: extend, clear and destroy.
 
+use std::cmp::Ordering;
+
 use zerocopy::FromZeros as _;
 
 use super::node::{Branch, Node};
+use super::path::{Descent, Path};
 use super::{HeapBTreeMap, LABEL, RootInfo, STRIPES, is_same_key};
 use crate::collections::OrderedKey;
 use crate::error::{OrCorrupt as _, Result};
@@ -10,16 +13,45 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
-    /// Inserts every entry of `entries`. Ascending keys fill the leaves completely.
+    /// Inserts every entry of `entries`. Ascending keys that are greater than all existing keys are
+    /// appended without a search and fill the leaves completely, which makes loading sorted input
+    /// fast.
     pub fn extend<'q>(
         self,
         tx: &mut Transaction<'_>,
         entries: impl IntoIterator<Item = (K::Query<'q>, V)>,
     ) -> Result<()> {
+        let mut last: Option<Path> = None;
         for (key, value) in entries {
-            self.insert(tx, key, value)?;
+            let path = match last.take() {
+                Some(path) => path,
+                None => self.path(tx, Descent::Last)?,
+            };
+            match self.append_position(tx, &path, key)? {
+                Some(position) => {
+                    let path_is_valid = self.add(tx, &path, position, key, value)?;
+                    last = path_is_valid.then_some(path);
+                }
+                None => drop(self.insert(tx, key, value)?),
+            }
         }
         Ok(())
+    }
+
+    /// Returns the position of `key` in the last leaf if `key` is greater than all existing keys.
+    fn append_position(
+        self,
+        tx: &Transaction<'_>,
+        path: &Path,
+        key: K::Query<'_>,
+    ) -> Result<Option<usize>> {
+        let leaf = path.leaf::<K, V>();
+        let head = leaf.header(tx, 0)?;
+        let Some(last) = head.count().checked_sub(1) else {
+            return Ok((path.root_level == 0).then_some(0));
+        };
+        let order = leaf.key(tx, head, last)?.compare(tx, key)?;
+        Ok((order == Ordering::Less).then_some(last + 1))
     }
 
     /// Removes all entries and frees their memory. O(n).

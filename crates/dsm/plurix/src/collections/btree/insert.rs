@@ -44,7 +44,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         let leaf = path.leaf::<K, V>();
         match position {
             Ok(position) => leaf.value(leaf.header(tx, 0)?, position).map(Some),
-            Err(position) => self.add(tx, &path, position, key, value).map(|()| None),
+            Err(position) => self.add(tx, &path, position, key, value).map(|_| None),
         }
     }
 
@@ -60,21 +60,23 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok((path, position))
     }
 
-    /// Inserts a new entry at `position` in the path's leaf.
-    fn add(
+    /// Inserts a new entry at `position` in the path's leaf. Returns false if the leaf was split,
+    /// which invalidates the path.
+    pub(super) fn add(
         self,
         tx: &mut Transaction<'_>,
         path: &Path,
         position: usize,
         key: K::Query<'_>,
         value: V,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let entry = (K::store(tx, key)?, value);
         self.adjust_len(tx, 1)?;
         let leaf = path.leaf::<K, V>();
         let head = *leaf.header(tx, 0)?;
         if head.count() < Node::<K, V>::SLOTS {
-            return leaf.insert(tx, position, entry);
+            leaf.insert(tx, position, entry)?;
+            return Ok(true);
         }
         // An append suggests sequential insertion, so leave the leaf full instead of halving it.
         let at_end = position == head.count() && path.is_last::<K>(tx)?;
@@ -89,7 +91,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         let right = Node::<K, V>::create(tx, 0, head.link, &moved)?;
         leaf.header_mut(tx)?.link = right.offset;
         let (separator, _) = moved.first().or_corrupt(LABEL)?;
-        self.add_child(tx, path, at_end, (*separator, right.offset))
+        self.add_child(tx, path, at_end, (*separator, right.offset))?;
+        Ok(false)
     }
 
     /// Inserts `added` after the path's child in the parent node, and splits full ancestors.
