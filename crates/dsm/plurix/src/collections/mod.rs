@@ -33,10 +33,10 @@ pub use btree::{BTreeHeader, BTreeRange, HeapBTreeMap};
 pub use cell::HeapCell;
 pub use counter::{Counter, CounterHeader};
 pub use key::{Key, OrderedKey, PlainKey};
-pub use map::{HeapMap, MapHeader};
-pub use queue::{HeapQueue, QueueHeader};
+pub use map::{HeapMap, Iter, Keys, MapHeader, Values};
+pub use queue::{HeapQueue, QueueHeader, QueueIter};
 pub use str::HeapStr;
-pub use vec::{HeapVec, VecHeader};
+pub use vec::{HeapVec, Iter as VecIter, VecHeader};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::plain::Plain;

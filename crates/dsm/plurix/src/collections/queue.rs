@@ -13,6 +13,8 @@
 //! marker, which is zero until a producer fills the slot. A consumer of an empty queue therefore
 //! conflicts only with the producer that fills that slot.
 
+use std::time::Duration;
+
 use zerocopy::FromZeros as _;
 
 use super::blocks::{self, LINE_BYTES};
@@ -52,6 +54,7 @@ handle!(
     /// |---|---|---|---|
     /// | [`push`](HeapQueue::push) | O(1) | tail | tail, a slot |
     /// | [`pop`](HeapQueue::pop) | O(1) | head, a slot | head |
+    /// | [`pop_wait`](HeapQueue::pop_wait) | O(1) | head, a slot | head |
     /// | [`peek`](HeapQueue::peek) | O(1) | head, a slot | |
     /// | [`len`](HeapQueue::len) | O(1) | head, tail | |
     /// | [`iter`](HeapQueue::iter) | O(n) | head, all slots | |
@@ -154,8 +157,56 @@ impl<T: Plain> HeapQueue<T> {
             blocks::free(tx, head.segment, Self::BYTES, LABEL)?;
         }
         let end = tx.get_mut(self.head())?;
-        (end.segment, end.position) = (segment, head.position.wrapping_add(1));
+        end.segment = segment;
+        end.position = head.position.wrapping_add(1);
         Ok(Some(value))
+    }
+
+    /// Removes and returns the first element, waiting for one if the queue is empty.
+    ///
+    /// To wait, this returns an error that the closure must propagate, as `?` does. The transaction
+    /// then sleeps and runs again after a push. It watches the queue's head and one slot, and a
+    /// change to anything else that the closure has read also wakes it.
+    ///
+    /// ```
+    /// use plurix::collections::HeapQueue;
+    /// # use plurix::{Cluster, Result};
+    /// # fn main() -> Result<()> {
+    /// # let mut cluster = Cluster::local(2)?;
+    /// # let [producer, consumer] = cluster.stations() else { unreachable!() };
+    /// let jobs = producer.transaction(|tx| tx.named::<HeapQueue<u64>>("jobs"))?;
+    /// consumer.latest()?;
+    /// std::thread::scope(|scope| {
+    ///     let job = scope.spawn(|| consumer.transaction(|tx| jobs.pop_wait(tx)));
+    ///     producer.transaction(|tx| jobs.push(tx, 7))?;
+    ///     assert_eq!(job.join().unwrap()?, 7);
+    ///     Ok(())
+    /// })
+    /// # }
+    /// ```
+    pub fn pop_wait(self, tx: &mut Transaction<'_>) -> Result<T> {
+        self.pop(tx)?.ok_or_else(|| tx.wait_for_change())
+    }
+
+    /// Like [`pop_wait`](Self::pop_wait), but returns `None` after `timeout`, measured from the
+    /// first wait of this transaction.
+    ///
+    /// ```
+    /// use plurix::collections::HeapQueue;
+    /// # use std::time::Duration;
+    /// # let mut cluster = plurix::Cluster::local(1)?;
+    /// # let station = &mut cluster.stations()[0];
+    /// let jobs = station.transaction(|tx| tx.named::<HeapQueue<u64>>("jobs"))?;
+    /// let soon = Duration::from_millis(5);
+    /// let job = station.transaction(|tx| jobs.pop_wait_for(tx, soon))?;
+    /// assert_eq!(job, None);
+    /// # Ok::<_, plurix::Error>(())
+    /// ```
+    pub fn pop_wait_for(self, tx: &mut Transaction<'_>, timeout: Duration) -> Result<Option<T>> {
+        match self.pop(tx)? {
+            None if !tx.has_timed_out() => Err(tx.wait_for_change_for(timeout)),
+            found => Ok(found),
+        }
     }
 
     /// Removes and returns up to `max_count` elements, in order.
@@ -197,23 +248,16 @@ impl<T: Plain> HeapQueue<T> {
         Ok(self.end(tx, self.head())?.position)
     }
 
-    /// Iterates over the elements in order, without removing them. It ends after the first error.
-    pub fn iter<'t>(self, tx: &'t Transaction<'_>) -> Result<impl Iterator<Item = Result<&'t T>>> {
-        let mut cursor = self.end(tx, self.head())?;
-        // Each slot's marker must match its position, so a cycle of segments is detected.
-        let mut advance = move || {
-            let Some((segment, at)) = Self::find(tx, cursor.segment, cursor.position)? else {
-                return Ok(None);
-            };
-            (cursor.segment, cursor.position) = (segment, cursor.position.wrapping_add(1));
-            tx.get(at).map(Some).or_corrupt(LABEL)
-        };
-        let mut has_failed = false;
-        Ok(std::iter::from_fn(move || {
-            let item = (!has_failed).then(&mut advance)?;
-            has_failed = item.is_err();
-            item.transpose()
-        }))
+    /// Iterates over the elements in order, without removing them.
+    pub fn iter<'t, 's>(self, tx: &'t Transaction<'s>) -> Result<QueueIter<'t, 's, T>> {
+        let head = self.end(tx, self.head())?;
+        Ok(QueueIter {
+            tx,
+            queue: self,
+            segment: head.segment,
+            position: head.position,
+            remaining: blocks::blocks_max(tx, Self::STRIDE),
+        })
     }
 
     /// Removes all elements and frees their memory.
@@ -294,4 +338,43 @@ impl<T: Plain> HeapQueue<T> {
 /// The marker of element `position`, which is unique and never zero.
 fn slot_marker(position: u64) -> u64 {
     position.wrapping_add(1).max(1)
+}
+
+/// An iterator over a [`HeapQueue`], created by [`HeapQueue::iter`]. It ends after the first error.
+#[derive(Debug)]
+pub struct QueueIter<'t, 's, T: Plain> {
+    tx: &'t Transaction<'s>,
+    queue: HeapQueue<T>,
+    segment: u64,
+    position: u64,
+    /// Upper bound on the remaining elements, used to detect cycles.
+    remaining: u64,
+}
+
+impl<'t, T: Plain> QueueIter<'t, '_, T> {
+    fn try_next(&mut self) -> Result<Option<&'t T>> {
+        let Some((segment, at)) = HeapQueue::<T>::find(self.tx, self.segment, self.position)?
+        else {
+            return Ok(None);
+        };
+        self.remaining = self.remaining.checked_sub(1).or_corrupt(LABEL)?;
+        self.segment = segment;
+        self.position = self.position.wrapping_add(1);
+        self.tx.get(at).map(Some).or_corrupt(LABEL)
+    }
+}
+
+impl<'t, T: Plain> Iterator for QueueIter<'t, '_, T> {
+    type Item = Result<&'t T>;
+
+    fn next(&mut self) -> Option<Result<&'t T>> {
+        if self.queue.is_null() {
+            return None;
+        }
+        let result = self.try_next();
+        if result.is_err() {
+            self.queue = HeapQueue::null();
+        }
+        result.transpose()
+    }
 }

@@ -78,7 +78,12 @@ fn apply<V: Value>(
             assert_eq!(map.get(tx, key)?, model.get(&key));
             assert_eq!(map.contains(tx, key)?, model.contains_key(&key));
         }
-        16..18 => assert_eq!(map.get_mut(tx, key)?, model.get_mut(&key)),
+        16..18 => {
+            let value = map.get_or_insert_with(tx, key, || V::of(7))?;
+            assert_eq!(value, model.entry(key).or_insert_with(|| V::of(7)));
+            *value = V::of(9);
+            model.insert(key, V::of(9));
+        }
         18..20 => {
             let keys = key..key + (second % 600) as u16;
             map.extend(tx, keys.clone().map(|key| (key, V::of(key.into()))))?;

@@ -60,8 +60,13 @@ fn element_pointer_does_not_conflict_with_push() {
     });
     let push = |tx: &mut Transaction<'_>| vec.push(tx, 1).map(drop);
     let by_ptr = |tx: &mut Transaction<'_>| increment(tx, third).map(drop);
+    let slot = |tx: &mut Transaction<'_>| {
+        let fourth = vec.slot(tx, 4)?.expect("the index is in bounds");
+        tx.set(fourth, 1)
+    };
     let index = |tx: &mut Transaction<'_>| vec.set(tx, 5, 1).map(drop);
     assert_eq!(count_attempts(pair, by_ptr, push), 1);
+    assert_eq!(count_attempts(pair, slot, push), 1);
     assert_eq!(count_attempts(pair, index, push), 2);
 }
 

@@ -26,10 +26,8 @@ fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
         vec: HeapVec::create(tx)?,
         tree: HeapBTreeMap::create(tx)?,
         queue: HeapQueue::create(tx)?,
-        map: HeapMap::create(tx)?,
+        map: HeapMap::from_entries(tx, (0..KEYS).map(|key| (key, key.into())))?,
     };
-    let entries = (0..KEYS).map(|key| (key, key.into()));
-    fixture.map.extend(tx, entries)?;
     fixture.vec.extend(tx, 0..200)?;
     let entries = (0..3000).map(|key| (key * 2, key));
     fixture.tree.extend(tx, entries)?;
@@ -41,10 +39,11 @@ fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
 type Operation = fn(&mut Transaction<'_>, Fixture) -> Result<()>;
 
 /// Operations on the collections. Each must terminate regardless of the heap's contents.
-const OPERATIONS: [Operation; 15] = [
+const OPERATIONS: [Operation; 16] = [
     |tx, fixture| fixture.vec.push(tx, 1).map(drop),
     |tx, fixture| fixture.vec.swap_remove(tx, 17).map(drop),
     |tx, fixture| fixture.vec.to_vec(tx).map(drop),
+    |tx, fixture| fixture.vec.iter(tx)?.try_for_each(|value| value.map(drop)),
     |tx, fixture| fixture.vec.destroy(tx),
     |tx, fixture| {
         for key in (0..6000).step_by(7) {
@@ -164,7 +163,7 @@ fn cyclic_directory_is_reported_as_corrupt() {
         for link in [root, (root & !63) + 60] {
             tx.get_mut(slots)?.fill(link);
             assert_error!(map.get(tx, 1), Corrupt { .. });
-            assert_error!(map.iter(tx), Corrupt { .. });
+            assert_error!(map.iter(tx)?.last().unwrap(), Corrupt { .. });
         }
         // Build a chain of directory nodes that has no leaves. Iteration must report corruption.
         let mut below = 0;
@@ -173,7 +172,7 @@ fn cyclic_directory_is_reported_as_corrupt() {
             below = node.offset() + 61;
         }
         tx.get_mut(slots)?.fill(below);
-        assert_error!(map.iter(tx), Corrupt { .. });
+        assert_error!(map.iter(tx)?.next().unwrap(), Corrupt { .. });
         assert_error!(map.clear(tx), Corrupt { .. });
         Ok(())
     });

@@ -74,8 +74,8 @@ fn each_kind_of_key_finds_its_value() {
             assert_eq!(wide.get(tx, [i as u8; 33])?, Some(&i));
         }
         assert_eq!((words.len(tx)?, words.get(tx, "word")?), (207, None));
-        for entry in words.iter(tx)? {
-            assert!(entry?.0.as_str(tx)?.len() <= 30);
+        for key in words.keys(tx)? {
+            assert!(key?.as_str(tx)?.len() <= 30);
         }
         assert_eq!(words.remove(tx, "the word 7")?, Some(7));
         assert_eq!(words.remove(tx, "the word 7")?, None);

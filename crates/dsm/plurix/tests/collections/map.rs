@@ -98,6 +98,8 @@ fn check<K: TestKey, V: Value>(
     assert_eq!(&found, model);
     let expected = (model.len(), model.is_empty());
     assert_eq!((map.len(tx)?, map.is_empty(tx)?), expected);
+    assert_eq!(map.keys(tx)?.count(), model.len());
+    assert_eq!(map.values(tx)?.count(), model.len());
     for number in (0..4600).step_by(7) {
         let value = K::with(number, |key| map.get(tx, key))?;
         assert_eq!(value, model.get(&number), "{number}");
@@ -152,13 +154,12 @@ fn maps_nest() {
     in_new_heap(|tx| {
         let outer = HeapMap::<u32, HeapMap<u32, u32>>::create(tx)?;
         for first in 0..10 {
-            let inner = HeapMap::create(tx)?;
-            inner.extend(tx, (0..first).map(|key| (key, first * key)))?;
+            let inner = HeapMap::from_entries(tx, (0..first).map(|key| (key, first * key)))?;
             outer.insert(tx, first, inner)?;
         }
         let inner = *outer.get(tx, 7)?.unwrap();
-        assert_eq!([inner.get(tx, 6)?, inner.get(tx, 7)?], [Some(&42), None]);
-        let inners: Result<Vec<_>> = outer.iter(tx)?.map(|entry| Ok(*entry?.1)).collect();
+        assert_eq!(inner.get_many(tx, [6, 7])?, [Some(&42), None]);
+        let inners: Result<Vec<_>> = outer.values(tx)?.map(|inner| inner.copied()).collect();
         for inner in inners? {
             inner.destroy(tx)?;
         }
@@ -187,9 +188,9 @@ fn stations_that_insert_and_update_different_keys_rarely_conflict() {
     const STATIONS: u64 = 4;
     const COMMITS_PER_STATION: u64 = 400;
     let (all, _) = &mut stations::<{ STATIONS as usize }>();
-    let map = run(&mut all[0], HeapMap::<u64, u64>::create);
-    let entries = (0..100_000).map(|key| (key, 0));
-    run(&mut all[0], |tx| map.extend(tx, entries.clone()));
+    let map = run(&mut all[0], |tx| {
+        HeapMap::<u64, u64>::from_entries(tx, (0..100_000).map(|key| (key, 0)))
+    });
     for station in all.iter_mut() {
         // Allocate once before measuring conflicts, because a station's first allocation takes
         // pages from the shared allocator and would conflict with the other stations.

@@ -6,7 +6,8 @@ use plurix::collections::HeapQueue;
 use plurix::{Result, Transaction};
 use proptest::prelude::*;
 
-use super::{Op, Program, Value, compare_with_model, programs};
+use super::{Op, Program, Value, compare_with_model, programs, stations};
+use crate::common::run;
 
 fn apply<V: Value>(
     tx: &mut Transaction<'_>,
@@ -58,4 +59,46 @@ proptest! {
         check::<[u64; 40]>(&programs);
         check::<u128>(&programs);
     }
+}
+
+#[test]
+fn pop_wait_blocks_until_an_element_arrives() {
+    const JOBS: u64 = 1000;
+    let ([producer, consumer], _) = &mut stations();
+    let (jobs, answers) = run(producer, |tx| {
+        let jobs = tx.named::<HeapQueue<u64>>("jobs")?;
+        Ok((jobs, tx.named::<HeapQueue<u64>>("answers")?))
+    });
+    consumer.latest().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for _ in 0..JOBS {
+                run(consumer, |tx| {
+                    let job = jobs.pop_wait(tx)?;
+                    answers.push(tx, job * 2)
+                });
+            }
+        });
+        // Send one job at a time, so that both queues repeatedly become empty.
+        for job in 0..JOBS {
+            run(producer, |tx| jobs.push(tx, job));
+            assert_eq!(run(producer, |tx| answers.pop_wait(tx)), job * 2);
+        }
+    });
+}
+
+#[test]
+fn pop_wait_for_times_out_or_returns_the_first_element() {
+    use std::time::Duration;
+    let ([producer, consumer], _) = &mut stations();
+    let jobs = run(producer, |tx| tx.named::<HeapQueue<u64>>("jobs"));
+    consumer.latest().unwrap();
+    let none = consumer.transaction(|tx| jobs.pop_wait_for(tx, Duration::from_millis(1)));
+    assert_eq!(none.unwrap(), None);
+    let long = Duration::from_secs(600);
+    std::thread::scope(|scope| {
+        let job = scope.spawn(|| consumer.transaction(|tx| jobs.pop_wait_for(tx, long)));
+        run(producer, |tx| jobs.push(tx, 7));
+        assert_eq!(job.join().unwrap().unwrap(), Some(7));
+    });
 }

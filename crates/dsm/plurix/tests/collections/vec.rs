@@ -42,11 +42,12 @@ fn apply(
             vec.truncate(tx, index as u64)?;
             model.truncate(index);
         }
-        18..21 => {
+        18..20 => {
             let values: Vec<u32> = (0..value % 3000).collect();
             vec.extend_from_slice(tx, &values)?;
             model.extend(values);
         }
+        20 => vec.shrink_to_fit(tx)?,
         21 => {
             vec.clear(tx)?;
             model.clear();
@@ -63,7 +64,8 @@ proptest! {
     #[test]
     fn vec_matches_model(programs in programs(any::<Op>(), 40)) {
         compare_with_model(&programs, apply, |tx, vec, model| {
-            assert_eq!(vec.to_vec(tx)?, *model);
+            let values = vec.iter(tx)?.map(|value| value.copied());
+            assert_eq!(values.collect::<Result<Vec<_>>>()?, *model);
             Ok(())
         });
     }
@@ -80,7 +82,7 @@ fn elements_never_move() {
         }
         for (pointer, index) in pointers.into_iter().zip(0..) {
             assert_eq!(tx.get(pointer)?, &[index; 3]);
-            assert_eq!(vec.ptr(tx, index)?, Some(pointer));
+            assert_eq!(vec.slot(tx, index)?, Some(pointer));
         }
         vec.destroy(tx)
     });

@@ -17,7 +17,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         key: K::Query<'_>,
         value: V,
     ) -> Result<Option<V>> {
-        let existing = self.find_or_add(tx, key, value)?;
+        let existing = self.find_or_add(tx, key, || value)?;
         let old = existing.map(|at| tx.get_mut(at).or_corrupt(LABEL));
         Ok(old.transpose()?.map(|old| std::mem::replace(old, value)))
     }
@@ -25,26 +25,53 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// Sets the value of `key` without reading the previous value, so concurrent updates of the
     /// same key do not conflict. Returns whether the key existed.
     pub fn set(self, tx: &mut Transaction<'_>, key: K::Query<'_>, value: V) -> Result<bool> {
-        let existing = self.find_or_add(tx, key, value)?;
+        let existing = self.find_or_add(tx, key, || value)?;
         if let Some(at) = existing {
             tx.set(at, value).or_corrupt(LABEL)?;
         }
         Ok(existing.is_some())
     }
 
-    /// Returns a pointer to the value of `key`. If the key is absent, inserts `value` and returns
-    /// `None`.
+    /// Returns the value of `key` for modification in place, first inserting the result of `make`
+    /// if the key is absent.
+    ///
+    /// ```
+    /// # use plurix::collections::HeapBTreeMap;
+    /// # let mut cluster = plurix::Cluster::local(1)?;
+    /// # let station = &mut cluster.stations()[0];
+    /// let votes = station.transaction(|tx| {
+    ///     let votes = tx.named::<HeapBTreeMap<u32, u64>>("votes")?;
+    ///     for candidate in [3, 1, 3] {
+    ///         *votes.get_or_insert_with(tx, candidate, || 0)? += 1;
+    ///     }
+    ///     votes.get(tx, 3).map(|count| count.copied())
+    /// })?;
+    /// assert_eq!(votes, Some(2));
+    /// # Ok::<_, plurix::Error>(())
+    /// ```
+    pub fn get_or_insert_with<'t>(
+        self,
+        tx: &'t mut Transaction<'_>,
+        key: K::Query<'_>,
+        make: impl FnOnce() -> V,
+    ) -> Result<&'t mut V> {
+        self.find_or_add(tx, key, make)?;
+        self.get_mut(tx, key)?.or_corrupt(LABEL)
+    }
+
+    /// Returns a pointer to the value of `key`. If the key is absent, inserts the result of `make`
+    /// and returns `None`.
     fn find_or_add(
         self,
         tx: &mut Transaction<'_>,
         key: K::Query<'_>,
-        value: V,
+        make: impl FnOnce() -> V,
     ) -> Result<Option<Ptr<V>>> {
         let (path, position) = self.locate(tx, key)?;
         let leaf = path.leaf::<K, V>();
         match position {
             Ok(position) => leaf.value(leaf.header(tx, 0)?, position).map(Some),
-            Err(position) => self.add(tx, &path, position, key, value).map(|_| None),
+            Err(position) => self.add(tx, &path, position, key, make()).map(|_| None),
         }
     }
 

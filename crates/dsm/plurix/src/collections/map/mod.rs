@@ -21,6 +21,8 @@ mod iter;
 mod leaf;
 mod shrink;
 
+pub use iter::{Iter, Keys, Values};
+
 use super::key::Key;
 use super::striped_sum::{self, Stripes};
 use super::{check_fingerprint, handle};
@@ -73,7 +75,7 @@ handle! {
     /// let total = station.transaction(|tx| {
     ///     assert_eq!(stock.get(tx, 4711)?, Some(&19));
     ///     assert_eq!(stock.get(tx, 1)?, None);
-    ///     stock.iter(tx)?.map(|entry| Ok(*entry?.1)).sum::<Result<u64>>()
+    ///     stock.values(tx)?.sum::<Result<u64>>()
     /// })?;
     /// assert_eq!(total, 24);
     /// # Ok::<_, plurix::Error>(())
@@ -113,12 +115,31 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Self::make(tx, Header { root_info, stripes })
     }
 
+    /// Creates a map that contains `entries`.
+    pub fn from_entries<'q>(
+        tx: &mut Transaction<'_>,
+        entries: impl IntoIterator<Item = (K::Query<'q>, V)>,
+    ) -> Result<Self> {
+        let map = Self::create(tx)?;
+        map.extend(tx, entries)?;
+        Ok(map)
+    }
+
     /// Returns the value of `key`.
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, key: K::Query<'_>) -> Result<Option<&'t V>> {
         let entry = self.find(tx, K::hash_of(key), key)?;
         let value = entry.map(|at| LeafLayout::<K, V>::value(tx, at));
         value.transpose()
+    }
+
+    /// Returns the values of several keys.
+    pub fn get_many<'t, 'q>(
+        self,
+        tx: &'t Transaction<'_>,
+        keys: impl IntoIterator<Item = K::Query<'q>>,
+    ) -> Result<Vec<Option<&'t V>>> {
+        keys.into_iter().map(|key| self.get(tx, key)).collect()
     }
 
     /// Returns whether the map contains `key`.
@@ -236,6 +257,21 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// Returns whether the map is empty. Conflicts in the same way as [`len`](Self::len).
     pub fn is_empty(self, tx: &Transaction<'_>) -> Result<bool> {
         Ok(self.len(tx)? == 0)
+    }
+
+    /// Iterates over all entries in an arbitrary but deterministic order.
+    pub fn iter<'t>(self, tx: &'t Transaction<'t>) -> Result<Iter<'t, K, V>> {
+        Ok(Iter::new(tx, self.traverse(tx)?))
+    }
+
+    /// Iterates over all keys, in the order of [`iter`](Self::iter).
+    pub fn keys<'t>(self, tx: &'t Transaction<'t>) -> Result<Keys<'t, K, V>> {
+        self.iter(tx).map(Keys)
+    }
+
+    /// Iterates over all values, in the order of [`iter`](Self::iter).
+    pub fn values<'t>(self, tx: &'t Transaction<'t>) -> Result<Values<'t, K, V>> {
+        self.iter(tx).map(Values)
     }
 
     /// Returns the header slot that holds the root link, and that link.

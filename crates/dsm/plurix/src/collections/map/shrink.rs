@@ -1,7 +1,8 @@
 //! Removal from a hash map. Empty leaves and empty directory nodes are freed.
 
 use super::directory::{self, Link, walk};
-use super::leaf::{Entry, LeafLayout, head_mut};
+use super::iter::LeafLocation;
+use super::leaf::{self, Entry, LeafLayout, head_mut};
 use super::{HeapMap, LABEL};
 use crate::collections::{Key, striped_sum};
 use crate::error::{OrCorrupt as _, Result};
@@ -77,14 +78,15 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         tx: &mut Transaction<'_>,
         mut keep: impl FnMut(&Transaction<'_>, &K, &V) -> Result<bool>,
     ) -> Result<()> {
-        for (leaf, head) in self.allocations(tx)?.leaves {
+        for LeafLocation { leaf, prefix } in self.allocations(tx)?.leaves {
+            let head = leaf::head(tx, leaf, Self::FINGERPRINT, prefix)?;
             for index in head.used(LeafLayout::<K, V>::SLOTS) {
                 let key = LeafLayout::<K, V>::key(tx, (leaf, index))?;
                 let value = LeafLayout::<K, V>::value(tx, (leaf, index))?;
                 if !keep(tx, key, value)? {
                     // Pass the leaf's hash prefix instead of hashing the key: both lead to the same
                     // leaf.
-                    self.remove_entry(tx, (leaf, index), head.prefix)?;
+                    self.remove_entry(tx, (leaf, index), prefix)?;
                 }
             }
         }
@@ -99,8 +101,9 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// that case, first remove entries in several transactions.
     pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
         let allocations = self.allocations(tx)?;
-        for (leaf, head) in allocations.leaves {
+        for LeafLocation { leaf, prefix } in allocations.leaves {
             if K::OWNS_MEMORY {
+                let head = leaf::head(tx, leaf, Self::FINGERPRINT, prefix)?;
                 for index in head.used(LeafLayout::<K, V>::SLOTS) {
                     let key = *LeafLayout::<K, V>::key(tx, (leaf, index))?;
                     key.release(tx)?;

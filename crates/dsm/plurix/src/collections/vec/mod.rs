@@ -10,6 +10,11 @@
 //! Brodnik, Carlsson, Demaine, Munro and Sedgewick, "Resizable Arrays in Optimal Time and Space",
 //! WADS 1999.
 
+mod bulk;
+mod iter;
+
+pub use iter::Iter;
+
 use zerocopy::FromZeros as _;
 
 use super::blocks::{self, LINE_BYTES};
@@ -39,12 +44,14 @@ handle!(
     /// |---|---|---|---|
     /// | [`get`](HeapVec::get), [`get_mut`](HeapVec::get_mut), [`set`](HeapVec::set) | O(1) | length, table, the element (except `set`) | the element (except `get`) |
     /// | [`push`](HeapVec::push), [`pop`](HeapVec::pop) | O(1) | length, table | length, the element |
-    /// | [`extend_from_slice`](HeapVec::extend_from_slice), [`to_vec`](HeapVec::to_vec) | O(n) | length, table | |
+    /// | [`slot`](HeapVec::slot) | O(1) | table | |
+    /// | [`extend_from_slice`](HeapVec::extend_from_slice), iterating | O(n) | length, table | |
     ///
     /// The segment table has its own cache lines, which are written only when the vector doubles.
     /// The length also has its own cache line, so a push conflicts with other pushes and with every
-    /// bounds-checked access by index. To avoid that, keep an element's [`ptr`](HeapVec::ptr).
-    /// An access through it conflicts only with writes to the element's cache line.
+    /// bounds-checked access by index. To avoid that, keep an element's [`ptr`](HeapVec::ptr), or
+    /// use [`slot`](HeapVec::slot) if the element is known to exist. Such an access conflicts only
+    /// with writes to the element's cache line.
     ///
     /// ```
     /// use plurix::collections::HeapVec;
@@ -99,8 +106,7 @@ impl<T: Plain> HeapVec<T> {
     /// vector is corrupt, and the errors of [`Transaction::get`].
     #[inline]
     pub fn len(self, tx: &Transaction<'_>) -> Result<u64> {
-        let fingerprint = *tx.get(Ptr::<u64>::at(self.0))?;
-        check_fingerprint(fingerprint, Self::FINGERPRINT, LABEL)?;
+        self.check(tx)?;
         tx.get(self.length_at()).copied()
     }
 
@@ -153,17 +159,26 @@ impl<T: Plain> HeapVec<T> {
         if index >= self.len(tx)? {
             return Ok(None);
         }
-        self.slot(tx, index).map(Some)
+        self.slot(tx, index)?.or_corrupt(LABEL).map(Some)
     }
 
-    /// Returns a pointer to the storage of element `index`, which must be in bounds.
+    /// Returns a pointer to the storage of element `index` without reading the length, and
+    /// therefore without conflicting with pushes. Returns `None` if that storage is not allocated.
+    ///
+    /// Use this only if the element is known to exist. Past the end, the pointer leads to stale
+    /// data, and a concurrent truncation by another station is not detected.
     #[inline]
-    fn slot(self, tx: &Transaction<'_>, index: u64) -> Result<Ptr<T>> {
+    pub fn slot(self, tx: &Transaction<'_>, index: u64) -> Result<Option<Ptr<T>>> {
+        self.check(tx)?;
         let location = Self::locate(index);
-        corrupt_if(location.segment >= SEGMENTS_MAX, LABEL)?;
+        if location.segment >= SEGMENTS_MAX {
+            return Ok(None);
+        }
         let segment = *tx.get(self.segment_at(location.segment))?;
-        corrupt_if(segment == 0, LABEL)?;
-        Self::element(segment, location.index)
+        if segment == 0 {
+            return Ok(None);
+        }
+        Self::element(segment, location.index).map(Some)
     }
 
     /// Appends `value` and returns its index. O(1), and no other element moves.
@@ -175,7 +190,8 @@ impl<T: Plain> HeapVec<T> {
         Ok(index)
     }
 
-    /// Removes and returns the last element. The capacity is retained.
+    /// Removes and returns the last element. The capacity is retained; see
+    /// [`shrink_to_fit`](Self::shrink_to_fit).
     pub fn pop(self, tx: &mut Transaction<'_>) -> Result<Option<T>> {
         let Some(last) = self.len(tx)?.checked_sub(1) else {
             return Ok(None);
@@ -196,74 +212,6 @@ impl<T: Plain> HeapVec<T> {
         Ok(Some(found))
     }
 
-    /// Appends `values`. O(n); the length is written once.
-    pub fn extend_from_slice(self, tx: &mut Transaction<'_>, mut values: &[T]) -> Result<()> {
-        let mut length = self.len(tx)?;
-        while !values.is_empty() {
-            let first = self.reserve_slot(tx, length)?;
-            let count = Self::left_in_segment(length).min(values.len() as u64);
-            let (chunk, rest) = values.split_at(count as usize);
-            let slots = Ptr::slice_at(first.offset(), count);
-            tx.set_slice(slots, chunk).or_corrupt(LABEL)?;
-            (length, values) = (length + count, rest);
-        }
-        *tx.get_mut(self.length_at())? = length;
-        Ok(())
-    }
-
-    /// Appends every element of `values`.
-    pub fn extend(
-        self,
-        tx: &mut Transaction<'_>,
-        values: impl IntoIterator<Item = T>,
-    ) -> Result<()> {
-        self.extend_from_slice(tx, &Vec::from_iter(values))
-    }
-
-    /// Copies all elements into a `Vec`.
-    pub fn to_vec(self, tx: &Transaction<'_>) -> Result<Vec<T>> {
-        let (mut values, length) = (Vec::new(), self.len(tx)?);
-        while (values.len() as u64) < length {
-            let index = values.len() as u64;
-            let first = self.slot(tx, index)?;
-            let count = Self::left_in_segment(index).min(length - index);
-            let slots = Ptr::<[T]>::slice_at(first.offset(), count);
-            tx.prefetch(slots);
-            values.extend_from_slice(tx.get(slots).or_corrupt(LABEL)?);
-        }
-        Ok(values)
-    }
-
-    /// Shortens the vector to `length` elements and retains the capacity. O(1).
-    pub fn truncate(self, tx: &mut Transaction<'_>, length: u64) -> Result<()> {
-        if length < self.len(tx)? {
-            *tx.get_mut(self.length_at())? = length;
-        }
-        Ok(())
-    }
-
-    /// Removes all elements and frees their memory. O(log n).
-    pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
-        self.truncate(tx, 0)?;
-        for segment in 0..SEGMENTS_MAX {
-            let offset = *tx.get(self.segment_at(segment))?;
-            if offset != 0 {
-                let bytes = Self::segment_bytes(segment).or_corrupt(LABEL)?;
-                *tx.get_mut(self.segment_at(segment))? = 0;
-                blocks::free(tx, offset, bytes, LABEL)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Frees the vector and its elements, but not the memory that the elements point to. O(log n).
-    pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
-        self.clear(tx)?;
-        // Clear the fingerprint so that using a stale handle fails.
-        *tx.get_mut(Ptr::<u64>::at(self.0))? = 0;
-        tx.free(self.inner()).or_corrupt(LABEL)
-    }
-
     /// Returns a pointer to the storage of element `index`, allocating its segment if necessary.
     fn reserve_slot(self, tx: &mut Transaction<'_>, index: u64) -> Result<Ptr<T>> {
         let location = Self::locate(index);
@@ -280,6 +228,12 @@ impl<T: Plain> HeapVec<T> {
     }
 
     #[inline]
+    fn check(self, tx: &Transaction<'_>) -> Result<()> {
+        let fingerprint = *tx.get(Ptr::<u64>::at(self.0))?;
+        check_fingerprint(fingerprint, Self::FINGERPRINT, LABEL)
+    }
+
+    #[inline]
     fn locate(index: u64) -> Location {
         let block = (index / Self::FIRST_SEGMENT_LEN).saturating_add(1);
         let segment = block.ilog2() as usize;
@@ -291,12 +245,6 @@ impl<T: Plain> HeapVec<T> {
     /// Number of elements in `segment`.
     fn segment_length(segment: usize) -> u64 {
         Self::FIRST_SEGMENT_LEN << segment
-    }
-
-    /// Number of elements from `index` to the end of its segment.
-    fn left_in_segment(index: u64) -> u64 {
-        let location = Self::locate(index);
-        Self::segment_length(location.segment) - location.index
     }
 
     fn segment_bytes(segment: usize) -> Option<usize> {
