@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use plurix::{ErrorKind, Result, Station, Transaction};
+use plurix::{Commit, ErrorKind, Result, Station, Transaction};
 
 use crate::common::{assert_error, in_parallel, increment, next_random, stations, word};
 
@@ -191,4 +191,35 @@ fn waiting_on_another_stations_handle_does_not_hang() -> Result<()> {
     let error = commit.wait(other);
     assert!(error.is_ok() || matches!(error.unwrap_err().kind(), ErrorKind::NotRun));
     one.flush()
+}
+
+/// Interrupts `station` while it has commits in flight whose handles were dropped. Returns the
+/// handle of the submission that notices the interrupt.
+fn interrupt_pipeline(station: &mut Station) -> Result<Commit<u64>> {
+    let counter = station.transaction(|tx| tx.alloc(0u64))?;
+    for _ in 0..3 {
+        drop(station.submit(move |tx| increment(tx, counter)));
+    }
+    station.interrupt_handle().interrupt();
+    Ok(station.submit(move |tx| increment(tx, counter)))
+}
+
+#[test]
+fn flush_reports_the_cause_of_unknown_outcomes() -> Result<()> {
+    let ([station], _) = &mut stations();
+    drop(interrupt_pipeline(station)?);
+    assert_error!(station.flush(), ErrorKind::Interrupted);
+    Ok(())
+}
+
+#[test]
+fn cause_of_a_failure_goes_to_the_first_call_that_waits() -> Result<()> {
+    let ([flushes, waits], _) = &mut stations();
+    let commit = interrupt_pipeline(flushes)?;
+    assert_error!(flushes.flush(), ErrorKind::Interrupted);
+    assert_error!(commit.wait(flushes), ErrorKind::NotRun);
+
+    let commit = interrupt_pipeline(waits)?;
+    assert_error!(commit.wait(waits), ErrorKind::Interrupted);
+    Ok(())
 }

@@ -7,11 +7,11 @@ use plurix_wire::WriteSet;
 use plurix_wire::message::{COMMIT_BYTES_MAX, CommitRejection};
 use tracing::{debug, debug_span};
 
-use super::submission::store_unreported;
 use super::{AnySubmission, InFlight, Queued};
 use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
 use crate::station::transaction_loop::RetryState;
+use crate::threading::MutexExt as _;
 use crate::transaction::{AttemptStart, CommitCallbacks, Transaction};
 
 /// Number of commit requests that are batched while others are in flight.
@@ -223,18 +223,22 @@ impl Station {
         if Arc::strong_count(&submission) == 1
             && let Some(error) = submission.take_error()
         {
-            store_unreported(&self.pipeline.unreported, error);
+            self.pipeline
+                .unreported
+                .lock_unpoisoned()
+                .store_dropped(error);
         }
     }
 
     /// Fails the pipeline after a fatal station error. In-flight commits get an unknown outcome,
-    /// and queued submissions are not run. The oldest queued one receives `error`.
+    /// and queued submissions are not run. The program receives `error` from `flush`, or from the
+    /// handle of a queued submission, whichever it calls first.
     pub(super) fn fail(&mut self, error: Error) {
         self.settle_responses();
-        let mut reason = Some(error);
-        if let Some(error) = reason.take_if(|_| self.pipeline.queued.is_empty()) {
-            store_unreported(&self.pipeline.unreported, error);
-        }
+        self.pipeline
+            .unreported
+            .lock_unpoisoned()
+            .store_fatal(error);
         if !self.pipeline.in_flight.is_empty() {
             self.shared.driver().abandon_pipeline(&mut self.pages);
         }
@@ -242,7 +246,7 @@ impl Station {
         self.settle_responses();
         let not_run: Vec<_> = self.pipeline.queued.drain(..).collect();
         for queued in not_run {
-            let error = reason.take().unwrap_or_else(|| ErrorKind::NotRun.into());
+            let error = ErrorKind::NotRun.into();
             self.settle(queued.submission, Some(error), Vec::new());
         }
     }

@@ -14,7 +14,7 @@ mod advance;
 mod submission;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use plurix_wire::CommitSequence;
 
@@ -23,7 +23,7 @@ use crate::station::Station;
 use crate::threading::MutexExt as _;
 use crate::transaction::{CommitCallbacks, Transaction};
 pub use submission::Commit;
-use submission::{AnySubmission, Submission, UnreportedError};
+use submission::{AnySubmission, Submission, UnreportedErrors};
 
 /// A station's submitted transactions that have no final outcome yet.
 #[derive(Default)]
@@ -34,8 +34,8 @@ pub(crate) struct Pipeline {
     in_flight: VecDeque<InFlight>,
     /// Number of commit requests not yet passed to the connection.
     unsent: u32,
-    /// The first error of a submission whose handle was dropped.
-    unreported: UnreportedError,
+    /// The errors that `flush` reports. Shared with the handles, which add theirs when dropped.
+    unreported: Arc<Mutex<UnreportedErrors>>,
 }
 
 struct Queued {
@@ -105,14 +105,19 @@ impl Station {
     /// Waits until every submitted transaction has committed or failed.
     ///
     /// # Errors
-    /// Returns the first error since the previous `flush` among the submissions whose handles were
-    /// dropped. Other errors take precedence over a closure's abort.
+    /// If the station has failed, returns the cause, unless an earlier call has returned it. The
+    /// outcome of the commits that were in flight is then unknown.
+    ///
+    /// Otherwise returns the first error since the previous `flush` among the submissions whose
+    /// handles were dropped. Other errors take precedence over a closure's abort.
     pub fn flush(&mut self) -> Result<()> {
         while self.submitted() > 0 {
             self.progress();
         }
-        let unreported = self.pipeline.unreported.lock_unpoisoned().take();
-        unreported.map_or(Ok(()), Err)
+        match self.pipeline.unreported.lock_unpoisoned().take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Number of submitted transactions that have no final outcome yet.

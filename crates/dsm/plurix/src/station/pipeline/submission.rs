@@ -8,16 +8,39 @@ use crate::station::Station;
 use crate::threading::MutexExt as _;
 use crate::transaction::Transaction;
 
-/// The first error of a submission whose handle was dropped. An abort by the closure is replaced by
-/// any other error, which the program has no other way to learn.
-pub(super) type UnreportedError = Arc<Mutex<Option<Error>>>;
+/// The errors of a pipeline that the program has not received yet.
+#[derive(Default)]
+pub(super) struct UnreportedErrors {
+    /// The station error that has failed the pipeline. It explains why submissions were not run or
+    /// have an unknown outcome.
+    fatal: Option<Error>,
+    /// The first error of a submission whose handle was dropped.
+    dropped: Option<Error>,
+}
 
-pub(super) fn store_unreported(unreported: &UnreportedError, error: Error) {
-    let mut unreported = unreported.lock_unpoisoned();
-    let is_abort = |error: &Error| matches!(error.kind(), ErrorKind::Aborted(_));
-    let first = unreported.as_ref();
-    if first.is_none_or(|first| is_abort(first) && !is_abort(&error)) {
-        *unreported = Some(error);
+impl UnreportedErrors {
+    /// Stores the station error that has failed the pipeline, unless it is only the consequence of
+    /// an earlier one.
+    pub(super) fn store_fatal(&mut self, error: Error) {
+        if !matches!(error.kind(), ErrorKind::NotRun) {
+            self.fatal.get_or_insert(error);
+        }
+    }
+
+    /// Stores the error of a submission whose handle was dropped. An abort by the closure is
+    /// replaced by any other error, which the program has no other way to learn.
+    pub(super) fn store_dropped(&mut self, error: Error) {
+        let is_abort = |error: &Error| matches!(error.kind(), ErrorKind::Aborted(_));
+        let first = self.dropped.as_ref();
+        if first.is_none_or(|first| is_abort(first) && !is_abort(&error)) {
+            self.dropped = Some(error);
+        }
+    }
+
+    /// Removes all errors, and returns the most important one.
+    pub(super) fn take(&mut self) -> Option<Error> {
+        let Self { fatal, dropped } = std::mem::take(self);
+        fatal.or(dropped)
     }
 }
 
@@ -114,7 +137,7 @@ impl<R: Send, F: Send> SubmissionResult<R> for Submission<R, F> {
 #[must_use = "the outcome is known only after waiting on this handle or flushing the station"]
 pub struct Commit<R> {
     pub(super) submission: Arc<dyn SubmissionResult<R>>,
-    pub(super) unreported: UnreportedError,
+    pub(super) unreported: Arc<Mutex<UnreportedErrors>>,
 }
 
 impl<R: Send + 'static> Commit<R> {
@@ -124,19 +147,25 @@ impl<R: Send + 'static> Commit<R> {
     /// # Errors
     /// The closure's error, in which case the transaction has no effect, and the errors of
     /// [`Station::transaction`]. [`ErrorKind::NotRun`] if the station became unusable before the
-    /// transaction ran, or is the wrong station.
+    /// transaction ran and an earlier call has returned the cause, or if it is the wrong station.
     pub fn wait(self, station: &mut Station) -> Result<R> {
         while !self.submission.is_settled() && station.submitted() > 0 {
             station.progress();
         }
-        self.submission.take().ok_or(ErrorKind::NotRun)?
+        match self.submission.take().ok_or(ErrorKind::NotRun)? {
+            Err(error) if matches!(error.kind(), ErrorKind::NotRun) => {
+                let cause = self.unreported.lock_unpoisoned().fatal.take();
+                Err(cause.unwrap_or(error))
+            }
+            result => result,
+        }
     }
 }
 
 impl<R> Drop for Commit<R> {
     fn drop(&mut self) {
         if let Some(Err(error)) = self.submission.take() {
-            store_unreported(&self.unreported, error);
+            self.unreported.lock_unpoisoned().store_dropped(error);
         }
     }
 }
