@@ -331,6 +331,27 @@ pub(super) fn find_failure(tx: &Transaction<'_>) -> Result<Option<ErrorKind>> {
     Ok(None)
 }
 
+/// Returns the reason for a recorded failure of a task called `name`, if there is one.
+pub(super) fn find_failure_reason(tx: &Transaction<'_>, name: &str) -> Result<Option<String>> {
+    let name = pack_text::<NAME_BYTES_MAX>(name);
+    for index in 0..STRIPES {
+        let list = tx.get(finished(index))?;
+        let mut next = list.failure;
+        // The count includes cleared failures, so it is only an upper bound on the list's length.
+        for _ in 0..list.failed {
+            if next.is_null() {
+                break;
+            }
+            let failure = tx.get(next)?;
+            if failure.name == name {
+                return Ok(Some(unpack_text(&failure.reason)));
+            }
+            next = failure.next;
+        }
+    }
+    Ok(None)
+}
+
 /// Frees all failure records and returns their number. The failure counts are unchanged.
 pub(super) fn clear_failures(tx: &mut Transaction<'_>) -> Result<u64> {
     let mut cleared = 0;

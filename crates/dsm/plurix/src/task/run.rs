@@ -32,13 +32,19 @@ impl<A: Task> TaskContext<'_, A> {
 
     /// Runs `program` as one station of a team, and commits what `finish` writes to the heap. Every
     /// station of the team must run a task that makes this call.
+    ///
+    /// # Errors
+    /// As [`Station::run_team`]. A station that waits for others gets [`ErrorKind::TaskFailed`] if a
+    /// task of this type has failed, and the remaining tasks are too few to complete the team.
     pub fn run_team_to<P: Program>(
         &mut self,
         team: &TeamOptions,
         program: &P,
         finish: impl FnMut(&mut Transaction<'_>, &Report<P::Output>) -> Result<()>,
     ) -> Result<Report<P::Output>> {
-        self.station.run_team_and_finish(team, program, finish)
+        let mut team = team.clone();
+        team.check_tasks = check_team_tasks::<A>;
+        self.station.run_team_and_finish(&team, program, finish)
     }
 
     /// The number of the station that is running this task.
@@ -96,7 +102,10 @@ impl Station {
             }
         }
         let failure = self.transaction(|tx| queue::find_failure(tx))?;
-        failure.map_or(Ok(()), |failure| Err(failure.into()))
+        match failure {
+            Some(failure) => Err(failure.into()),
+            None => Ok(()),
+        }
     }
 
     /// Runs tasks until `spawned` has finished, and returns its result. To wait for several tasks,
@@ -194,6 +203,18 @@ impl Station {
     }
 }
 
+/// Returns the failure of a task of type `A` as an error, if fewer than `stations` tasks remain.
+/// A failed task never runs again, so its team would wait in vain.
+fn check_team_tasks<A: Task>(tx: &Transaction<'_>, stations: u16) -> Result<()> {
+    if let Some(reason) = queue::find_failure_reason(tx, A::NAME)?
+        && queue::task_counts(tx)?.outstanding() < u64::from(stations)
+    {
+        let name = A::NAME.to_owned();
+        return Err(ErrorKind::TaskFailed { name, reason }.into());
+    }
+    Ok(())
+}
+
 enum RunOutcome {
     Ran,
     Idle { claimed: u64 },
@@ -234,7 +255,11 @@ fn run<A: Task>(station: &mut Station, claim: Claim) -> Result<()> {
             _ => Err(error),
         };
     }
-    let reason = error.to_string();
+    let reason = match error.kind() {
+        // The task has ended because another one of its team has failed. Record the same cause.
+        ErrorKind::TaskFailed { name, reason } if name == A::NAME => reason.clone(),
+        _ => error.to_string(),
+    };
     station.transaction(|tx| {
         if queue::holds_claim(tx, claim)? {
             queue::mark_failed(tx, queue::node_of(claim), &reason)?;

@@ -310,7 +310,13 @@ pub struct TeamOptions {
     /// mode, a transactional team then does not send its remaining pages to the page server.
     /// Default: off.
     pub discard_regions: bool,
+    /// Called while this station waits for others. It does nothing unless the stations are tasks.
+    pub(crate) check_tasks: CheckTasks,
 }
+
+/// Fails if a team of `stations` stations can never be complete, because one of its tasks has
+/// failed.
+pub(crate) type CheckTasks = fn(tx: &Transaction<'_>, stations: u16) -> Result<()>;
 
 impl TeamOptions {
     /// Creates the options for a team with one station and one worker.
@@ -340,6 +346,7 @@ impl TeamOptions {
             announce_resume: true,
             retain: false,
             discard_regions: false,
+            check_tasks: |_, _| Ok(()),
         }
     }
 

@@ -20,6 +20,7 @@ mod message_logging;
 mod mixed_models;
 mod statistics;
 mod stencil;
+mod tasks;
 mod transactional;
 
 use std::io::Write as _;

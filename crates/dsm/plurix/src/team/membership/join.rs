@@ -230,6 +230,7 @@ fn try_connect(
         last_check = Instant::now();
         station.latest()?;
         watchdog.check_connecting(connected)?;
+        station.transaction(|tx| (team.check_tasks)(tx, team.stations))?;
         let current = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
         Ok(current.as_ref() == Some(&epoch))
     };
@@ -305,6 +306,7 @@ fn await_epoch(
         if Instant::now() > deadline {
             return Err(TeamError::JoinTimeout(Rank(team.stations - 1)).into());
         }
+        station.transaction(|tx| (team.check_tasks)(tx, team.stations))?;
         warnings.check_vacancies(station, team.stations)?;
         station.wait_for_update(POLL_PERIOD)?;
         station.latest()?;

@@ -11,7 +11,7 @@ use super::worker_sessions::WorkerSessions;
 use crate::error::Result;
 use crate::station::Station;
 use crate::team::record::workers_of;
-use crate::team::{TeamError, TeamOptions};
+use crate::team::{CheckTasks, TeamError, TeamOptions};
 
 /// The sessions, progress table and team layout that a station's workers share.
 pub(super) struct LocalWorkers {
@@ -20,8 +20,9 @@ pub(super) struct LocalWorkers {
     pub(super) incarnation: Incarnation,
     /// Total number of workers in the team.
     pub(super) count: usize,
-    stations: u16,
+    pub(super) stations: u16,
     pub(super) join_timeout: Duration,
+    pub(super) check_tasks: CheckTasks,
 }
 
 impl LocalWorkers {
@@ -33,6 +34,7 @@ impl LocalWorkers {
             count: team.total_workers(),
             stations: team.stations,
             join_timeout: team.join_timeout,
+            check_tasks: team.check_tasks,
         })
     }
 

@@ -173,7 +173,8 @@ impl LocalWorkers {
     ///
     /// # Errors
     /// [`TeamError::JoinTimeout`] if the awaited worker has no live station for longer than the
-    /// join timeout; [`ProtocolError::Aborted`] if a station has aborted the team.
+    /// join timeout; [`ProtocolError::Aborted`] if a station has aborted the team; the
+    /// failure of another task of the team.
     pub(super) fn wait<R>(
         &self,
         station: &mut Station,
@@ -186,14 +187,19 @@ impl LocalWorkers {
                     Ok(found) => return Ok(Ok(found)),
                     Err(missing) => missing,
                 };
-                if let Some(rank) = tx.get(self.table.aborted_by)?.checked_sub(1) {
+                let aborted_by = tx.get(self.table.aborted_by)?.checked_sub(1);
+                // Check the tasks first, because a failed task may be the cause of the abort.
+                if aborted_by.is_some() || tx.has_timed_out() {
+                    (self.check_tasks)(tx, self.stations)?;
+                }
+                if let Some(rank) = aborted_by {
                     let aborted = ProtocolError::Aborted(Rank(rank as u16));
                     return Err(TeamError::from(aborted).into());
                 }
-                match tx.has_timed_out() {
-                    true => Ok(Err(missing)),
-                    false => Err(tx.wait_for_change_for(LIVENESS_PERIOD)),
+                if tx.has_timed_out() {
+                    return Ok(Err(missing));
                 }
+                Err(tx.wait_for_change_for(LIVENESS_PERIOD))
             })?;
             let worker = match found {
                 Ok(found) => return Ok(found),
