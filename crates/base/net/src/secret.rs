@@ -76,7 +76,8 @@ impl Secret {
             Side::Server => b"server",
         };
         let (client, server) = (&context.client, &context.server);
-        let (cluster, binding) = (context.cluster, &context.channel_binding);
+        let cluster = context.cluster;
+        let binding = &context.channel_binding;
         let transcript = transcript(side, client, server, cluster, binding);
         let mut mac =
             Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes a key of any length");

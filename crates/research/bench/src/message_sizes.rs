@@ -30,7 +30,8 @@ pub(crate) struct MessageSizes {
 /// Returns the sizes for a commit of the `commit` benchmark, which reads one cache line and changes
 /// 8 bytes of another.
 pub(crate) fn commit() -> Result<MessageSizes> {
-    let (read, written) = (page_number(0), page_number(PAGES));
+    let read = page_number(0);
+    let written = page_number(PAGES);
     let mut builder = WriteSetBuilder::new();
     builder.push(written, CACHE_LINE as usize * 64, &[0xab; 8]);
     let lines = |page| PageCacheLines::new(page, CacheLineMask(1 << CACHE_LINE));

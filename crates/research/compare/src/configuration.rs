@@ -174,7 +174,8 @@ impl Configuration {
     /// Returns a name that is unique within the plan.
     #[must_use]
     pub fn name(&self) -> String {
-        let (name, arguments) = (&self.program.name, &self.program.arguments);
+        let name = &self.program.name;
+        let arguments = &self.program.arguments;
         let mut parts = vec![
             format!("{name} {arguments}").trim_end().to_owned(),
             self.model.clone(),

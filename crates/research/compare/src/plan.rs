@@ -379,7 +379,8 @@ impl FromStr for Plan {
         for study in &plan.studies {
             for program in &study.programs {
                 if *seen.entry((&study.name, &program.name)).or_insert(program) != program {
-                    let (study, program) = (study.name.clone(), program.name.clone());
+                    let study = study.name.clone();
+                    let program = program.name.clone();
                     return Err(PlanError::AmbiguousProgram(study, program));
                 }
             }

@@ -90,7 +90,8 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
         }));
     }
     all.sort_by_key(|it| {
-        let (program, network) = (it.program.clone(), it.network.clone());
+        let program = it.program.clone();
+        let network = it.network.clone();
         (program, it.model.name(), network, it.stations)
     });
     all

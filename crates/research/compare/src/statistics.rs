@@ -79,7 +79,9 @@ mod tests {
     fn estimate_is_robust_to_an_outlier() {
         let values = [3.0, 1.0, 2.0, 5.0, 4.0, 6.0, 7.0, 8.0, 9.0, 1000.0];
         let estimate = Estimate::of(values).expect("the sample is not empty");
-        let (median, low, high) = (estimate.median, estimate.low, estimate.high);
+        let median = estimate.median;
+        let low = estimate.low;
+        let high = estimate.high;
         assert_eq!((median, low, high), (5.5, 2.0, 9.0));
         assert!(Estimate::of([]).is_none());
         let one = Estimate::of([4.0]).expect("the sample is not empty");

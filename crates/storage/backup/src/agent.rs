@@ -68,9 +68,15 @@ impl BackupAgent {
         let thread = thread::Builder::new().name("plurix-backup".to_owned());
         let work = move || {
             let (mut target, mut uploader, mut is_last) = (None, None, false);
-            let (shards, mut skipped) = (&mut shards, 0);
+            let mut skipped = 0;
             loop {
-                let result = run_round(&options, &mut target, &mut uploader, shards, &mut notify);
+                let result = run_round(
+                    &options,
+                    &mut target,
+                    &mut uploader,
+                    &mut shards,
+                    &mut notify,
+                );
                 shards.pin(&[])?;
                 let is_skipped = result.as_ref().is_err_and(BackupError::is_unavailable);
                 skipped = if is_skipped { skipped + 1 } else { 0 };

@@ -187,10 +187,11 @@ impl ShardStore {
                 shard.id
             ))
         })?;
-        let read = || read_pages(&*self.directory, file_name(shard.id), entries);
-        let bytes = match entries.iter().all(|it| it.blob.codec == Codec::Zero) {
-            true => Bytes::new(),
-            false => self.check(shard.id, read())?,
+        let bytes = if entries.iter().all(|entry| entry.blob.codec == Codec::Zero) {
+            Bytes::new()
+        } else {
+            let read = read_pages(&*self.directory, file_name(shard.id), entries);
+            self.check(shard.id, read)?
         };
         Ok(Pages { range, bytes })
     }

@@ -217,9 +217,10 @@ impl Model {
     fn reopen(&mut self, expect_all: bool) {
         self.syncing.clear();
         let leader = self.open().unwrap();
-        let durable = match expect_all {
-            true => self.records.len(),
-            false => self.durable,
+        let durable = if expect_all {
+            self.records.len()
+        } else {
+            self.durable
         };
         // The replayed records must match the model, except for trailing term and generation
         // records that an interrupted recovery may have appended.

@@ -228,9 +228,10 @@ impl HeapMemory {
         let start = line_offset(line);
         // SAFETY: `&mut self` excludes writers, and pending cache lines are in present pages.
         let in_memory = unsafe { self.memory.array::<CACHE_LINE_BYTES>(start) };
-        let merged = match base_only {
-            true => entry.base,
-            false => entry.merged(in_memory),
+        let merged = if base_only {
+            entry.base
+        } else {
+            entry.merged(in_memory)
         };
         // SAFETY: `&mut self` excludes every reference into the heap.
         unsafe { self.memory.store(start, &merged) };

@@ -82,7 +82,9 @@ impl HeapMemory {
     }
 
     fn build_write_set(&mut self, is_coarse: bool) -> WriteSet {
-        let (memory, table, builder) = (&self.memory, &self.table, &mut self.builder);
+        let memory = &self.memory;
+        let table = &self.table;
+        let builder = &mut self.builder;
         let mut push = |extent: Range<usize>| {
             let page = PageNumber::containing(extent.start as u64);
             let offset = extent.start % PAGE_BYTES;

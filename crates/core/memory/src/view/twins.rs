@@ -51,9 +51,10 @@ impl View {
 
     /// Discards the twin of `page`, if it has one.
     pub fn drop_twin(&mut self, page: PageNumber) {
-        let twin = self.twins.by_page.remove(&page);
-        if self.twins.spare.len() < SPARE_MAX {
-            self.twins.spare.extend(twin);
+        if let Some(twin) = self.twins.by_page.remove(&page)
+            && self.twins.spare.len() < SPARE_MAX
+        {
+            self.twins.spare.push(twin);
         }
     }
 

@@ -281,9 +281,11 @@ impl Station {
     /// Returns the next message to send to the leader. The message is borrowed because the station
     /// retains commit requests until their results arrive.
     pub fn poll(&mut self) -> Option<&ToLeader> {
-        let (committing, pipeline) = (self.transaction.committing(), &self.pipeline);
+        let committing = self.transaction.committing();
+        let pipeline = &self.pipeline;
         self.send_queue.pop(|sequence| match committing {
-            Some(it) => (it.commit().sequence == sequence).then_some(it),
+            Some(pending) if pending.commit().sequence == sequence => Some(pending),
+            Some(_) => None,
             None => pipeline.get(sequence),
         })
     }

@@ -45,8 +45,12 @@ pub enum StreamError {
 impl Station {
     /// Handles a new connection to a page server by queuing a join or resume request.
     pub fn connected(&mut self, now: Time) {
-        let before = std::mem::replace(&mut self.state, State::Opening);
-        assert_ne!(before, State::Active, "the station is already connected");
+        assert_ne!(
+            self.state,
+            State::Active,
+            "the station is already connected"
+        );
+        self.state = State::Opening;
         (*self.last_received, *self.last_heartbeat) = (now, now);
         self.send_queue.clear();
         let message = match &mut self.session {

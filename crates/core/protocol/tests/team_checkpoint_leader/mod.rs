@@ -386,7 +386,8 @@ fn base_is_validated_for_each_shard() {
     let mut fixture = Fixture::new();
     fixture.checkpoint(1, incremental(0), 5);
     // The checkpoint from which the team resumed no longer exists.
-    let (none, lost) = (cumulative(0), cumulative(2));
+    let none = cumulative(0);
+    let lost = cumulative(2);
     fixture.upload_shard(1, 2, none, 6);
     fixture.begin_shard(0, 2, lost, 6);
     let mismatch = TeamCheckpointError::BaseMismatch(CommitNumber(1));

@@ -114,7 +114,8 @@ impl<T: Plain> HeapQueue<T> {
             position: 0,
             unused: [0; 5],
         };
-        let (head, tail) = (end, end);
+        let head = end;
+        let tail = end;
         Self::make(tx, Inner { head, tail })
     }
 

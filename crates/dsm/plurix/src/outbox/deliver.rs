@@ -105,7 +105,8 @@ impl Station {
         batch: &'b Batch,
         sink: &mut dyn Sink,
     ) -> (Option<&'b Entry>, Option<(u64, std::io::Error)>) {
-        let (mut accepted, mut failure) = (None, None);
+        let mut accepted = None;
+        let mut failure = None;
         for entry in &batch.entries {
             if self.incarnation() != batch.claimer {
                 break;

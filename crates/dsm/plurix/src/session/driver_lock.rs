@@ -211,7 +211,8 @@ mod models {
     /// The program checks the flag after every wake-up, so the last wake-up must follow the setting
     /// of the flag.
     fn interrupted(set: fn(&Flag, &Notify)) {
-        let (flag, notify) = (Arc::new(Flag::default()), Arc::new(Notify::new()));
+        let flag = Arc::new(Flag::default());
+        let notify = Arc::new(Notify::new());
         let reason = Arc::new(Cell::new("none"));
         let program = thread::spawn({
             let (flag, notify, reason) = (flag.clone(), notify.clone(), reason.clone());

@@ -127,9 +127,10 @@ impl Station {
         let mut driver = Driver::open(platform, options)?;
         driver.wait(None, |machine| machine.heap_bytes().is_some())?;
         let needed = driver.machine.heap_bytes().expect("waited for above");
-        let memory = match emulated {
-            true => HeapMemory::emulated(needed),
-            false => HeapMemory::reserve(needed),
+        let memory = if emulated {
+            HeapMemory::emulated(needed)
+        } else {
+            HeapMemory::reserve(needed)
         };
         let available = memory.as_ref().map_or(0, HeapMemory::len);
         let memory = memory.ok().filter(|memory| memory.len() >= needed);

@@ -304,9 +304,10 @@ impl Station {
                 // succeeds.
                 let doublings = retry_state.conflicts.saturating_sub(2).min(16);
                 let max = (BACKOFF_MIN * (1 << doublings)).min(BACKOFF_MAX);
-                match retry_state.conflicts {
-                    1 => Duration::ZERO,
-                    _ => self.random_below(max),
+                if retry_state.conflicts == 1 {
+                    Duration::ZERO
+                } else {
+                    self.random_below(max)
                 }
             }
             Retry::LogFull => {

@@ -21,7 +21,14 @@ const FAILED: u64 = 2;
 /// A handle to the result of a spawned task. It is plain data and can be stored in the heap.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
-pub struct TaskHandle<O: Plain>(pub(super) u64, PhantomData<fn() -> O>);
+pub struct TaskHandle<O: Plain>(u64, PhantomData<fn() -> O>);
+
+impl<O: Plain> TaskHandle<O> {
+    /// Returns the heap offset of the task's result cell.
+    pub(super) fn offset(self) -> u64 {
+        self.0
+    }
+}
 
 /// Size of a result cell, in words.
 fn cell_words<O>() -> usize {
@@ -59,7 +66,8 @@ impl Transaction<'_> {
                 value.or_corrupt(LABEL).map(Some)
             }
             FAILED => {
-                let (name, reason) = (String::new(), "see wait_all for the reason".to_owned());
+                let name = String::new();
+                let reason = "see wait_all for the reason".to_owned();
                 Err(ErrorKind::TaskFailed { name, reason }.into())
             }
             _ => Err(corrupt(LABEL)),

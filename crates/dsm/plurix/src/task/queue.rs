@@ -122,7 +122,7 @@ impl Transaction<'_> {
             station_failures_max: A::STATION_FAILURES_MAX,
             fingerprint: fingerprint::<A>(),
             argument,
-            result: result.0,
+            result: result.offset(),
             name: pack_text(A::NAME),
             ..Node::new_zeroed()
         })?;

@@ -175,7 +175,9 @@ impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let model = self.consistency.map_or("-".into(), |it| it.to_string());
         let [schedule, flags] = CheckpointPolicy::to_words(self.checkpoints);
-        let (name, stations, progress) = (&self.name, self.stations, self.progress.offset());
+        let name = &self.name;
+        let stations = self.stations;
+        let progress = self.progress.offset();
         write!(f, "{name} {stations} {model} {schedule} {flags} {progress}")
     }
 }

@@ -98,7 +98,8 @@ fn slow_forbidden_litmus_outcomes_never_occur() {
         let stations = litmus.workers.len() as u16;
         let options = TeamOptions::new(&format!("litmus-{number}")).stations(stations);
         let found = outputs(cluster.address(), &options, &run_litmus(litmus, use_copies));
-        let (name, new) = (litmus.name, found[0]);
+        let name = litmus.name;
+        let new = found[0];
         eprintln!("{name}: {new:?} of {ROUNDS} loads found the new value");
     }
 }

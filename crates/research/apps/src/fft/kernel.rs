@@ -115,7 +115,8 @@ mod tests {
         for side in [1, 2, 4, 8, 1024] {
             let roots = Roots::new(side);
             for power in 0..side {
-                let (coarse, fine) = (root(power, side), root(power, side * side));
+                let coarse = root(power, side);
+                let fine = root(power, side * side);
                 assert!(is_near(roots.coarse[power], coarse), "{power} of {side}");
                 assert!(is_near(roots.fine[power], fine), "{power} of {side}²");
             }

@@ -10,7 +10,8 @@ use crate::heat_grid::row_windows;
 /// # Panics
 /// If the slice lengths are inconsistent, or a row has fewer than 2 points.
 pub(crate) fn relax(rows: [&[f64]; 3], out: &mut [f64]) {
-    let (input, output) = (rows[1].len(), out.len());
+    let input = rows[1].len();
+    let output = out.len();
     assert_eq!(input, output, "input and output differ in length");
     let outs = out.chunks_exact_mut(rows[0].len());
     for (row, out) in row_windows(rows).zip(outs) {

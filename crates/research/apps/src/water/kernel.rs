@@ -121,7 +121,9 @@ impl PeriodicBox {
     #[inline]
     fn minimum_image(self, from: &[f64; 3], to: &[f64; 3]) -> [f64; 3] {
         let wrap = |delta: f64| delta - self.side * (delta / self.side).round();
-        let (x, y, z) = (to[0] - from[0], to[1] - from[1], to[2] - from[2]);
+        let x = to[0] - from[0];
+        let y = to[1] - from[1];
+        let z = to[2] - from[2];
         [wrap(x), wrap(y), wrap(z)]
     }
 

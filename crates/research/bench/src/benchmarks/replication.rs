@@ -180,7 +180,8 @@ fn throughput(plan: &Plan, cluster: &Cluster) -> Result<Vec<Measurement>> {
         let rounds = pair_rounds(rates, baseline_rates);
         Measurement::with_baseline(name, description, "commits/s", baseline, &rounds)
     };
-    let (name, baseline) = ("replicated-counters", "standalone page server");
+    let name = "replicated-counters";
+    let baseline = "standalone page server";
     let first = compare(name, INCREMENTS, waiting, baseline, standalone);
     let mut measurements = vec![first.target(Target::RatioAtLeast(0.5))];
     if let Some(redis) = rates.get(3) {

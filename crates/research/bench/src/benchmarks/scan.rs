@@ -130,7 +130,8 @@ fn stream_seconds(transport: Transport, bytes: u64) -> Result<f64> {
 fn shared_memory_seconds(bytes: u64) -> Result<f64> {
     let (mut sender, descriptor) = Rings::create()?;
     let mut receiver = Rings::open(&descriptor)?;
-    let (mut buffer, mut received) = (vec![0; FRAME_BYTES], 0);
+    let mut buffer = vec![0; FRAME_BYTES];
+    let mut received = 0;
     let receive = || {
         while received < bytes {
             received += receiver.pull(&mut buffer)? as u64;
@@ -141,7 +142,8 @@ fn shared_memory_seconds(bytes: u64) -> Result<f64> {
         || seconds_of(receive),
         |receiving| {
             let _pinned = PinGuard::new(1)?;
-            let (frame, mut sent) = (vec![7; FRAME_BYTES], 0);
+            let frame = vec![7; FRAME_BYTES];
+            let mut sent = 0;
             while receiving.is_running() {
                 sent = (sent + sender.push([&frame[sent..]])?) % FRAME_BYTES;
             }

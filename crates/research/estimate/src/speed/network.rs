@@ -304,7 +304,8 @@ impl<M> SimNetwork<M> {
     }
 
     fn reschedule(&self, machine: usize) {
-        let (state, now) = (self.machines[machine].get(), self.now());
+        let state = self.machines[machine].get();
+        let now = self.now();
         let has_work = state.is_computing;
         // A machine that is still handling messages requests another decision afterwards.
         if let Some(scheduler) = &self.scheduler

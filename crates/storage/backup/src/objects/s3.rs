@@ -127,7 +127,8 @@ impl Bucket {
 
     /// Uploads a large object with a multipart upload.
     fn put_multipart(&self, key: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
-        let (bucket, credentials) = (&self.bucket, self.credentials.as_ref());
+        let bucket = &self.bucket;
+        let credentials = self.credentials.as_ref();
         let create = bucket.create_multipart_upload(credentials, key);
         let created = read_text(self.send(Request::Post(&[]), &create.sign(SIGNATURE_TTL))?)?;
         let created = CreateMultipartUpload::parse_response(&created).map_err(io::Error::other)?;

@@ -284,9 +284,10 @@ impl Peers {
 
     /// Returns how many calls to [`poll`](Self::poll) take as long as polling one socket.
     pub(super) fn polls_per_socket_poll(&self) -> u32 {
-        match self.peers.len() == self.shm_peers {
-            true => SHM_POLLS_PER_SOCKET_POLL,
-            false => 1,
+        if self.peers.len() == self.shm_peers {
+            SHM_POLLS_PER_SOCKET_POLL
+        } else {
+            1
         }
     }
 

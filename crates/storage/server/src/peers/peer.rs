@@ -183,9 +183,10 @@ impl Peer {
         // Read from the socket only after all buffered messages are processed, which bounds the
         // size of the input buffer.
         let has_more = matches!(self.stage, Stage::Open) && self.connection.has_frame();
-        let received = match has_more {
-            true => Ok(true),
-            false => receive(&mut self.connection),
+        let received = if has_more {
+            Ok(true)
+        } else {
+            receive(&mut self.connection)
         };
         if let Stage::Handshaking { handshake, .. } = &mut self.stage {
             let progress = handshake.advance(&mut self.connection);

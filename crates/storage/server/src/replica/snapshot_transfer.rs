@@ -47,7 +47,8 @@ impl SnapshotTransfers {
 
     /// Spawns a thread that sends the latest checkpoint in `dir` over `connection`.
     pub(super) fn send(&self, connection: Connection, dir: &Path) {
-        let (in_flight, dir) = (Arc::clone(&self.0), dir.to_owned());
+        let in_flight = Arc::clone(&self.0);
+        let dir = dir.to_owned();
         let work = move || {
             let sent = TransferLink::run(connection, PEER_TIMEOUT, |link| {
                 send(link, &dir).inspect_err(|error| {

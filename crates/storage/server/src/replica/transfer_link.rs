@@ -68,9 +68,10 @@ impl TransferLink {
     pub(super) fn receive(&self) -> io::Result<SnapshotChunk> {
         self.wait(|connection| {
             // Process messages that arrived before the peer closed the connection.
-            let received = match connection.has_frame() {
-                true => Ok(true),
-                false => connection.receive(),
+            let received = if connection.has_frame() {
+                Ok(true)
+            } else {
+                connection.receive()
             };
             while let Some(message) = connection.next()? {
                 if let ToServer::Snapshot(chunk) = message {

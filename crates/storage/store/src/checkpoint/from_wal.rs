@@ -48,9 +48,10 @@ pub(super) fn write_changed_pages(
         staged: StagedTeamCheckpoint::default(),
     };
     for index in from.segment..=to.segment {
-        let begin = match index == from.segment {
-            true => from.offset,
-            false => SEGMENT_HEADER_BYTES as u64,
+        let begin = if index == from.segment {
+            from.offset
+        } else {
+            SEGMENT_HEADER_BYTES as u64
         };
         let end = (index == to.segment).then_some(to.offset);
         pages.apply_segment(index, begin, end)?;

@@ -139,7 +139,8 @@ impl Disk for RealDisk {
         }
         // Any other contents are a user's, who has named the wrong directory. Without the pid, as
         // on a full disk, the lock still works, but errors cannot name its holder.
-        let (mut old, limit) = (Vec::new(), PID_LINE_BYTES_MAX as u64 + 1);
+        let mut old = Vec::new();
+        let limit = PID_LINE_BYTES_MAX as u64 + 1;
         (&file).take(limit).read_to_end(&mut old)?;
         if old.len() <= PID_LINE_BYTES_MAX
             && old.iter().all(|it| matches!(it, b'0'..=b'9' | b'\n' | 0))

@@ -84,7 +84,10 @@ impl Syncer {
 
     fn handle_outcome(&mut self, outcome: Outcome) {
         match outcome {
-            Outcome::Retired(outcome) => self.failed = self.failed.take().or(outcome.err()),
+            Outcome::Retired(Ok(())) => {}
+            Outcome::Retired(Err(error)) => {
+                self.failed.get_or_insert(error);
+            }
             Outcome::Synced(outcome) => {
                 self.synced = Some(self.failed.take().map_or(outcome, Err));
             }

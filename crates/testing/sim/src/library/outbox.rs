@@ -66,9 +66,10 @@ fn push(station: &mut Station, env: &Env, random: &mut Random) -> Result<()> {
 
 /// Delivers the pending entries to a sink that is sometimes slow and sometimes fails.
 fn deliver(station: &mut Station, env: &Env, random: &mut Random) -> Result<Delivery> {
-    let mut until_failure = match random.chance(10) {
-        true => random.below(4),
-        false => u64::MAX,
+    let mut until_failure = if random.chance(10) {
+        random.below(4)
+    } else {
+        u64::MAX
     };
     station.deliver(NAME, |entry| {
         if until_failure == 0 {
@@ -82,7 +83,8 @@ fn deliver(station: &mut Station, env: &Env, random: &mut Random) -> Result<Deli
 }
 
 fn report_delivery(env: &Env, entry: &Entry) {
-    let (number, content) = (entry.number, &entry.content);
+    let number = entry.number;
+    let content = &entry.content;
     match value(content) {
         Some(value) => env.report(Report::Delivered(number, value)),
         None => env.report_violation(ORACLE, format!("entry {number} is corrupt: {content:x?}")),

@@ -31,7 +31,8 @@ pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<()> {
         bytes <= limit,
         "the version store holds {bytes} bytes, but the limit is {limit}"
     );
-    let (count, limit) = (leader.max_outcome_count(), settings.outcomes_max);
+    let count = leader.max_outcome_count();
+    let limit = settings.outcomes_max;
     require!(
         count <= limit,
         "{count} commit outcomes are retained for a station, but the limit is {limit}"
@@ -51,7 +52,9 @@ fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<()> {
         + pages * SLACK_BYTES
         + largest_item;
     for station in &status.stations {
-        let (id, bytes, held) = (station.station, station.backlog_bytes, station.pages);
+        let id = station.station;
+        let bytes = station.backlog_bytes;
+        let held = station.pages;
         require!(
             bytes <= limit,
             "{bytes} bytes are queued for station {id}, but the limit is {limit}"
@@ -126,7 +129,8 @@ pub(crate) fn check_station(
         pages <= 2 * heap,
         "a station has {pages} pages, but the heap has only {heap}"
     );
-    let (dirty, limit) = (station.dirty_pages(), station.dirty_pages_max());
+    let dirty = station.dirty_pages();
+    let limit = station.dirty_pages_max();
     require!(
         dirty <= limit,
         "a station retains {dirty} dirty pages, but the limit is {limit}"
@@ -135,7 +139,8 @@ pub(crate) fn check_station(
     let whole = pages * MERGED_BYTES_MAX + version_store;
     let merged = (2 * whole).max(settings.queue_bytes_max as u64);
     let group = leader.backlog_bytes_max as u64 + whole;
-    let (bytes, limit) = (station.queued_bytes() as u64, merged + group);
+    let bytes = station.queued_bytes() as u64;
+    let limit = merged + group;
     require!(
         bytes <= limit,
         "a station with {pages} pages queues {bytes} bytes, but the limit is {limit}"

@@ -25,7 +25,8 @@ pub fn check_order(model: &Model, record: &Record) -> Result<()> {
         Body::Commit { id, .. } => {
             require!(is_next, "commit {at} follows {latest}");
             let earlier = model.number_of(*id);
-            let (is_new, number) = (earlier.is_none(), at.number);
+            let is_new = earlier.is_none();
+            let number = at.number;
             require!(is_new, "{id} commits twice, at {earlier:?} and {number}");
         }
         Body::Generation => {

@@ -129,9 +129,10 @@ impl World {
     fn partition(&mut self, victim: usize) {
         // In runs with only network faults, a partition lasts long enough that some clients use a
         // new leader while others still use the old one.
-        let mean_ms = match self.network_faults_only {
-            true => 3_000,
-            false => 1_200,
+        let mean_ms = if self.network_faults_only {
+            3_000
+        } else {
+            1_200
         };
         let span = self.rng.around(Span::from_millis(mean_ms));
         let until = self.now + span;

@@ -240,7 +240,8 @@ impl World {
     /// Delivers a client's message to a server, which closes the connection unless it is the
     /// leader.
     pub(super) fn on_request(&mut self, from: Connection, message: ToLeader) -> Result<()> {
-        let (index, id) = (from.server, from.id);
+        let index = from.server;
+        let id = from.id;
         let host = &mut self.hosts[index];
         let now = host.local_time(self.now);
         match &mut host.core {
@@ -447,7 +448,8 @@ impl World {
         let is_leader = self.hosts[index].is_leader();
         if is_leader {
             let writer = *self.term_writers.entry(record.stamp.term).or_insert(index);
-            let (is_sole, term) = (writer == index, record.stamp.term);
+            let is_sole = writer == index;
+            let term = record.stamp.term;
             require!(is_sole, "servers {writer} and {index} both write in {term}");
             self.stats.commits += u64::from(matches!(record.body, Body::Commit { .. }));
         }

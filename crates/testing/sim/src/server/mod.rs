@@ -91,8 +91,10 @@ pub(crate) struct Process {
 impl Process {
     /// Checks that replaying the log reproduces `pages` of the heap.
     pub(crate) fn compare_replica(&self, pages: impl Iterator<Item = PageNumber>) -> Result<()> {
-        let replica = self.replica.as_ref();
-        replica.map_or(Ok(()), |replica| replica.check(&self.core, pages))
+        match &self.replica {
+            Some(replica) => replica.check(&self.core, pages),
+            None => Ok(()),
+        }
     }
 }
 

@@ -369,7 +369,8 @@ impl World {
     ) -> Result<()> {
         let is_checked = station == 0 && self.has_silent_faults() && self.faults_enabled();
         let state = &mut self.team.epoch.stations[station];
-        let (peer, local) = (&mut state.peer, &mut state.checkpointing);
+        let peer = &mut state.peer;
+        let local = &mut state.checkpointing;
         let committed = local.last_barrier.filter(|_| number.is_some());
         if let Some((_, interval)) = committed.filter(|it| it.0 == barrier) {
             peer.truncate_log(phase_of(&self.plan.team, interval));

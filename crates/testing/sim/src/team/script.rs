@@ -502,9 +502,10 @@ impl<'a> Generator<'a> {
     /// that was generated earlier, which rules out deadlock.
     fn consume_with_flag(&mut self, steps: &mut Vec<Step>) {
         let is_old = self.flag_messages.is_empty() || self.random.chance(20);
-        let flag_messages = match is_old {
-            true => &self.earlier_flag_messages,
-            false => &self.flag_messages,
+        let flag_messages = if is_old {
+            &self.earlier_flag_messages
+        } else {
+            &self.flag_messages
         };
         if let Some((address, flag, worker)) = self.random.pick_any(flag_messages) {
             steps.extend([Step::WaitFlag(flag, worker), Step::Load(address)]);

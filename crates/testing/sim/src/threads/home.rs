@@ -274,7 +274,8 @@ impl World {
             }
         }
         if matches!(home.phase, Phase::Gathering(pin) if home.cache.is_pinned(pin)) {
-            let (memory, history) = (&home.memory.pages, &self.machine.history);
+            let memory = &home.memory.pages;
+            let history = &self.machine.history;
             (history.addresses()).try_for_each(|it| check("gathering", memory, history, it))?;
             self.machine.cover(CoveragePoint::ThreadsGathered, true);
             self.execute(DATA, 200, Claim::Write)?;
@@ -320,7 +321,8 @@ impl World {
         }
         *senders -= 1;
         if let Some((checkpoint, _)) = self.home.saving.take_if(|it| it.1 == 0) {
-            let (memory, history) = (&checkpoint.memory, &checkpoint.history);
+            let memory = &checkpoint.memory;
+            let history = &checkpoint.history;
             (history.addresses()).try_for_each(|it| check("checkpoints", memory, history, it))?;
             self.machine.cover(CoveragePoint::CheckpointTaken, true);
             self.checkpoint = checkpoint;

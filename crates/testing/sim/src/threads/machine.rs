@@ -157,7 +157,8 @@ impl Machine {
         change: Option<impl FnOnce(u64) -> u64>,
     ) -> Result<u64> {
         let host = &mut self.hosts[node];
-        let (frames, time) = (&mut host.frames, host.logical_time);
+        let frames = &mut host.frames;
+        let time = host.logical_time;
         let index = &mut frame(frames, address & !DATA)?.1[usize::from(address & DATA != 0)];
         let is_outdated = *index != self.history.latest(address);
         let old = match change {

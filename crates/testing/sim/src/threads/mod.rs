@@ -120,7 +120,8 @@ impl World {
         let count = plan.within(nodes..(3 * nodes).min(16) + 1);
         let thread = |id: u64| {
             let is_active = options.mask.has_station(id as usize);
-            let (plan, random) = (&mut stream(1), &mut stream(3 + id));
+            let plan = &mut stream(1);
+            let random = &mut stream(3 + id);
             Thread {
                 program: program::generate(plan, random, [id, count], is_active),
                 ..Thread::default()
@@ -172,7 +173,8 @@ impl World {
     fn restore(&mut self, nodes: usize) {
         let saved = self.checkpoint.clone();
         (self.home, self.messages) = Default::default();
-        (self.home.memory.pages, self.machine.history) = (saved.memory, saved.history);
+        self.home.memory.pages = saved.memory;
+        self.machine.history = saved.history;
         self.nodes = Vec::from_iter((0..nodes).map(|_| Node::default()));
         self.machine.hosts = Vec::from_iter((0..nodes).map(|_| Host::default()));
         for (id, it) in self.machine.threads.iter_mut().enumerate() {

@@ -226,7 +226,8 @@ impl World {
         let Some((barrier, _, released)) = &mut node.barrier else {
             return Ok(());
         };
-        let (round, released) = (node.rounds.1, *released);
+        let round = node.rounds.1;
+        let released = *released;
         for (node, phase) in Vec::from_iter(std::iter::from_fn(|| barrier.poll())) {
             self.send(id, node, Message::Barrier(round, phase));
         }
@@ -242,7 +243,8 @@ impl World {
     /// Handles a thread's new fault or system call.
     fn serve_thread(&mut self, node: NodeId, id: usize) -> Result<()> {
         let Node { cache, futexes, .. } = &mut self.nodes[usize::from(node)];
-        let (thread, now) = (id as ThreadId, self.machine.now);
+        let thread = id as ThreadId;
+        let now = self.machine.now;
         let it = &mut self.machine.threads[id];
         let fault = |address, access| Fault {
             thread,

@@ -88,7 +88,9 @@ fn applying_diff_preserves_concurrent_adjacent_stores() {
                 let program = scope.spawn(|| {
                     let mut passes = 0_usize;
                     while !stop.load(Ordering::Relaxed) {
-                        (1..8).step_by(2).for_each(|at| increment(&handle, at));
+                        for at in (1..8).step_by(2) {
+                            increment(&handle, at);
+                        }
                         passes += 1;
                     }
                     passes

@@ -124,17 +124,26 @@ fn is_reachable(live: &Range<CommitNumber>, checkpoints: &[Stamp], cx: &Context)
 /// The stations still have these pages in memory and add them to their next shards. Compaction
 /// therefore needs no disk reads, and no agreement among the stores on a new set of files.
 pub(super) fn pages_to_rewrite(shards: &[LiveShard], stations: usize) -> Vec<PageRange> {
-    let shards = shards.iter().map(|it| (page_count(&it.ranges), it));
-    let all_live: u64 = shards.clone().map(|it| it.0).sum();
-    let superseded = |(live, it): (u64, &LiveShard)| it.pages.saturating_sub(live);
-    let superseded: u64 = shards.clone().map(superseded).sum();
-    let wastes_space = superseded * LIVE_PER_SUPERSEDED_MAX >= all_live;
-    let (mut compacted, mut others): (Vec<_>, Vec<_>) =
-        shards.partition(|(live, it)| wastes_space && live * LIVE_FRACTION_MIN <= it.pages);
-    let shards_max = SHARDS_PER_STATION_MAX * stations;
-    let excess = others.len().saturating_sub(shards_max);
-    others.sort_by_key(|(live, _)| *live);
+    let live = |shard: &LiveShard| page_count(&shard.ranges);
+    let superseded = |shard: &LiveShard| shard.pages.saturating_sub(live(shard));
+    let all_live: u64 = shards.iter().map(live).sum();
+    let all_superseded: u64 = shards.iter().map(superseded).sum();
+    let wastes_space = all_superseded * LIVE_PER_SUPERSEDED_MAX >= all_live;
+
+    let is_sparse = |shard: &LiveShard| live(shard) * LIVE_FRACTION_MIN <= shard.pages;
+    let (mut compacted, mut others): (Vec<&LiveShard>, Vec<&LiveShard>) = shards
+        .iter()
+        .partition(|shard| wastes_space && is_sparse(shard));
+
+    // If too many shards remain, also compact those with the fewest live pages.
+    let excess = others
+        .len()
+        .saturating_sub(SHARDS_PER_STATION_MAX * stations);
+    others.sort_by_cached_key(|shard| live(shard));
     compacted.extend(others.drain(..excess));
-    let ranges = compacted.into_iter().flat_map(|(_, it)| &it.ranges);
-    ranges.copied().collect()
+    compacted
+        .into_iter()
+        .flat_map(|shard| &shard.ranges)
+        .copied()
+        .collect()
 }

@@ -191,7 +191,8 @@ impl TeamCheckpoints {
     pub(in crate::leader) fn expire_stores(&mut self, now: Time, cx: &Context) {
         for address in self.stores.expire(now, &cx.settings) {
             let status = self.shard_status(cx);
-            let (copying, unavailable) = (status.copying, status.unavailable);
+            let copying = status.copying;
+            let unavailable = status.unavailable;
             if copying + unavailable > 0 {
                 self.warn(format!(
                     "the page server at {address} is unreachable: {copying} checkpoint shards are \

@@ -98,8 +98,10 @@ impl Cache {
     /// Returns whether `page` is queued and can be installed now without having to be reinstalled
     /// later.
     fn is_ready(&self, page: PageNumber) -> bool {
-        self.arrived.get(&page).is_some_and(|it| {
-            it.is_group_complete && it.installed_at.is_none() && it.page.base <= self.snapshot
+        self.arrived.get(&page).is_some_and(|arrived| {
+            arrived.is_group_complete
+                && arrived.installed_at.is_none()
+                && arrived.page.base <= self.snapshot
         })
     }
 

@@ -205,10 +205,8 @@ impl<V: View> Peer<V> {
         for protocol in self.protocols.states() {
             pages.extend(&protocol.resident_pages());
         }
-        let (dirty, uncommitted) = (
-            &self.context.checkpoint.dirty,
-            &self.context.checkpoint.uncommitted,
-        );
+        let dirty = &self.context.checkpoint.dirty;
+        let uncommitted = &self.context.checkpoint.uncommitted;
         let is_unchanged = |page: &_| !dirty.contains(*page) && !uncommitted.contains(*page);
         PageRange::coalesce(pages.iter().filter(is_unchanged))
     }

@@ -270,7 +270,8 @@ impl<V: View> Peer<V> {
         };
         let (view, length) = (&self.context.view, bytes.end - bytes.start);
         let copy = || Event::Store(bytes.start, view.read_bytes(bytes.start, length as usize));
-        let (phase, size) = (logging.position.phase, size_of::<Event>() as u64 + length);
+        let phase = logging.position.phase;
+        let size = size_of::<Event>() as u64 + length;
         if logging.log.append((phase, worker), size, copy) {
             logging.worker(worker).events_done += 1;
         }

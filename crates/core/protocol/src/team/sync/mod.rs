@@ -92,7 +92,8 @@ impl<V: View> Peer<V> {
         from: Rank,
         mut message: ToCoordinator,
     ) -> Result<(), Error> {
-        let (own, subtree) = (self.context.rank, &mut self.sync.subtree);
+        let own = self.context.rank;
+        let subtree = &mut self.sync.subtree;
         let mut is_last = false;
         if let ToCoordinator::Arrivals(arrivals) = &mut message {
             is_last = subtree.on_report(own, self.context.size, from, arrivals)?;

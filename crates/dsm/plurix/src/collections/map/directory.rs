@@ -151,7 +151,8 @@ pub(super) struct Walk {
 /// Follows the directory from `root`, the header slot and its link, to the slot for `hash`.
 #[inline]
 pub(super) fn walk(tx: &Transaction<'_>, root: (Slot, Link), hash: u64) -> Result<Walk> {
-    let (mut parent, (mut slot, mut link)) = (None, root);
+    let mut parent = None;
+    let (mut slot, mut link) = root;
     // The loop terminates because each iteration consumes hash bits.
     let leaf = loop {
         match link.target()? {

@@ -62,7 +62,8 @@ impl<K: Key, V: Plain> LeafLayout<K, V> {
     };
     /// Size of a leaf, in bytes.
     const BYTES: usize = {
-        let (mut index, last) = (0, SIZES.len() - 1);
+        let mut index = 0;
+        let last = SIZES.len() - 1;
         while index < last && (SIZES[index] - CACHE_LINE_BYTES) / Self::STRIDE < SLOTS_PREFERRED {
             index += 1;
         }

@@ -477,9 +477,10 @@ impl Driver {
         let Some(connection) = &mut self.connection else {
             return Ok(());
         };
-        let received = match received {
-            true => Ok(true),
-            false => connection.poll_input(),
+        let received = if received {
+            Ok(true)
+        } else {
+            connection.poll_input()
         };
         if matches!(received, Ok(true)) {
             // Count any received bytes as contact with the leader, because on a slow link one large

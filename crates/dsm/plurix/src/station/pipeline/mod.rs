@@ -130,7 +130,11 @@ impl Station {
     pub(crate) fn drain_pipeline(&mut self) -> Result<()> {
         while self.submitted() > 0 {
             let progressed = self.advance().and_then(|()| self.await_responses());
-            progressed.inspect_err(|_| self.fail(ErrorKind::NotRun.into()))?;
+            if let Err(error) = progressed {
+                // The caller receives the cause, so the submissions need none.
+                self.fail(ErrorKind::NotRun.into());
+                return Err(error);
+            }
         }
         Ok(())
     }

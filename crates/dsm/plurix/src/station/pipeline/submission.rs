@@ -92,12 +92,17 @@ where
     fn run(&self, tx: &mut Transaction<'_>) -> Result<()> {
         let inner = &mut *self.inner();
         inner.result = None;
-        let result = match (inner.body)(tx) {
-            Err(error) if matches!(error.kind(), ErrorKind::Restart) => return Err(error),
-            result => inner.result.insert(result),
-        };
-        let placeholder = "the actual error is stored in the submission";
-        result.as_ref().map(drop).map_err(|_| tx.abort(placeholder))
+        match (inner.body)(tx) {
+            Ok(value) => {
+                inner.result = Some(Ok(value));
+                Ok(())
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::Restart) => Err(error),
+            Err(error) => {
+                inner.result = Some(Err(error));
+                Err(tx.abort("the actual error is stored in the submission"))
+            }
+        }
     }
 
     fn settle(&self, error: Option<Error>) {
@@ -110,8 +115,10 @@ where
 
     fn take_error(&self) -> Option<Error> {
         let mut inner = self.inner();
-        let is_settled = inner.is_settled;
-        inner.result.take_if(|it| is_settled && it.is_err())?.err()
+        if !inner.is_settled {
+            return None;
+        }
+        inner.result.take_if(|result| result.is_err())?.err()
     }
 }
 

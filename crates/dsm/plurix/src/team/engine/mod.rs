@@ -368,8 +368,10 @@ impl Core {
 
     /// Fails if the kernel rejected a memory operation of the protocol.
     fn check_memory(&mut self) -> Result<(), TeamError> {
-        let failure = self.peer.view_mut().take_failure();
-        failure.map_or(Ok(()), |error| Err(TeamError::Memory(Arc::new(error))))
+        match self.peer.view_mut().take_failure() {
+            Some(error) => Err(TeamError::Memory(Arc::new(error))),
+            None => Ok(()),
+        }
     }
 
     /// Reads and handles the pending input on all connections.
@@ -538,7 +540,8 @@ impl StateMachine for Core {
 
     /// Only connections without the shm transport wake the poller while a thread is polling them.
     fn can_wake_poller(&self) -> bool {
-        !self.links.iter().flatten().all(Connection::uses_shm)
+        let are_all_peers_local = self.links.iter().flatten().all(Connection::uses_shm);
+        !are_all_peers_local
     }
 
     /// Updates the poller's timer and each connection's write interest.

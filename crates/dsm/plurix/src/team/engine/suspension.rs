@@ -118,12 +118,14 @@ impl Engine {
             core.carry_counts_over();
             core.peer.reset_for_replay();
             new.checkpoints.inherit_counts(&core.checkpoints);
-            (core.links, core.datagrams) = (new.links, new.datagrams);
+            core.links = new.links;
+            core.datagrams = new.datagrams;
             core.checkpoints = new.checkpoints;
             core.write_blocked = plurix_wire::RankSet::default();
             (core.last_polled, core.timer_deadline) = (0, Time(u64::MAX));
             (core.pending_fault, core.barrier_released) = (None, false);
-            (core.local_barrier, core.failure) = (LocalBarrier::default(), None);
+            core.local_barrier = LocalBarrier::default();
+            core.failure = None;
             Ok(self.monitor.poller.register(&core.links)?)
         })
     }

@@ -125,9 +125,11 @@ impl Process {
     }
 
     fn join(worker: &WorkerEnvironment, settings: Settings) -> Result<Self> {
-        let (job, slot) = (worker.job, worker.slot);
+        let job = worker.job;
+        let slot = worker.slot;
         let number = FIRST_STATION + (job as u32 % (1 << 23)) * 64 + slot as u32;
-        let (mut station, mut side) = (worker.join(Some(number))?, worker.join(None)?);
+        let mut station = worker.join(Some(number))?;
+        let mut side = worker.join(None)?;
         let session = Session {
             pid: std::process::id().into(),
             incarnation: station.incarnation().0,

@@ -69,6 +69,7 @@ impl Block {
     }
 }
 
+/// The result of one attempt to enter a team.
 enum Admission {
     Entered {
         id: TeamId,
@@ -92,7 +93,10 @@ fn find(tx: &Transaction<'_>, name: &str) -> Result<Option<Ptr<Run>>> {
 
 /// The identifier of the current run of team `name`, if the team exists.
 pub(crate) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
-    find(tx, name)?.map_or(Ok(None), |run| Ok(Some(TeamId(tx.get(run)?.id))))
+    match find(tx, name)? {
+        Some(run) => Ok(Some(TeamId(tx.get(run)?.id))),
+        None => Ok(None),
+    }
 }
 
 /// Records what setup has allocated, so that [`remove`] can free it.
@@ -136,7 +140,8 @@ pub(crate) fn enter(
             Ok(Some(Admission::Entered { id, resumes, size })) => {
                 if resumes && team.announce_resume {
                     // Print instead of tracing, because most programs have no tracing subscriber.
-                    let (name, Size { workers, ranks, .. }) = (&team.name, size);
+                    let name = &team.name;
+                    let Size { workers, ranks, .. } = size;
                     let _ = writeln!(
                         std::io::stderr(),
                         "plurix: resuming the unfinished run of team '{name}' (workers: {workers}, \
@@ -253,7 +258,10 @@ fn count_inside(tx: &Transaction<'_>, name: &str) -> Result<usize> {
 
 /// The incarnations that have left the team, and whose ranks are therefore free.
 pub(crate) fn departures<'t>(tx: &'t Transaction<'_>, name: &str) -> Result<&'t [u64]> {
-    find(tx, name)?.map_or(Ok(&[]), |run| Ok(&tx.get(run)?.left))
+    match find(tx, name)? {
+        Some(run) => Ok(&tx.get(run)?.left),
+        None => Ok(&[]),
+    }
 }
 
 /// Forgets which incarnations have left the team, after its ranks were cleared.

@@ -199,7 +199,8 @@ impl Checkpoints {
         sync_state: Option<SyncState>,
     ) {
         self.lost.at_barriers += self.last_input.elapsed();
-        let (mut attempt, phase) = (self.scheduler.begin(pages), self.chain.phase());
+        let mut attempt = self.scheduler.begin(pages);
+        let phase = self.chain.phase();
         attempt.preparation = self.save_time;
         let pending = Pending { attempt, phase };
         self.pending.insert(barrier.ordinal, pending);

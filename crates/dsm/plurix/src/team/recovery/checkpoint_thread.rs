@@ -110,7 +110,8 @@ impl<'e> CheckpointDriver<'e> {
 
     /// Collects the next batch of pages of this station's shard. Returns whether it made progress.
     fn collect(&mut self) -> bool {
-        let (engine, wanted) = (self.engine, self.client.wants_pages());
+        let engine = self.engine;
+        let wanted = self.client.wants_pages();
         let is_buffer_full = || engine.with(|core| core.peer.is_checkpoint_buffer_full());
         if self.remaining_delay().is_some() && is_buffer_full() {
             // The full copy-on-write buffer blocks the workers, so upload now instead of giving the

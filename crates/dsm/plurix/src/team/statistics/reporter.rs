@@ -158,8 +158,12 @@ impl Reporter<'_> {
                 return Ok(());
             }
             tx.set(slot, now)?;
-            let regions = last.regions.filter(|it| it.len() == totals.regions.len());
-            regions.map_or(Ok(()), |regions| tx.set_slice(regions, &totals.regions))
+            if let Some(regions) = last.regions
+                && regions.len() == totals.regions.len()
+            {
+                tx.set_slice(regions, &totals.regions)?;
+            }
+            Ok(())
         })
     }
 

@@ -143,8 +143,7 @@ fn run_rank(
     let work = |worker, waits: WaitClock<'_>| {
         let body = AssertUnwindSafe(|| {
             let mut session = local.sessions.join()?;
-            let context = (&local, worker);
-            let result = run_worker(&mut session, program, context, waits, &on_phase_end)?;
+            let result = run_worker(&mut session, program, &local, worker, waits, &on_phase_end)?;
             if team.discard_regions && session.shared.driver().machine.retains_whole_pages() {
                 finished.lock_unpoisoned().push(session);
             }
@@ -188,8 +187,10 @@ pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
 
 /// Forgets which rank has aborted the team, because that rank may not exist after a resize.
 pub(super) fn clear_abort(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
-    let table = tx.find_root::<ProgressTable>(&progress_root(name))?;
-    table.map_or(Ok(()), |table| tx.set(tx.get(table)?.aborted_by, 0))
+    if let Some(table) = tx.find_root::<ProgressTable>(&progress_root(name))? {
+        tx.set(tx.get(table)?.aborted_by, 0)?;
+    }
+    Ok(())
 }
 
 /// Runs setup if necessary, and assigns the `workers` of `rank` to this station.
@@ -231,7 +232,8 @@ fn claim_workers(
 fn run_worker(
     station: &mut Station,
     program: &dyn ErasedProgram,
-    (local, worker): (&Arc<LocalWorkers>, usize),
+    local: &Arc<LocalWorkers>,
+    worker: usize,
     waits: WaitClock<'_>,
     on_phase_end: &dyn Fn(u64),
 ) -> Result<WorkerResult> {

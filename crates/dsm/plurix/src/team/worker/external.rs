@@ -174,9 +174,12 @@ impl Worker<'_> {
         let is_saved = self.save_external_state()?;
         let all_saved = self.reduce(u8::from(is_saved), u8::min)? == 1;
         if let Memory::Pages(pages) = &self.memory {
-            pages.engine.with(|core| match all_saved {
-                true => core.checkpoints.on_external_state_saved(start.elapsed()),
-                false => core.checkpoints.scheduler.postpone(),
+            pages.engine.with(|core| {
+                if all_saved {
+                    core.checkpoints.on_external_state_saved(start.elapsed())
+                } else {
+                    core.checkpoints.scheduler.postpone()
+                }
             });
         }
         if all_saved {

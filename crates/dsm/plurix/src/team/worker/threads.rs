@@ -105,9 +105,10 @@ impl ThreadBackend<'_> {
         let mut changes = self.changes.lock_unpoisoned();
         if let Event::Write(offset, bytes) = event {
             let mut save = || changes.before_write(&self.view, offset, bytes as usize);
-            match bytes {
-                ..UNTIMED_BYTES_MIN => save(),
-                _ => untimed(save),
+            if bytes < UNTIMED_BYTES_MIN {
+                save()
+            } else {
+                untimed(save)
             }
         } else if event.is_sync() {
             let trace = |changed| sink(self.worker, changed);

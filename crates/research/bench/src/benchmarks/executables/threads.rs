@@ -33,10 +33,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         Measurement::with_baseline(name, description, unit, baseline, &rounds)
     };
     let [region, barrier, mutex, stencil] = rounds;
-    let (locking, sweep) = (
-        "uncontended lock and unlock",
-        "sweep of a stencil over 128 MiB",
-    );
+    let locking = "uncontended lock and unlock";
+    let sweep = "sweep of a stencil over 128 MiB";
     Ok(vec![
         result("region", "empty OpenMP region", "µs", raw, region).target(Target::RatioAtMost(3.0)),
         result("barrier", "OpenMP barrier", "µs", raw, barrier),

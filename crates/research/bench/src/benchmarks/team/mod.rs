@@ -146,7 +146,8 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
             let _pinned = pin(1)?;
             responder.spawn()?
         };
-        let (options, team) = (transport.station_options(), team_options(&name, transport));
+        let options = transport.station_options();
+        let team = team_options(&name, transport);
         let report = plurix::team::run(&server.address, options, &team, &program(true))?;
         other.shutdown()?;
         rounds.push((median(report.outputs.concat()), echo.round_trip_us(plan)?));

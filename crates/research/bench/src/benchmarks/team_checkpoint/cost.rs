@@ -111,7 +111,8 @@ pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
     let description = format!(
         "peak PSS of all processes in {CHECKPOINTS} checkpoints, 64 MiB buffers, {workload}"
     );
-    let (name, baseline) = ("team-checkpoint-memory", "the team's data");
+    let name = "team-checkpoint-memory";
+    let baseline = "the team's data";
     let result =
         Measurement::with_baseline(name, description, "MB", baseline, &[(peak_mb, data_mb)]);
     let target = Target::ValueAtMost(1.15 * data_mb + 300.0);

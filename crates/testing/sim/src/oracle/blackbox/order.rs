@@ -102,7 +102,8 @@ impl<'a> Order<'a> {
 
     /// Applies the reads-from rules once. Returns whether any edge was added.
     fn propagate(&mut self, writers: &BTreeMap<Register, Vec<usize>>) -> Result<bool> {
-        let (nodes, known) = (self.nodes, self.edges.len());
+        let nodes = self.nodes;
+        let known = self.edges.len();
         for (reader, node) in nodes.0.iter().enumerate() {
             for &(register, writer) in &node.reads {
                 for &other in &writers[&register] {

@@ -72,7 +72,8 @@ impl Snapshot {
             expected[usize::from(raced.offset)] = found[usize::from(raced.offset)];
         }
         if let Some(at) = first_difference(found, &expected) {
-            let (has, had) = (found[at], expected[at]);
+            let has = found[at];
+            let had = expected[at];
             fail!("{context}: page {page} has {has} at offset {at}, but had {had} at the barrier");
         }
         Ok(())
@@ -134,7 +135,8 @@ impl CheckpointModel {
 
     /// Records that checkpoint `id` was committed with `manifest`.
     pub(crate) fn on_committed(&mut self, manifest: Manifest, id: CheckpointId) -> Result<()> {
-        let (number, latest) = (manifest.number, self.latest);
+        let number = manifest.number;
+        let latest = self.latest;
         require!(
             number > latest,
             "checkpoint {number} committed after {latest}"

@@ -169,7 +169,8 @@ impl Loads {
     fn locate(&mut self, links: &mut Links) {
         if self.needs_leader() && !self.is_locating && links.is_leader_connected {
             (self.is_locating, self.locate_at) = (true, None);
-            let (team, checkpoint) = (links.settings.team, self.checkpoint);
+            let team = links.settings.team;
+            let checkpoint = self.checkpoint;
             links.send_to_leader(TeamCheckpointRequest::Locate { team, checkpoint });
         }
     }

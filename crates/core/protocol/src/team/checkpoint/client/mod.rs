@@ -165,7 +165,8 @@ impl CheckpointClient {
 
     /// Changes the station's rank and the size of its team, for the uploads that follow.
     pub fn set_role(&mut self, rank: Rank, size: u16) {
-        (self.links.settings.rank, self.links.settings.size) = (rank, size);
+        self.links.settings.rank = rank;
+        self.links.settings.size = size;
     }
 
     /// Returns whether the client has no connection to the leader and needs none.
@@ -276,7 +277,7 @@ impl CheckpointClient {
     /// upload, because a later checkpoint has superseded it or the team has stopped.
     pub fn on_collected(&mut self, collected: Option<(Vec<Pages>, bool)>) {
         match (&mut self.upload, collected) {
-            (Some(upload), Some(batch)) => upload.send(batch, &mut self.links),
+            (Some(upload), Some((batch, is_last))) => upload.send(batch, is_last, &mut self.links),
             _ => _ = self.cancel_upload(),
         }
     }

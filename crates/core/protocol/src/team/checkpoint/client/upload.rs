@@ -132,9 +132,12 @@ impl Upload {
     }
 
     /// Sends the next pages of the shard.
-    pub(super) fn send(&mut self, (batch, is_last): (Vec<Pages>, bool), links: &mut Links) {
-        (self.is_started, self.is_collected) = (true, is_last);
-        let (mut direct, mut announced, mut digests) = (Vec::new(), Vec::new(), Vec::new());
+    pub(super) fn send(&mut self, batch: Vec<Pages>, is_last: bool, links: &mut Links) {
+        self.is_started = true;
+        self.is_collected = is_last;
+        let mut direct = Vec::new();
+        let mut announced = Vec::new();
+        let mut digests = Vec::new();
         for pages in batch {
             self.pages.insert_all(pages.range.pages());
             let published = links.settings.published.iter();
