@@ -39,7 +39,7 @@ impl BackupError {
     pub(crate) fn is_unavailable(&self) -> bool {
         matches!(
             self,
-            Self::Store(StoreError::Removed(_) | StoreError::ShardUnavailable(..))
+            Self::Store(StoreError::Removed(_) | StoreError::ShardUnavailable { .. })
         )
     }
 }

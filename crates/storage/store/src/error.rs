@@ -73,9 +73,14 @@ pub enum StoreError {
     /// The caller of a replay failed to apply a valid record.
     #[error("{0}")]
     Apply(String),
-    /// A checkpoint is unreadable for the given reason.
-    #[error("checkpoint {id} cannot be used: {1}", id = .0.0)]
-    Unusable(CheckpointId, String),
+    /// A checkpoint is unreadable.
+    #[error("checkpoint {} cannot be used: {reason}", id.0)]
+    Unusable {
+        /// The checkpoint.
+        id: CheckpointId,
+        /// The error of the file that could not be read.
+        reason: String,
+    },
     /// The page server removed the checkpoint during the operation, because newer ones replaced it.
     #[error(
         "checkpoint {} was removed by the page server during the operation; use a newer one, or \
@@ -83,9 +88,14 @@ pub enum StoreError {
         .0.0
     )]
     Removed(CheckpointId),
-    /// No intact copy of a shard of a team checkpoint can be read, for the given reasons.
-    #[error("shard {0} of a team checkpoint is unavailable: {1}")]
-    ShardUnavailable(ShardId, String),
+    /// No intact copy of a shard of a team checkpoint can be read.
+    #[error("shard {id} of a team checkpoint is unavailable: {reason}")]
+    ShardUnavailable {
+        /// The shard.
+        id: ShardId,
+        /// Why its copies could not be read.
+        reason: String,
+    },
 }
 
 impl StoreError {

@@ -157,7 +157,10 @@ impl ShardReader {
             _ => failures.join("; "),
         };
         let reason = format!("{} has no intact copy; {others}", self.dir.display());
-        StoreError::ShardUnavailable(shard.id, reason)
+        StoreError::ShardUnavailable {
+            id: shard.id,
+            reason,
+        }
     }
 
     /// Protects `shards` from deletion where possible, and releases the shards of the previous
@@ -208,5 +211,8 @@ impl ShardReader {
 /// Returns the shards of each team's latest checkpoint as of heap checkpoint `id`.
 pub fn required_shards(store: &Inspector, id: CheckpointId) -> Result<Vec<ShardRef>, StoreError> {
     let shards = leader::required_shards(&store.state(id)?);
-    shards.map_err(|error| StoreError::Unusable(id, error.to_string()))
+    shards.map_err(|error| StoreError::Unusable {
+        id,
+        reason: error.to_string(),
+    })
 }

@@ -52,7 +52,10 @@ impl Checkpoints {
         let directory = disk.directory();
         let target = self.manifest.checkpoint(to)?;
         let (target_id, stamp, compression) = (target.id, target.stamp, self.compression);
-        let unusable = move |error: StoreError| StoreError::Unusable(target_id, error.to_string());
+        let unusable = move |error: StoreError| StoreError::Unusable {
+            id: target_id,
+            reason: error.to_string(),
+        };
         let opened = open(&*directory, &self.manifest, target, self.heap_pages);
         let (locations, state) = opened.map_err(unusable)?;
         let (id, cluster) = (self.manifest.newest_id.next(), self.manifest.cluster);

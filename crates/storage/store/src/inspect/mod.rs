@@ -104,7 +104,10 @@ impl Inspector {
         if is_missing && !self.manifest_satisfies(|it| it.checkpoint(Some(id)).is_ok()) {
             return StoreError::Removed(id);
         }
-        StoreError::Unusable(id, source.to_string())
+        StoreError::Unusable {
+            id,
+            reason: source.to_string(),
+        }
     }
 
     /// Rereads the manifest and returns whether it satisfies `predicate`.

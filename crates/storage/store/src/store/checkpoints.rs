@@ -145,7 +145,7 @@ impl<D: Disk> Store<D> {
         let mut unusable = None;
         for id in known.into_iter().rev() {
             match self.roll_back(Some(id)) {
-                Err(error @ StoreError::Unusable(..)) => {
+                Err(error @ StoreError::Unusable { .. }) => {
                     unusable.get_or_insert(error);
                 }
                 result => return result,

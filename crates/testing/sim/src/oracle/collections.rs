@@ -97,8 +97,16 @@ pub(crate) enum Operation {
 /// The result of an operation, encoded as words. An `Option` is zero words or one.
 pub(crate) type OpResult = Vec<u64>;
 
+/// An operation that a program has performed on a group of collections.
+#[derive(Debug)]
+pub(crate) struct LoggedOp {
+    pub(crate) group: Group,
+    pub(crate) operation: Operation,
+    pub(crate) result: OpResult,
+}
+
 /// The operations of one transaction, with their results.
-pub(crate) type OpLog = Vec<(Group, Operation, OpResult)>;
+pub(crate) type OpLog = Vec<LoggedOp>;
 
 /// One group of standard collections, used as the reference model.
 #[derive(Debug, Default)]
@@ -164,11 +172,16 @@ impl Collections {
         transactions.sort_by_key(|(number, is_read_only, ..)| (*number, *is_read_only));
         let mut count = 0;
         for (.., origin, operations) in transactions {
-            for (group, operation, actual) in operations {
+            for LoggedOp {
+                group,
+                operation,
+                result,
+            } in operations
+            {
                 let expected = groups[*group as usize].apply(*operation);
                 require!(
-                    expected == *actual,
-                    "{operation:?} of {origin} returned {actual:?}, expected {expected:?}"
+                    expected == *result,
+                    "{operation:?} of {origin} returned {result:?}, expected {expected:?}"
                 );
             }
             count += operations.len();
@@ -285,7 +298,13 @@ mod tests {
     /// transaction.
     fn replay_example(pushed_at: u64, seen: &[u64], seen_at: u64) -> Result<usize> {
         let mut oracle = Collections::default();
-        let log = |operation, result: &[u64]| vec![(Group::Ordered, operation, result.to_vec())];
+        let log = |operation, result: &[u64]| {
+            vec![LoggedOp {
+                group: Group::Ordered,
+                operation,
+                result: result.to_vec(),
+            }]
+        };
         oracle.on_attempt(id(1), log(Operation::Enqueue(3), &[]));
         oracle.on_attempt(id(2), log(Operation::Push(7), &[pushed_at]));
         oracle.on_attempt(id(3), log(Operation::ReadVec, seen));

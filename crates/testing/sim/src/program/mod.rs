@@ -66,14 +66,21 @@ pub(crate) struct Program {
     pub(crate) attempt: Attempt,
     /// Whether the commit request was resent after the leader had already logged it.
     resent_after_logging: bool,
-    /// When this program requested the latest snapshot, and the latest commit that had been
-    /// acknowledged to any station by then.
-    min_snapshot: Option<(Time, CommitPoint)>,
+    /// Set if this program has requested the latest snapshot for its next attempt.
+    min_snapshot: Option<MinSnapshot>,
     /// The sum of the balances read so far.
     total: i64,
     number: u64,
     /// Identifies the current wake-up timer. Timers with other tokens are stale.
     wake_token: u64,
+}
+
+/// A request for the latest snapshot.
+#[derive(Debug, Clone, Copy)]
+struct MinSnapshot {
+    requested_at: Time,
+    /// The latest commit that had been acknowledged to any station at the time of the request.
+    required: CommitPoint,
 }
 
 impl Program {
@@ -159,7 +166,10 @@ impl World {
             return self.begin(index);
         }
         process.station.request_latest();
-        process.program.min_snapshot = Some((self.now, self.oracles.last_acknowledged));
+        process.program.min_snapshot = Some(MinSnapshot {
+            requested_at: self.now,
+            required: self.oracles.last_acknowledged,
+        });
         process.program.run_state = ProgramState::AwaitingLatest;
         Ok(())
     }
@@ -217,9 +227,10 @@ impl World {
         let min_snapshot = process.program.min_snapshot.take();
         if let (Some(history), Some(incarnation)) = (&mut self.history, incarnation) {
             history.rolled_back |= at.generation > Generation(0);
-            history.on_begin(index, incarnation.0, self.now, min_snapshot.map(|it| it.0));
+            let requested_at = min_snapshot.map(|snapshot| snapshot.requested_at);
+            history.on_begin(index, incarnation.0, self.now, requested_at);
         }
-        if let Some((_, required)) = min_snapshot {
+        if let Some(MinSnapshot { required, .. }) = min_snapshot {
             let verdict = process.session_tracker.check_latest(at, required);
             self.oracles.unless_black_box_only(verdict)?;
         }

@@ -84,7 +84,7 @@ impl World {
         match result {
             Ok(_) => self.note(format_args!("the heap is rolled back to {chosen:?}")),
             Err(StoreError::NotFound(_)) => {}
-            Err(StoreError::Unusable(..)) if self.server.flipped.is_some() => {}
+            Err(StoreError::Unusable { .. }) if self.server.flipped.is_some() => {}
             Err(StoreError::NoSpace(_)) => {}
             Err(_) if self.disk_fails => {}
             Err(error) => return Err(violation(error)),

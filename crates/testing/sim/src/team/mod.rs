@@ -38,7 +38,6 @@ use std::mem::replace;
 use plurix_memory::{Mechanism, View, ViewHandle};
 use plurix_protocol::team::Peer;
 use plurix_protocol::{ConnectionId, Span, Time};
-use plurix_server::shards::SnoopedPage;
 use plurix_wire::Rank;
 
 use crate::event_queue::{Event, TeamTimer, Timer};
@@ -61,7 +60,7 @@ use oracle::progress::{self, ORACLE};
 use oracle::{Oracles, rejections, results};
 use race_detector::RaceDetector;
 use script::{Address, Scripts};
-use snoop::Snoop;
+use snoop::{Snoop, StoreDatagram};
 use stores::Stores;
 use worker::{State, Worker};
 
@@ -76,8 +75,8 @@ pub(crate) struct Team {
     epoch: Epoch,
     checkpoints: Checkpoints,
     message_logs: MessageLogs,
-    /// Page datagrams for the stores, each with its arrival time and its store.
-    snooped: Vec<(Time, usize, SnoopedPage)>,
+    /// Page datagrams that have not reached their stores yet.
+    snooped: Vec<StoreDatagram>,
     pub(crate) stores: Stores,
     timing: Random,
     /// Decides whether a station requests a checkpoint at a barrier.

@@ -40,16 +40,27 @@ pub(super) struct Race {
 /// A vector clock, with one entry per worker.
 type VectorClock = Vec<u64>;
 
-/// Each worker's last store and last load of a byte, with its own clock value at that time. The key
-/// is the worker, and whether the access is a load.
-type LastAccesses = BTreeMap<(usize, bool), (u64, Access)>;
+/// An access, with its worker's own clock value at that time.
+#[derive(Debug, Clone, Copy)]
+struct TimedAccess {
+    access: Access,
+    clock: u64,
+}
+
+/// One worker's last store and last load of a byte.
+#[derive(Debug, Default)]
+struct LastAccess {
+    store: Option<TimedAccess>,
+    load: Option<TimedAccess>,
+}
 
 /// Tracks all accesses of an epoch.
 #[derive(Debug)]
 pub(super) struct RaceDetector {
     workers: Vec<VectorClock>,
     locks: BTreeMap<SyncId, VectorClock>,
-    bytes: BTreeMap<Address, LastAccesses>,
+    /// The last accesses to each byte, by worker.
+    bytes: BTreeMap<Address, BTreeMap<usize, LastAccess>>,
 }
 
 impl RaceDetector {
@@ -93,17 +104,27 @@ impl RaceDetector {
     /// Records an access to a byte. Returns the race that it causes, if any.
     pub(super) fn access(&mut self, access: Access, address: Address) -> Option<Race> {
         let known = &self.workers[access.worker];
-        let last = self.bytes.entry(address).or_default();
-        last.insert(
-            (access.worker, !access.is_store),
-            (known[access.worker], access),
-        );
-        let &(_, other) = last.values().find(|(clock, other)| {
-            *clock > known[other.worker] && (access.is_store || other.is_store)
-        })?;
+        let by_worker = self.bytes.entry(address).or_default();
+        let last = by_worker.entry(access.worker).or_default();
+        let clock = known[access.worker];
+        if access.is_store {
+            last.store = Some(TimedAccess { access, clock });
+        } else {
+            last.load = Some(TimedAccess { access, clock });
+        }
+
+        let races = |earlier: &TimedAccess| {
+            let is_unordered = earlier.clock > known[earlier.access.worker];
+            is_unordered && (access.is_store || earlier.access.is_store)
+        };
+        let earlier = by_worker
+            .values()
+            .flat_map(|last| [last.store, last.load])
+            .flatten()
+            .find(races)?;
         Some(Race {
             address,
-            one: other,
+            one: earlier.access,
             other: access,
         })
     }

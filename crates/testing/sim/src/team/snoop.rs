@@ -23,6 +23,15 @@ use crate::world::World;
 /// Capacity of each store's snoop cache, in pages.
 const CACHE_PAGES: usize = 64;
 
+/// A page datagram on its way to a shard store.
+#[derive(Debug)]
+pub(super) struct StoreDatagram {
+    arrival: Time,
+    /// Index of the store's host.
+    store: usize,
+    page: SnoopedPage,
+}
+
 /// Computes a non-cryptographic page digest, which suffices because the simulation has no attacker.
 pub(super) fn digest(bytes: &PageBytes) -> Digest {
     let mut hasher = DefaultHasher::new();
@@ -62,8 +71,13 @@ impl World {
                 bytes: std::sync::Arc::new(*bytes),
             };
             for store in 0..team.stores.hosts.len() {
-                let datagram = arrival().map(|time| (time, store, snooped.clone()));
-                team.snooped.extend(datagram);
+                if let Some(arrival) = arrival() {
+                    team.snooped.push(StoreDatagram {
+                        arrival,
+                        store,
+                        page: snooped.clone(),
+                    });
+                }
             }
         }
     }
@@ -117,8 +131,11 @@ impl World {
 
     /// Adds all datagrams that have reached a running store by now to its snoop cache.
     pub(super) fn deliver_snooped_pages(&mut self) {
-        let (now, snooped) = (self.now, &mut self.team.snooped);
-        for (_, store, page) in snooped.extract_if(.., |(time, ..)| *time <= now) {
+        let arrived = self
+            .team
+            .snooped
+            .extract_if(.., |datagram| datagram.arrival <= self.now);
+        for StoreDatagram { store, page, .. } in arrived {
             if let Some(cache) = self.team.stores.hosts[store].snoop_cache() {
                 let mut cache = cache.lock().expect("the simulator has one thread");
                 cache.insert(page, CACHE_PAGES);

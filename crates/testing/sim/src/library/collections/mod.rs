@@ -10,7 +10,7 @@ use plurix_protocol::Span;
 
 use super::program::Program;
 use super::report::{Env, Report};
-use crate::oracle::collections::{Container, Group, OpResult, Operation, TOKENS};
+use crate::oracle::collections::{Container, Group, LoggedOp, OpResult, Operation, TOKENS};
 use crate::random::Random;
 
 const ORACLE: &str = "collections";
@@ -238,7 +238,11 @@ fn run(station: &mut Station, env: &Env, ops: &[(Group, Operation)], how: TxOpti
                 Group::Unordered => unordered::apply(recorded.tx, op)?,
                 _ => sets[group as usize].apply(recorded.tx, op)?,
             };
-            answers.push((group, op, answer));
+            answers.push(LoggedOp {
+                group,
+                operation: op,
+                result: answer,
+            });
             env.maybe_think(how.think);
         }
         // The snapshot must contain every token, even if the attempt later aborts.
