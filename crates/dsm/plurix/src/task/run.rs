@@ -34,8 +34,8 @@ impl<A: Task> TaskContext<'_, A> {
     /// station of the team must run a task that makes this call.
     ///
     /// # Errors
-    /// As [`Station::run_team`]. A station that waits for others gets [`ErrorKind::TaskFailed`] if a
-    /// task of this type has failed, and the remaining tasks are too few to complete the team.
+    /// As [`Station::run_team`]. A station that waits for others gets [`ErrorKind::TaskFailed`] if
+    /// a task of this type has failed, and the remaining tasks are too few to complete the team.
     pub fn run_team_to<P: Program>(
         &mut self,
         team: &TeamOptions,

@@ -58,7 +58,7 @@ impl<T: Plain> HeapVec<T> {
         }
     }
 
-    /// Calls `visit` with consecutive slices that together contain all elements in order. This is
+    /// Calls `visit` with consecutive slices that contain all elements, from first to last. This is
     /// the fastest way to read a vector.
     ///
     /// ```
