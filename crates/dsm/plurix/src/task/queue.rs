@@ -122,7 +122,7 @@ impl Transaction<'_> {
             station_failures_max: A::STATION_FAILURES_MAX,
             fingerprint: fingerprint::<A>(),
             argument,
-            result: result.0,
+            result: result.offset(),
             name: pack_text(A::NAME),
             ..Node::new_zeroed()
         })?;
@@ -326,6 +326,27 @@ pub(super) fn find_failure(tx: &Transaction<'_>) -> Result<Option<ErrorKind>> {
             let failure = tx.get(failure)?;
             let (name, reason) = (unpack_text(&failure.name), unpack_text(&failure.reason));
             return Ok(Some(ErrorKind::TaskFailed { name, reason }));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the reason for a recorded failure of a task called `name`, if there is one.
+pub(super) fn find_failure_reason(tx: &Transaction<'_>, name: &str) -> Result<Option<String>> {
+    let name = pack_text::<NAME_BYTES_MAX>(name);
+    for index in 0..STRIPES {
+        let list = tx.get(finished(index))?;
+        let mut next = list.failure;
+        // The count includes cleared failures, so it is only an upper bound on the list's length.
+        for _ in 0..list.failed {
+            if next.is_null() {
+                break;
+            }
+            let failure = tx.get(next)?;
+            if failure.name == name {
+                return Ok(Some(unpack_text(&failure.reason)));
+            }
+            next = failure.next;
         }
     }
     Ok(None)
