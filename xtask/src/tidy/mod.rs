@@ -1,6 +1,7 @@
 //! Repository rules that the compiler cannot enforce. Each submodule implements one group of rules,
 //! with unit tests that show each rule rejecting a bad sample.
 
+mod architecture;
 mod code_map;
 mod dependencies;
 mod identifiers;
@@ -49,6 +50,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let repository = &Repository::read(root)?;
     let mut violations = dependencies::check(&metadata(root)?);
     violations.extend(identifiers::check(repository));
+    violations.extend(architecture::check(repository));
     violations.extend(sources::check(repository));
     violations.extend(sources::check_clippy_configs(repository));
     violations.extend(code_map::check(repository));
