@@ -17,11 +17,12 @@ use libc::*;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::attributes::{self, MAPPINGS_PER_BATCH};
-use super::{ADDRESS_END, Channel, Image, Mapping, ProcessImage, Thread, mappings};
+use super::{Channel, Image, Mapping, ProcessImage, Thread, mappings};
+use crate::arch::{ADDRESS_END, TABLE_BYTES};
 use crate::distributed::Unloaded;
 use crate::error::{Context as _, Result};
 use crate::memory::{
-    self, Loader, ObjectId, PageIndex, PageSource, Shifted, TABLE_BYTES, relative_to, shift,
+    self, Loader, ObjectId, PageIndex, PageSource, Shifted, relative_to, shift,
     whole_pages,
 };
 use crate::sys::ipc::Attachment;

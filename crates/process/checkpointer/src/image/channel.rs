@@ -7,7 +7,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
-use libc::{SYS_close, SYS_dup2, SYS_recvmsg, cmsghdr};
+use libc::{SYS_close, SYS_dup3, SYS_recvmsg, cmsghdr};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use crate::error::{Context as _, Result};
@@ -70,7 +70,7 @@ impl Channel {
 /// Adds the calls that move a descriptor.
 pub(super) fn renumber(batch: &mut Batch, from: u64, to: u64) {
     if from != to {
-        batch.call(ACTION, SYS_dup2, &[from, to]);
+        batch.call(ACTION, SYS_dup3, &[from, to, 0]);
         batch.call(ACTION, SYS_close, &[from]);
     }
 }

@@ -2,7 +2,8 @@
 
 use libc::*;
 
-use super::{ADDRESS_END, Image, ProcessImage, STACK_GAP};
+use super::{Image, ProcessImage, STACK_GAP};
+use crate::arch::ADDRESS_END;
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::{self, Limit};
 

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::Vdso;
 use super::attributes::{Attributes, MAPPINGS_PER_BATCH};
 use super::open_files::unnamed::is_write_sealed;
+use crate::arch::{ADDRESS_BITS, ADDRESS_END};
 use crate::error::{Context as _, Result, device_remedy, unsupported};
 use crate::files::{Location, NamedFile, is_unlinked};
 use crate::memory::ObjectId;
@@ -23,8 +24,6 @@ use crate::procfs::{self, Vma};
 use crate::sys::Pid;
 use crate::tracer::{Batch, OVERFLOW, RESERVED, Target, VDSO};
 
-/// The end of the address space that a process uses unless it asks for more.
-pub(crate) const ADDRESS_END: u64 = 0x7fff_ffff_f000;
 /// The distance that the kernel keeps between a growing stack and the mapping below it.
 pub(crate) const STACK_GAP: u64 = 1 << 20;
 const SHARED_BYTES_MAX: u64 = 4 << 30;
@@ -196,7 +195,7 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     }
     maps.retain(|it| !RESERVED.contains(&it.range.start) && !is_kernel(it));
     if maps.last().is_some_and(|it| it.range.end > ADDRESS_END) {
-        return unsupported("has a mapping above the 47-bit address space");
+        return unsupported(format!("has a mapping above the {ADDRESS_BITS}-bit address space"));
     }
     let is_executable = |it: &&Vma| it.protection & libc::PROT_EXEC != 0;
     let code = BTreeSet::from_iter(maps.iter().filter(is_executable).map(ObjectId::of_shared));

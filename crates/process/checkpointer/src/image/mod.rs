@@ -37,6 +37,7 @@ use std::sync::Arc;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use crate::arch::ADDRESS_END;
 use crate::error::{Context as _, Result};
 use crate::files::{self, Files, Location, Unsynced};
 use crate::memory::{Loader, PageIndex, PageSource, Tracker};
@@ -53,7 +54,7 @@ use channel::Channel;
 pub(crate) use clocks::{CpuTime, TICK, add_cpu_time, monotonic_clocks};
 use descriptors::Descriptors;
 pub(crate) use mappings::{
-    ADDRESS_END, Contents, Mapping, Mappings, STACK_GAP, clear_address_space, is_system_file,
+    Contents, Mapping, Mappings, STACK_GAP, clear_address_space, is_system_file,
 };
 pub(crate) use open_files::SocketNotes;
 use open_files::{Collector, OpenFiles, Opener};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::settings::Value;
 use super::signals::{pending_signals, restored_signal};
 use super::{CpuTime, Resource};
-use crate::arch::{Context, XSAVE_TILE_DATA};
+use crate::arch::{Context, optional_registers};
 use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
 use crate::sys::abi::{CapabilityHeader, Rseq, SignalInfo, SignalStack};
 use crate::sys::ptrace::{self, ERESTARTNOHAND};
@@ -15,8 +15,6 @@ use crate::sys::{Pid, namespaces};
 use crate::tracer::translation::{Permutation, on_restored, restored};
 use crate::tracer::{Batch, Target, Tracee};
 
-const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
-const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
 /// The header of `capset(2)` for the calling thread.
 const CAPABILITY_HEADER: CapabilityHeader = CapabilityHeader {
     version: linux_raw_sys::general::_LINUX_CAPABILITY_VERSION_3,
@@ -59,7 +57,7 @@ pub(super) struct Thread {
     pub(super) tid: Pid,
     name: [u8; 16],
     context: Context,
-    may_use_tiles: bool,
+    may_use_optional_registers: bool,
     signal_mask: u64,
     pending_signals: Vec<SignalInfo>,
     signal_stack: SignalStack,
@@ -98,19 +96,17 @@ impl Thread {
             registers.set_result(-ERESTARTNOHAND);
         }
         let context = Context::read(tid, registers)?;
-        if context.uses_tiles() {
-            return unsupported("is using the AMX tile registers");
-        }
+        optional_registers::check_unused(&context)?;
 
         let mut batch = Batch::default();
         let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
         let clear_tid = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
         let signal_stack = batch.query::<SignalStack>(SYS_sigaltstack, &[], 1);
         let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
-        let (robust_list, permitted) = (batch.put(&[0_u64; 2]), batch.put(&0_u64));
+        let robust_list = batch.put(&[0_u64; 2]);
         let arguments = [0, robust_list, robust_list + 8];
         batch.call(ACTION, SYS_get_robust_list, &arguments);
-        batch.try_call(SYS_arch_prctl, &[ARCH_GET_XCOMP_PERM, permitted]);
+        let may_use_optional_registers = optional_registers::query_permission(&mut batch);
         let priority = batch.call(ACTION, SYS_getpriority, &[]);
         process.events.run(tracee, &mut batch)?;
         // The kernel releases a robust mutex only if it contains the real id of its owner.
@@ -123,7 +119,7 @@ impl Thread {
             tid,
             name: batch.get(name),
             context,
-            may_use_tiles: batch.get::<u64>(permitted) >> XSAVE_TILE_DATA & 1 == 1,
+may_use_optional_registers: may_use_optional_registers(&batch),
             signal_mask: ptrace::signal_mask(tid).context(ACTION)?,
             pending_signals: pending_signals(tid, false)?,
             signal_stack: batch.get(signal_stack),
@@ -166,9 +162,8 @@ impl Thread {
         self.settings.iter().for_each(|it| it.restore(&mut batch));
         // This fails if the station runs with a lower priority.
         batch.try_call(SYS_setpriority, &[0, 0, 20_u64.wrapping_sub(self.priority)]);
-        if self.may_use_tiles {
-            let arguments = [ARCH_REQ_XCOMP_PERM, XSAVE_TILE_DATA.into()];
-            batch.call(ACTION, SYS_arch_prctl, &arguments);
+        if self.may_use_optional_registers {
+optional_registers::request_permission(&mut batch, ACTION);
         }
         for info in self.pending_signals.iter().map(restored_signal) {
             let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(&info)];

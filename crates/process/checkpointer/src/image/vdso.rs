@@ -13,22 +13,12 @@ use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes as _;
 
 use crate::arch::stub;
+use crate::arch::vdso::{FUNCTIONS, TRAMPOLINE_BYTES, far_jump, near_jump, syscall_function};
 use crate::error::{Context as _, Result};
 use crate::procfs::{self, Vma};
 use crate::tracer::translation::{clock_shift, shifts_clocks};
 use crate::tracer::{Batch, Target, Tracee, VDSO};
 
-/// The functions of the vDSO, each with the system call that can replace it.
-const FUNCTIONS: [(&str, i64); 6] = [
-    ("__vdso_clock_gettime", libc::SYS_clock_gettime),
-    ("__vdso_clock_getres", libc::SYS_clock_getres),
-    ("__vdso_gettimeofday", libc::SYS_gettimeofday),
-    ("__vdso_time", libc::SYS_time),
-    ("__vdso_getcpu", libc::SYS_getcpu),
-    ("__vdso_getrandom", libc::SYS_getrandom),
-];
-/// Space for the replacement of one function.
-const TRAMPOLINE_BYTES: u64 = 16;
 
 /// The location of a vDSO and of its functions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -106,21 +96,16 @@ impl Vdso {
             // `getrandom` keeps a state whose layout depends on the kernel.
             let target = new.offsets.get(call);
             let target = target.filter(|_| *call != libc::SYS_getrandom);
-            let number = (*call as u32).to_le_bytes();
-            let code = match target.map(|offset| new.range.start + offset) {
-                // jmp [rip]; .quad target
-                Some(target) => [&[0xff, 0x25, 0, 0, 0, 0][..], &target.to_le_bytes()].concat(),
-                // mov eax, call; syscall; ret
-                None => [&[0xb8][..], &number, &[0x0f, 0x05, 0xc3]].concat(),
+            let code = match target {
+                Some(offset) => far_jump(new.range.start + offset),
+                None => syscall_function(*call),
             };
-            // A function may be as short as one relative jump, so the code goes to the end.
+            // A function may be as short as one near jump, so the code goes to the end.
             let entry = self.range.start + offset;
             let trampoline = self.range.end - index * TRAMPOLINE_BYTES;
-            let distance = (trampoline - (entry + 5)) as u32;
-            let jump = [&[0xe9][..], &distance.to_le_bytes()].concat();
-            for (address, code) in [(trampoline, code), (entry, jump)] {
-                tracee.write(address, &code[..]).context(ACTION)?;
-            }
+            tracee.write(trampoline, &code[..]).context(ACTION)?;
+            let jump = near_jump(entry, trampoline);
+            tracee.write(entry, &jump[..]).context(ACTION)?;
         }
         Ok(())
     }

@@ -28,6 +28,7 @@ pub(crate) use plurix_undo::{NAMED_FILES, data_pages, whole_pages};
 use serde::{Deserialize, Serialize};
 
 use crate::RangeSet;
+use crate::arch::ADDRESS_BITS;
 use crate::error::{Context as _, Result};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, Tracee};
@@ -43,12 +44,10 @@ pub use tracker::Tracker;
 /// Size of the address range of each unnamed file.
 const FILE_BYTES_MAX: u64 = 1 << 44;
 /// Size of the address range of each process and of each pool.
-const SPACE_BYTES: u64 = 1 << 47;
+const SPACE_BYTES: u64 = 1 << ADDRESS_BITS;
 const FIRST_POOL: u64 = 1 << 59;
 const FIRST_OBJECT: u64 = 1 << 60;
 const FIRST_FILE: u64 = 1 << 61;
-/// Number of bytes that one page table or one huge page maps.
-pub(crate) const TABLE_BYTES: u64 = 2 << 20;
 
 /// The pages of a checkpoint, and what they belong to.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -153,7 +152,7 @@ mod tests {
     #[test]
     fn unnamed_files_have_addresses_above_the_process() {
         assert_eq!(file_position(file_address(3) + 5), Some((3, 5)));
-        assert_eq!(file_position(crate::image::ADDRESS_END), None);
+        assert_eq!(file_position(crate::arch::ADDRESS_END), None);
     }
 
     #[test]

@@ -16,8 +16,8 @@ use linux_raw_sys::general::*;
 use plurix_sys::userfault::Userfault;
 use procfs_core::process::MemoryPageFlags as Page;
 
-use super::{PAGE_BYTES, SPACE_BYTES, TABLE_BYTES, read_pages};
-use crate::arch::stub;
+use super::{PAGE_BYTES, SPACE_BYTES, read_pages};
+use crate::arch::{TABLE_BYTES, stub};
 use crate::distributed::RemotePages;
 use crate::error::{Context as _, Result};
 use crate::image::{Contents, Mapping};

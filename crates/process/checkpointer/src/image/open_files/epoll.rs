@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
-use libc::{EPOLL_CTL_ADD, SYS_close, SYS_dup2, SYS_epoll_ctl};
+use libc::{EPOLL_CTL_ADD, SYS_close, SYS_dup3, SYS_epoll_ctl};
 use rustix::event::epoll;
 use serde::{Deserialize, Serialize};
 
@@ -120,7 +120,7 @@ impl Interest {
             renumber(batch, added_as, spare);
         }
         if is_moved {
-            batch.call(ACTION, SYS_dup2, &[current, added_as]);
+            batch.call(ACTION, SYS_dup3, &[current, added_as, 0]);
         }
         let epoll = if epoll == added_as { spare } else { epoll };
         let event = batch.put(&self.event);
