@@ -16,7 +16,7 @@ use std::sync::Arc;
 use libc::*;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::attributes::{self, MAPPINGS_PER_BATCH};
+use super::mapping_attributes::{self, MAPPINGS_PER_BATCH};
 use super::{Channel, Image, Mapping, ProcessImage, Thread, mappings};
 use crate::arch::{ADDRESS_END, TABLE_BYTES};
 use crate::distributed::Unloaded;
@@ -174,7 +174,7 @@ impl<'a> Builder<'a> {
     ) -> Result<Option<Loader>> {
         self.take_staged(image, process)?;
         let mut batch = Batch::default();
-        attributes::restore_registrations(process, &mut batch);
+        mapping_attributes::restore_registrations(process, &mut batch);
         for mappings in image.mappings.chunks(MAPPINGS_PER_BATCH) {
             for it in mappings {
                 if self.in_pool(image, it).is_none() {

@@ -6,8 +6,8 @@ use std::os::fd::AsFd;
 use libc::*;
 use serde::{Deserialize, Serialize};
 
-use super::channel::{Channel, renumber};
-use super::locks::{self, Lock};
+use super::descriptor_channel::{Channel, renumber};
+use super::file_locks::{self, Lock};
 use super::open_files::{Collector, OpenFile, Opener};
 use crate::error::Result;
 use crate::procfs;
@@ -38,7 +38,7 @@ impl Descriptors {
                 number: file.number,
                 description: collector.add(&file, process)?,
                 closes_on_exec: file.flags() & O_CLOEXEC != 0,
-                locks: locks::capture(&file)?,
+                locks: file_locks::capture(&file)?,
             })
         });
         descriptors.collect::<Result<_>>().map(Self)
@@ -65,7 +65,7 @@ impl Descriptors {
             batch.call(ACTION, SYS_fcntl, &arguments);
         }
         process.run(&mut batch)?;
-        locks::restore(process, self.0.iter().map(|it| (it.number, &it.locks[..])))
+        file_locks::restore(process, self.0.iter().map(|it| (it.number, &it.locks[..])))
     }
 
     pub(super) fn is_open(&self, number: u64) -> bool {

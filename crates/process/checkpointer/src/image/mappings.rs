@@ -14,7 +14,7 @@ use libc::{O_RDONLY, O_RDWR};
 use serde::{Deserialize, Serialize};
 
 use super::Vdso;
-use super::attributes::{Attributes, MAPPINGS_PER_BATCH};
+use super::mapping_attributes::{Attributes, MAPPINGS_PER_BATCH};
 use super::open_files::unnamed::is_write_sealed;
 use crate::arch::{ADDRESS_BITS, ADDRESS_END};
 use crate::error::{Context as _, Result, device_remedy, unsupported};

@@ -6,14 +6,14 @@
 //! [`open_files`].
 
 mod address_space;
-mod attributes;
-mod channel;
+mod mapping_attributes;
+mod descriptor_channel;
 mod clocks;
 mod descriptors;
-mod directory;
-mod layout;
+mod working_directory;
+mod memory_layout;
 mod limits;
-mod locks;
+mod file_locks;
 mod mappings;
 mod open_files;
 mod resource;
@@ -25,7 +25,7 @@ mod terminals;
 mod threads;
 mod timers;
 mod tree;
-mod tunables;
+mod proc_settings;
 mod vdso;
 
 use std::collections::BTreeSet;
@@ -49,8 +49,8 @@ use crate::tracer::{
     set_limits,
 };
 use address_space::Builder;
-pub use attributes::MappingFlags;
-use channel::Channel;
+pub use mapping_attributes::MappingFlags;
+use descriptor_channel::Channel;
 pub(crate) use clocks::{CpuTime, TICK, add_cpu_time, monotonic_clocks};
 use descriptors::Descriptors;
 pub(crate) use mappings::{
@@ -131,7 +131,7 @@ impl Image {
     pub(crate) fn open_files(&self) -> impl Iterator<Item = &Location> {
         let mapped = self.mappings().filter_map(Mapping::named_file);
         let processes = self.processes.iter();
-        let directory = processes.flat_map(|it| it.resources.directory.location());
+        let directory = processes.flat_map(|it| it.resources.working_directory.location());
         let directory = directory.filter(|it| !it.is_root());
         self.open_files.named().chain(mapped).chain(directory)
     }
@@ -303,7 +303,7 @@ impl Image {
         job.confine(launch, true, self.last_pid)?;
         // Locked memory and lower limits could have made the steps above fail.
         for image in &self.processes {
-            attributes::restore_future_locks(&mut job.target(restored(image.pid())))?;
+            mapping_attributes::restore_future_locks(&mut job.target(restored(image.pid())))?;
             set_limits(restored(image.pid()), &image.limits)?;
         }
         job.tasks.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
@@ -372,7 +372,7 @@ impl ProcessImage {
         let mut mappings = mappings::capture(process, unnamed)?;
         mappings::check_shared(&mappings)?;
         limits::check(descriptors.required_limit(), mappings.len())?;
-        attributes::capture(process, &mut mappings)?;
+        mapping_attributes::capture(process, &mut mappings)?;
         Ok(Self {
             executable: process.state.executable.clone(),
             observed: process.state.observed.clone(),
@@ -390,7 +390,7 @@ impl ProcessImage {
         let file = File::open(&self.executable.path).or_else(|_| empty());
         let (file, mut batch) = (file.context("open an executable")?, Batch::default());
         let number = channel.pass(process, &mut batch, file.as_fd())?;
-        let call = self.resources.layout.set_executable(&mut batch, number);
+        let call = self.resources.memory_layout.set_executable(&mut batch, number);
         batch.try_call(libc::SYS_close, &[number]);
         process.run(&mut batch)?;
         process.state.executable.has_wrong_link = batch.result(call).is_err();

@@ -47,8 +47,8 @@ resources! {
     timers::Timers,
     signals::Signals,
     clocks::Clocks,
-    tunables::Tunables,
+    proc_settings::ProcSettings,
     semaphore_undo::SemaphoreUndo,
-    layout::Layout,
-    directory::Directory,
+    memory_layout::MemoryLayout,
+    working_directory::WorkingDirectory,
 }

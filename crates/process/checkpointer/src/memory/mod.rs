@@ -13,8 +13,8 @@ mod loader;
 mod objects;
 mod pool;
 mod snapshot;
-mod space;
-mod stores;
+mod write_tracking;
+mod mapped_files;
 mod tracker;
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub(crate) use loader::{Progress, load};
 pub(crate) use objects::{CodeFiles, ObjectId};
 pub use snapshot::Snapshot;
 pub(crate) use snapshot::SnapshotForks;
-pub(crate) use space::has_soft_dirty_bits;
+pub(crate) use write_tracking::has_soft_dirty_bits;
 pub use tracker::Tracker;
 
 /// Size of the address range of each unnamed file.

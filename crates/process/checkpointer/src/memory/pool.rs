@@ -1,4 +1,4 @@
-//! Stores the pages that forked processes still share only once.
+//! MappedFiles the pages that forked processes still share only once.
 //!
 //! A *family* is the set of processes that descend from one `execve`. Its *pool* has at most one
 //! page for each address. Without privileges, `/proc` shows whether a page is shared, but not with
@@ -9,7 +9,7 @@
 
 use std::io;
 
-use super::space::Space;
+use super::write_tracking::Space;
 use super::{Digests, PAGE_BYTES};
 use crate::RangeSet;
 

@@ -16,7 +16,7 @@ use std::path::Path;
 
 use libc::*;
 
-use super::space::{Space, read_slowly};
+use super::write_tracking::{Space, read_slowly};
 use super::{SPACE_BYTES, relative_to, shift};
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::FileId;

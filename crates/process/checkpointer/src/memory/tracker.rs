@@ -15,8 +15,8 @@ use std::os::unix::fs::FileExt;
 
 use super::objects::Objects;
 use super::pool::Pool;
-use super::space::Space;
-use super::stores::Stores;
+use super::write_tracking::Space;
+use super::mapped_files::MappedFiles;
 use super::{
     FIRST_OBJECT, FIRST_POOL, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, data_pages,
     file_address, file_position, read_pages, relative_to, shift, whole_pages,
@@ -43,7 +43,7 @@ pub struct Tracker {
     /// The pages of `files`.
     file_pages: RangeSet,
     inventory: SharedInventory,
-    stores: Option<Stores>,
+    stores: Option<MappedFiles>,
     clean: RangeSet,
     /// Whether the job was running during the last scan.
     is_running: bool,
@@ -148,14 +148,14 @@ impl Tracker {
     ) {
         let stores = self.stores.as_ref();
         if !stores.is_some_and(|it| it.is_valid(job, mappings)) {
-            self.stores = Stores::begin(job, &self.spaces, mappings, is_new_epoch);
+            self.stores = MappedFiles::begin(job, &self.spaces, mappings, is_new_epoch);
         }
     }
 
     /// Examines the files of the running job, in order to shorten the next pause.
     pub fn survey_files(&mut self) {
         self.inventory.lock().survey();
-        self.stores.iter_mut().for_each(Stores::survey);
+        self.stores.iter_mut().for_each(MappedFiles::survey);
     }
 
     /// Returns what is known about the mapped files of the paused job.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Creation, Descriptors, Kind, OpenFile};
 use crate::error::{Context as _, Error, Result};
-use crate::image::channel::renumber;
+use crate::image::descriptor_channel::renumber;
 use crate::sys::{Pid, abi};
 use crate::tracer::translation::restored;
 use crate::tracer::{Batch, HAS_KCMP, Target, is_in_epoll, is_shared};

@@ -13,7 +13,7 @@ use crate::procfs;
 use crate::tracer::{Batch, Target, Tracee};
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Directory {
+pub(super) struct WorkingDirectory {
     place: Place,
     umask: u32,
 }
@@ -57,7 +57,7 @@ impl Place {
     }
 }
 
-impl Directory {
+impl WorkingDirectory {
     pub(super) fn location(&self) -> Option<&Location> {
         match &self.place {
             Place::Named(it) => Some(it),
@@ -66,7 +66,7 @@ impl Directory {
     }
 }
 
-impl Resource for Directory {
+impl Resource for WorkingDirectory {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let umask = procfs::status(process.pid)?.umask.unwrap_or(0o22);
         Ok(Self {

@@ -9,12 +9,12 @@ use crate::sys::abi::MemoryMap;
 use crate::tracer::{Batch, Target};
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Layout {
+pub(super) struct MemoryLayout {
     map: MemoryMap,
     auxv: Vec<u8>,
 }
 
-impl Resource for Layout {
+impl Resource for MemoryLayout {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
         let call = batch.try_call(libc::SYS_brk, &[0]);
@@ -45,7 +45,7 @@ impl Resource for Layout {
     }
 }
 
-impl Layout {
+impl MemoryLayout {
     /// Adds the call that makes descriptor `number` the target of `/proc/self/exe`, and returns its
     /// index. It fails without namespaces, or if the file is no longer executable.
     pub(super) fn set_executable(&self, batch: &mut Batch, number: u64) -> usize {

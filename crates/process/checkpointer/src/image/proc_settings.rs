@@ -13,9 +13,9 @@ const FILES: [(&str, &str); 2] = [("oom_score_adj", ""), ("coredump_filter", "0x
 
 /// The values of those [`FILES`] in which the program differs from the companion.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Tunables([Option<String>; FILES.len()]);
+pub(super) struct ProcSettings([Option<String>; FILES.len()]);
 
-impl Resource for Tunables {
+impl Resource for ProcSettings {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         Ok(Self(FILES.map(|(name, _)| {
             let [program, own] =

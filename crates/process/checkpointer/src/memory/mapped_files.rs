@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use plurix_undo::Survey;
 
-use super::space::Space;
+use super::write_tracking::Space;
 use crate::files::Location;
 use crate::image::{Mapping, Mappings};
 use crate::sys::Pid;
@@ -26,7 +26,7 @@ struct View {
 }
 
 #[derive(Debug)]
-pub(super) struct Stores {
+pub(super) struct MappedFiles {
     survey: Survey,
     views: Vec<View>,
 }
@@ -47,7 +47,7 @@ fn views(job: &ProcessTree, mappings: &Mappings) -> Vec<View> {
     all.filter_map(view).collect()
 }
 
-impl Stores {
+impl MappedFiles {
     /// Starts to observe the paused `job`. Returns `None` if the kernel cannot.
     pub(super) fn begin(
         job: &mut ProcessTree,
