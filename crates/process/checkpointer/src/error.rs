@@ -78,7 +78,7 @@ impl From<plurix_undo::Error> for Error {
             plurix_undo::Error::Format(error) => error.into(),
             plurix_undo::Error::System { action, source } => Self::System { action, source },
             plurix_undo::Error::Host(error) => match error.downcast() {
-                Ok(own) => *own,
+                Ok(ours) => *ours,
                 Err(other) => Self::Incompatible(other.to_string()),
             },
         }
@@ -102,12 +102,13 @@ pub(crate) const NAMESPACE_REMEDY: &str = ", which can be restored only with use
 
 /// Returns advice to append to a refusal if `path` is a device.
 pub(crate) fn device_remedy(path: &Path) -> &'static str {
-    let name = path.to_str().and_then(|it| it.strip_prefix("/dev/"));
-    let Some(name) = name.filter(|it| !it.starts_with("shm/")) else {
+    let Some(name) = path.to_str().and_then(|it| it.strip_prefix("/dev/")) else {
         return "";
     };
     let is_among = |prefixes: &[&str]| prefixes.iter().any(|it| name.starts_with(it));
-    if is_among(&["nvidia", "dri/", "kfd", "dxg"]) {
+    if name.starts_with("shm/") {
+        ""
+    } else if is_among(&["nvidia", "dri/", "kfd", "dxg"]) {
         "; the state of a GPU cannot be saved, so run on the CPU or port the program to plurix-gpu"
     } else if is_among(&["infiniband", "hfi1", "cxi", "knem", "xpmem"]) {
         "; the state of InfiniBand and similar devices cannot be saved, so make MPI use plain \
@@ -119,14 +120,15 @@ pub(crate) fn device_remedy(path: &Path) -> &'static str {
 
 /// Converts the error of a system call to an [`Error`].
 pub(crate) trait Context<T> {
-    /// `action` is phrased to follow "cannot".
+    /// `action` is phrased to follow "cannot". `ESRCH` becomes [`Error::Gone`].
     fn context(self, action: impl Display) -> Result<T>;
 }
 
 impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     fn context(self, action: impl Display) -> Result<T> {
         self.map_err(|error| match error.into().downcast() {
-            Ok(own) => own,
+            // An `io::Error` can carry one of our errors through a callback.
+            Ok(ours) => ours,
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Error::Gone,
             Err(source) => Error::System {
                 action: action.to_string(),

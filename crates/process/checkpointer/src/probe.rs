@@ -31,41 +31,64 @@ pub struct Probe {
     pub problem: Option<String>,
 }
 
+impl Probe {
+    /// Describes a feature without which no program can run.
+    fn required(name: &'static str, error: Option<Error>) -> Self {
+        Self {
+            is_required: true,
+            ..Self::optional(name, error)
+        }
+    }
+
+    /// Describes a feature without which Plurix is slower or can do less.
+    fn optional(name: &'static str, error: Option<Error>) -> Self {
+        Self {
+            name,
+            is_required: false,
+            problem: error.map(|it| it.to_string()),
+        }
+    }
+}
+
 /// Tries each feature, except those that depend on a missing one. The process must have one thread,
 /// [becomes a companion](enter_namespaces), and should exit afterwards.
 #[must_use]
 pub fn probe_host() -> Vec<Probe> {
-    let mut probes = Vec::new();
-    let mut add = |name, is_required, error: Option<&Error>| {
-        probes.push(Probe {
-            name,
-            is_required,
-            problem: error.map(Error::to_string),
-        });
+    const NAMESPACES: &str = "user and PID namespaces";
+    let namespaces = match enter_namespaces(rustix::process::Pid::as_raw(getppid())) {
+        Ok(namespaces) => namespaces,
+        Err(error) => return vec![Probe::required(NAMESPACES, Some(error))],
     };
-    let namespaces = enter_namespaces(rustix::process::Pid::as_raw(getppid()));
-    let missing =
-        |is_present: bool, text: &str| (!is_present).then(|| Error::Incompatible(text.to_owned()));
-    let forbidden = missing(is_isolated(), NO_NAMESPACES);
-    let error = namespaces.as_ref().err().or(forbidden.as_ref());
-    add("user and PID namespaces", namespaces.is_err(), error);
-    if let Ok(namespaces) = namespaces {
-        let events = &mut Events::default();
-        let started = events.start_idle(PID, Vec::new(), [0; 2]);
-        add("ptrace", true, started.as_ref().err());
-        if let Ok(Tracee { pid, .. }) = started {
-            let slower = missing(*HAS_KCMP && *HAS_PIDFD_GETFD, NO_DESCRIPTOR_CALLS);
-            add("kcmp, pidfd_getfd", false, slower.as_ref());
-            let untracked = try_tracking(events, pid).err();
-            add("write tracking", false, untracked.as_ref());
-            add("seccomp", true, try_seccomp(events, pid).err().as_ref());
-            add("userfaultfd", false, check_host(&namespaces).err().as_ref());
+    let isolation = require(is_isolated(), NO_NAMESPACES);
+    let mut probes = vec![Probe::optional(NAMESPACES, isolation.err())];
+
+    let events = &mut Events::default();
+    match events.start_idle(PID, Vec::new(), [0; 2]) {
+        Ok(Tracee { pid, .. }) => {
+            let descriptor_calls = require(*HAS_KCMP && *HAS_PIDFD_GETFD, NO_DESCRIPTOR_CALLS);
+            probes.extend([
+                Probe::required("ptrace", None),
+                Probe::optional("kcmp, pidfd_getfd", descriptor_calls.err()),
+                Probe::optional("write tracking", try_tracking(events, pid).err()),
+                Probe::required("seccomp", try_seccomp(events, pid).err()),
+                Probe::optional("userfaultfd", check_host(&namespaces).err()),
+            ]);
         }
-        add("scheduling priority", false, try_priority().err().as_ref());
+        Err(error) => probes.push(Probe::required("ptrace", Some(error))),
     }
+    probes.push(Probe::optional("scheduling priority", try_priority().err()));
     probes
 }
 
+/// Fails with the text `problem` unless a feature `is_present`.
+fn require(is_present: bool, problem: &str) -> Result<()> {
+    if !is_present {
+        return Err(Error::Incompatible(problem.to_owned()));
+    }
+    Ok(())
+}
+
+/// Checks that the kernel can report which pages the stopped process `pid` writes.
 fn try_tracking(events: &mut Events, pid: Pid) -> Result<()> {
     if events.write_tracking(pid)?.is_some() || has_soft_dirty_bits(pid) {
         return Ok(());
@@ -75,6 +98,7 @@ fn try_tracking(events: &mut Events, pid: Pid) -> Result<()> {
     Err(Error::Incompatible(text.to_owned()))
 }
 
+/// Checks that the stopped process `pid` can install a seccomp filter.
 fn try_seccomp(events: &mut Events, pid: Pid) -> Result<()> {
     let allow_all = BpfInstruction {
         code: libc::BPF_RET as u16,
@@ -88,6 +112,7 @@ fn try_seccomp(events: &mut Events, pid: Pid) -> Result<()> {
     })
 }
 
+/// Checks that this process may take the highest scheduling priority.
 fn try_priority() -> Result<()> {
     setpriority_process(None, -20).map_err(|_| {
         let text = "page faults are faster if Plurix may serve them at nice -20; allow that with \

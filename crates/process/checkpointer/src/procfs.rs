@@ -27,10 +27,14 @@ pub(crate) static UNPRIVILEGED_THREAD: OnceLock<Pid> = OnceLock::new();
 
 /// Reads `/proc/PID/NAME`.
 pub(crate) fn read(pid: Pid, name: &str) -> Result<Vec<u8>> {
+    let path = format!("/proc/{pid}/{name}");
     // These files report a size of zero, so `fs::read` would start with a buffer of 32 bytes.
-    let (path, mut bytes) = (format!("/proc/{pid}/{name}"), Vec::with_capacity(4096));
-    let read = fs::File::open(&path).and_then(|it| it.take(u64::MAX).read_to_end(&mut bytes));
-    read.map(|_| bytes).context(format_args!("read {path}"))
+    // `take` keeps `read_to_end` from asking for that size.
+    let mut bytes = Vec::with_capacity(4096);
+    fs::File::open(&path)
+        .and_then(|file| file.take(u64::MAX).read_to_end(&mut bytes))
+        .context(format_args!("read {path}"))?;
+    Ok(bytes)
 }
 
 /// Reads `/proc/PID/NAME` as text.
@@ -44,6 +48,7 @@ fn parse<T: FromRead>(pid: Pid, name: &str) -> Result<T> {
     parsed.context(format_args!("parse /proc/{pid}/{name}"))
 }
 
+/// Parses `/proc/TID/status`.
 pub(crate) fn status(tid: Pid) -> Result<Status> {
     parse(tid, "status")
 }
@@ -55,6 +60,7 @@ pub(crate) fn process_and_parent(tid: Pid) -> Option<(Pid, Pid)> {
     id("Tgid").zip(id("PPid"))
 }
 
+/// Parses `/proc/TID/stat`.
 pub(crate) fn stat(tid: Pid) -> Result<Stat> {
     parse(tid, "stat")
 }
@@ -67,23 +73,27 @@ pub(crate) fn name(tid: Pid) -> String {
 /// Returns the ids of the companion's descendants, or of all other processes in its PID namespace.
 #[must_use]
 pub fn processes() -> Vec<i32> {
-    let own = std::process::id() as Pid;
-    let ids = |path: String| {
-        let entries = fs::read_dir(path).into_iter().flatten().flatten();
-        entries.filter_map(|it| it.file_name().to_str()?.parse::<Pid>().ok())
-    };
+    let companion = std::process::id() as Pid;
     if namespaces::is_isolated() {
-        return ids("/proc".to_owned()).filter(|it| *it != own).collect();
+        return ids_in("/proc").filter(|it| *it != companion).collect();
     }
-    let (mut all, mut visited) = (vec![own], 0);
-    while let Some(&pid) = all.get(visited) {
-        for tid in ids(format!("/proc/{pid}/task")) {
+    // This is a breadth-first search. The kernel lists the children of each thread separately.
+    let mut found = vec![companion];
+    let mut visited = 0;
+    while let Some(&pid) = found.get(visited) {
+        for tid in ids_in(&format!("/proc/{pid}/task")) {
             let children = read_text(pid, &format!("task/{tid}/children")).unwrap_or_default();
-            all.extend(children.split_whitespace().flat_map(str::parse::<Pid>));
+            found.extend(children.split_whitespace().flat_map(str::parse::<Pid>));
         }
         visited += 1;
     }
-    all.split_off(1)
+    found.split_off(1)
+}
+
+/// Iterates over the entries of `directory` whose names are numbers.
+fn ids_in(directory: &str) -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Parses the number in the first line of the form `name: number`.
@@ -121,22 +131,34 @@ pub(crate) struct Vma {
 }
 
 impl Vma {
+    /// Parses a line such as `7f00-7f80 r-xp 00001000 08:01 1234   /usr/bin/true`.
     pub(crate) fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.splitn(6, |byte| *byte == b' ');
-        let mut next = || std::str::from_utf8(fields.next()?).ok();
+        let mut next_field = || std::str::from_utf8(fields.next()?).ok();
         let hex = |text| u64::from_str_radix(text, 16).ok();
-        let ((start, end), access) = (next()?.split_once('-')?, next()?);
-        let (offset, device, inode) = (hex(next()?)?, next()?, next()?.parse().ok()?);
-        let (major, minor) = device.split_once(':')?;
-        let flags = access.bytes().take(3).enumerate();
+
+        let (start, end) = next_field()?.split_once('-')?;
+        let access = next_field()?;
+        let offset = hex(next_field()?)?;
+        let (major, minor) = next_field()?.split_once(':')?;
+        let inode = next_field()?.parse().ok()?;
+        let name = fields.next().unwrap_or_default().trim_ascii_start();
+
+        let mut protection = libc::PROT_NONE;
+        let flags = [libc::PROT_READ, libc::PROT_WRITE, libc::PROT_EXEC];
+        for (letter, flag) in access.bytes().zip(flags) {
+            if letter != b'-' {
+                protection |= flag;
+            }
+        }
         Some(Self {
             range: hex(start)?..hex(end)?,
-            protection: flags.map(|(bit, it)| i32::from(it != b'-') << bit).sum(),
+            protection,
             is_shared: access.ends_with('s'),
             offset,
             device: libc::makedev(hex(major)? as u32, hex(minor)? as u32),
             inode,
-            name: OsStr::from_bytes(fields.next().unwrap_or_default().trim_ascii_start()).into(),
+            name: OsStr::from_bytes(name).into(),
         })
     }
 

@@ -71,7 +71,7 @@ impl Checkpointer {
             ticket = self.store.begin(shards as u16);
             self.store_again(&early);
         }
-        let (index, dirty) = self.tracker()?.scan(false)?;
+        let (index, dirty) = self.tracker()?.scan()?;
         self.tracker()?.mark_clean(&dirty);
         let (remote, base) = self.tracker()?.remote(&dirty);
         let (dirty, remote_bytes) = (dirty.difference(&shift_all(&remote, base)), remote.len());
@@ -127,7 +127,7 @@ impl Checkpointer {
         let room = u64::from(!self.has_failed) * self.budget().bytes;
         let (mut sent, mut previous) = (0, RangeSet::default());
         for _ in 0..PRECOPY_ROUNDS_MAX {
-            let (_, mut dirty) = self.tracker()?.scan(true)?;
+            let mut dirty = self.tracker()?.scan_running()?;
             if dirty.len() < room {
                 dirty = self.tracker()?.without_forkable(&dirty, FORK_BYTES_MIN);
             }

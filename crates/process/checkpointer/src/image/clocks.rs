@@ -22,22 +22,26 @@ use crate::tracer::{Batch, Target, Tracee};
 
 const SECOND: i64 = 1_000_000_000;
 const MICROSECOND: i64 = 1000;
+const NANOSECOND: i64 = 1;
 /// The unit of `times(2)`, in nanoseconds.
 pub(crate) const TICK: i64 = SECOND / 100;
 
 /// CPU time in user mode and in the kernel, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct CpuTime([i64; 2]);
+pub(crate) struct CpuTime {
+    user: i64,
+    system: i64,
+}
 
 impl CpuTime {
     /// Adds time in user mode.
     pub(crate) fn add_user(&mut self, nanoseconds: u64) {
-        self.0[0] += nanoseconds as i64;
+        self.user += nanoseconds as i64;
     }
 
     /// Converts both times to clock ticks. Rounding up keeps the clocks monotonic.
     pub(crate) fn ticks(self) -> [i64; 2] {
-        self.0.map(|it| (it + TICK - 1) / TICK)
+        [self.user, self.system].map(|it| (it + TICK - 1) / TICK)
     }
 
     /// Adds a call that reads the CPU time of `who`. The returned function extracts the result.
@@ -45,7 +49,8 @@ impl CpuTime {
         let address = batch.query::<rusage>(SYS_getrusage, &[who as u64], 1);
         move |batch| {
             let times: [Time; 2] = batch.get(address);
-            Self(times.map(|it| it.seconds * SECOND + it.fraction * MICROSECOND))
+            let [user, system] = times.map(|it| it.seconds * SECOND + it.fraction * MICROSECOND);
+            Self { user, system }
         }
     }
 }
@@ -54,7 +59,10 @@ impl Add for CpuTime {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self([0, 1].map(|it| self.0[it] + other.0[it]))
+        Self {
+            user: self.user + other.user,
+            system: self.system + other.system,
+        }
     }
 }
 
@@ -62,8 +70,8 @@ impl Add for CpuTime {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Clocks {
     realtime: i64,
-    /// The monotonic clock and the boot clock.
-    monotonic: [i64; 2],
+    monotonic: i64,
+    boot: i64,
     /// The CPU time of the process and of its children.
     cpu_time: [CpuTime; 2],
 }
@@ -79,14 +87,16 @@ pub(crate) fn monotonic_clocks() -> [i64; 2] {
 }
 
 impl Clocks {
-    /// Returns by how much the restored process's monotonic clocks are ahead of the companion's.
+    /// Returns by how much the restored process's monotonic clock and boot clock are ahead of the
+    /// companion's.
     pub(super) fn shifts(&self) -> [i64; 2] {
         let elapsed = (now(ClockId::Realtime) - self.realtime).max(0);
-        let own = monotonic_clocks();
-        let [monotonic, boot] = [0, 1].map(|it| self.monotonic[it] + elapsed - own[it]);
+        let [host_monotonic, host_boot] = monotonic_clocks();
+        let monotonic = self.monotonic + elapsed - host_monotonic;
+        let boot = self.boot + elapsed - host_boot;
         // Without a time namespace, a shift slows the clocks down. The same boot needs none.
-        let is_negligible = |it: &i64| (-SECOND..=elapsed.min(SECOND)).contains(it);
-        if !namespaces::is_isolated() && [monotonic, boot].iter().all(is_negligible) {
+        let is_negligible = |shift: i64| (-SECOND..=elapsed.min(SECOND)).contains(&shift);
+        if !namespaces::is_isolated() && is_negligible(monotonic) && is_negligible(boot) {
             return [0; 2];
         }
         // Start times are in whole ticks, and must be convertible between the two boot clocks.
@@ -97,16 +107,26 @@ impl Clocks {
 impl Resource for Clocks {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
-        let ids = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME];
-        let clocks = ids.map(|it| batch.query::<timespec>(SYS_clock_gettime, &[it as u64], 1));
-        let usage = [RUSAGE_SELF, RUSAGE_CHILDREN].map(|who| CpuTime::query(&mut batch, who));
+        let [realtime, monotonic, boot] = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME]
+            .map(|clock| batch.query::<timespec>(SYS_clock_gettime, &[clock as u64], 1));
+        let own_time = CpuTime::query(&mut batch, RUSAGE_SELF);
+        let children_time = CpuTime::query(&mut batch, RUSAGE_CHILDREN);
         process.run(&mut batch)?;
-        let clocks = clocks.map(|it| batch.get::<Time>(it));
-        let [realtime, monotonic @ ..] = clocks.map(|it| it.seconds * SECOND + it.fraction);
+
+        let nanoseconds = |address| {
+            let time: Time = batch.get(address);
+            time.seconds * SECOND + time.fraction
+        };
+        // The kernel knows neither the companion's shifts nor the CPU time before the last restore.
+        let [own_earlier, children_earlier] = process.state.cpu_time;
         Ok(Self {
-            realtime,
-            monotonic: [0, 1].map(|it| monotonic[it] + clock_shift(ids[it + 1])),
-            cpu_time: [0, 1].map(|it| usage[it](&batch) + process.state.cpu_time[it]),
+            realtime: nanoseconds(realtime),
+            monotonic: nanoseconds(monotonic) + clock_shift(CLOCK_MONOTONIC),
+            boot: nanoseconds(boot) + clock_shift(CLOCK_BOOTTIME),
+            cpu_time: [
+                own_time(&batch) + own_earlier,
+                children_time(&batch) + children_earlier,
+            ],
         })
     }
 
@@ -123,50 +143,103 @@ pub(crate) fn add_cpu_time(
     call: &Syscall,
     result: i64,
 ) -> io::Result<()> {
-    let [which, address, ..] = call.arguments;
-    let [own, children] = process.state.cpu_time;
+    let [first, second, _, fourth, ..] = call.arguments;
+    let [of_process, of_children] = process.state.cpu_time;
     let of_thread = |tid: Pid| {
         let task = process.tasks.by_id.get(&tid);
         task.map(|it| it.cpu_time).unwrap_or_default()
     };
-    let advance = |address: u64, unit: i64, nanoseconds: i64| {
-        let Time { seconds, fraction } = tracee.read(address)?;
-        let total = seconds * SECOND + fraction * unit + nanoseconds;
-        tracee.write(address, &[total / SECOND, total % SECOND / unit])
-    };
-    match (call.number, which as c_int) {
-        (SYS_wait4, _) => {
-            let time = process.state.exited_children.get(&(result as Pid));
-            let CpuTime([user, system]) = time.copied().unwrap_or_default();
-            advance(call.arguments[3], MICROSECOND, user)?;
-            advance(call.arguments[3] + 16, MICROSECOND, system)
+    match call.number {
+        SYS_wait4 => {
+            let of_child = process.state.exited_children.get(&(result as Pid));
+            add_to_rusage(tracee, fourth, of_child.copied().unwrap_or_default())
         }
-        (SYS_times, _) if which == 0 => Ok(()),
-        (SYS_times, _) => {
-            let mut ticks: [i64; 4] = tracee.read(which)?;
-            let earlier = own.ticks().into_iter().chain(children.ticks());
-            std::iter::zip(&mut ticks, earlier).for_each(|(it, time)| *it += time);
-            tracee.write(which, &ticks)
+        // The buffer is optional.
+        SYS_times if first == 0 => Ok(()),
+        SYS_times => {
+            let mut ticks: [i64; 4] = tracee.read(first)?;
+            let earlier = of_process.ticks().into_iter().chain(of_children.ticks());
+            for (field, time) in ticks.iter_mut().zip(earlier) {
+                *field += time;
+            }
+            tracee.write(first, &ticks)
         }
-        (SYS_getrusage, who) => {
-            let CpuTime([user, system]) = match who {
-                RUSAGE_SELF => own,
-                RUSAGE_CHILDREN => children,
+        SYS_getrusage => {
+            let earlier = match first as c_int {
+                RUSAGE_SELF => of_process,
+                RUSAGE_CHILDREN => of_children,
                 _ => of_thread(tracee.tid),
             };
-            advance(address, MICROSECOND, user)?;
-            advance(address + 16, MICROSECOND, system)
+            add_to_rusage(tracee, second, earlier)
         }
-        (_, clock) => {
-            // A negative id has the complement of a process or thread id, and a thread flag.
-            let CpuTime([user, system]) = match (clock, !(clock >> 3), clock & 4 != 0) {
-                (CLOCK_PROCESS_CPUTIME_ID, ..) | (_, 0, false) => own,
-                (CLOCK_THREAD_CPUTIME_ID, ..) | (_, 0, true) => of_thread(tracee.tid),
-                (_, tid, true) => of_thread(tid),
-                (_, pid, false) if pid == process.pid => own,
-                _ => CpuTime::default(),
+        // This is `clock_gettime`.
+        _ => {
+            let earlier = match CpuClock::decode(first as clockid_t) {
+                CpuClock::Thread(0) => of_thread(tracee.tid),
+                CpuClock::Thread(tid) => of_thread(tid),
+                CpuClock::Process(pid) if pid == 0 || pid == process.pid => of_process,
+                CpuClock::Process(_) => CpuTime::default(),
             };
-            advance(address, 1, user + system)
+            add_to_time(tracee, second, NANOSECOND, earlier.user + earlier.system)
+        }
+    }
+}
+
+/// Adds `time` to the `struct rusage` at `address`, which starts with two `timeval`s.
+fn add_to_rusage(tracee: Tracee, address: u64, time: CpuTime) -> io::Result<()> {
+    add_to_time(tracee, address, MICROSECOND, time.user)?;
+    add_to_time(
+        tracee,
+        address + size_of::<Time>() as u64,
+        MICROSECOND,
+        time.system,
+    )
+}
+
+/// Adds `nanoseconds` to the `timespec` or `timeval` at `address`, whose fraction has `unit`.
+fn add_to_time(tracee: Tracee, address: u64, unit: i64, nanoseconds: i64) -> io::Result<()> {
+    let Time { seconds, fraction } = tracee.read(address)?;
+    let total = seconds * SECOND + fraction * unit + nanoseconds;
+    tracee.write(address, &[total / SECOND, total % SECOND / unit])
+}
+
+/// Whose CPU time a clock measures. The id 0 stands for the caller.
+#[derive(Debug, PartialEq, Eq)]
+enum CpuClock {
+    Process(Pid),
+    Thread(Pid),
+}
+
+impl CpuClock {
+    /// Decodes the id of a CPU-time clock. Apart from the two constants, such an id is the
+    /// complement of a process or thread id, followed by three flag bits.
+    fn decode(clock: clockid_t) -> Self {
+        const PER_THREAD: clockid_t = 4;
+        let id = !(clock >> 3);
+        match clock {
+            CLOCK_PROCESS_CPUTIME_ID => Self::Process(0),
+            CLOCK_THREAD_CPUTIME_ID => Self::Thread(0),
+            _ if clock & PER_THREAD != 0 => Self::Thread(id),
+            _ => Self::Process(id),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cpu_clock_names_its_process_or_thread() {
+        for (clock, expected) in [
+            (CLOCK_PROCESS_CPUTIME_ID, CpuClock::Process(0)),
+            (CLOCK_THREAD_CPUTIME_ID, CpuClock::Thread(0)),
+            (-6, CpuClock::Process(0)),
+            (-2, CpuClock::Thread(0)),
+            (!7 << 3 | 2, CpuClock::Process(7)),
+            (!7 << 3 | 6, CpuClock::Thread(7)),
+        ] {
+            assert_eq!(CpuClock::decode(clock), expected, "{clock}");
         }
     }
 }

@@ -45,12 +45,14 @@ impl Channel {
         batch: &mut Batch,
         file: BorrowedFd<'_>,
     ) -> Result<u64> {
-        let (files, mut space) = ([file], [MaybeUninit::uninit(); CONTROL_BYTES]);
+        let files = [file];
+        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&files));
         let data = [IoSlice::new(&[0])];
         sendmsg(&self.socket, &data, &mut control, SendFlags::empty()).context(ACTION)?;
 
+        // The process receives the file. The number stays negative if it has no free descriptor.
         let mut batch = std::mem::take(batch);
         let control = batch.put(&[u8::MAX; CONTROL_BYTES]);
         let header = batch.put(&MessageHeader {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::descriptor_channel::{Channel, renumber};
 use super::file_locks::{self, Lock};
-use super::open_files::{Collector, OpenFile, Opener};
+use super::open_files::{Collector, Holder, OpenFile, OpenFiles, Opener};
 use crate::error::Result;
 use crate::procfs;
 use crate::tracer::{Batch, Target};
@@ -52,20 +52,38 @@ impl Descriptors {
         opener: &mut Opener<'_>,
     ) -> Result<()> {
         let mut batch = Batch::default();
-        for it in &self.0 {
-            let file = opener.open(it.description, process, (process.pid, it.number))?;
-            let number = channel.pass(process, &mut batch, file.as_fd())?;
-            renumber(&mut batch, number, it.number as u64);
+        for descriptor in &self.0 {
+            let holder = Holder {
+                pid: process.pid,
+                number: descriptor.number,
+            };
+            let file = opener.open(descriptor.description, process, holder)?;
+            let received = channel.pass(process, &mut batch, file.as_fd())?;
+            renumber(&mut batch, received, descriptor.number as u64);
             process.run(&mut std::mem::take(&mut batch))?;
         }
         batch.call(ACTION, SYS_close, &[channel.number]);
         opener.complete(process.pid, self, &mut batch);
-        for it in self.0.iter().filter(|it| it.closes_on_exec) {
-            let arguments = [it.number, F_SETFD, FD_CLOEXEC].map(|it| it as u64);
+
+        // Flags and locks come last, because moving a descriptor would lose them.
+        for descriptor in self.0.iter().filter(|it| it.closes_on_exec) {
+            let arguments = [descriptor.number, F_SETFD, FD_CLOEXEC].map(|it| it as u64);
             batch.call(ACTION, SYS_fcntl, &arguments);
         }
         process.run(&mut batch)?;
         file_locks::restore(process, self.0.iter().map(|it| (it.number, &it.locks[..])))
+    }
+
+    /// Asserts invariant 4 of the [image](super) for this table.
+    pub(super) fn assert_consistent(&self, files: &OpenFiles) {
+        assert!(
+            self.0
+                .is_sorted_by(|first, second| first.number < second.number),
+            "image invariant 4: the descriptors are out of order"
+        );
+        for descriptor in &self.0 {
+            files.assert_has_description(descriptor.description);
+        }
     }
 
     pub(super) fn is_open(&self, number: u64) -> bool {
@@ -75,8 +93,10 @@ impl Descriptors {
 
     /// Returns the lowest number that is not in use.
     pub(super) fn spare(&self) -> u64 {
-        let all = (0..).zip(&self.0);
-        all.take_while(|(index, it)| it.number == *index).count() as u64
+        let numbered = (0..).zip(&self.0);
+        numbered
+            .take_while(|(index, it)| it.number == *index)
+            .count() as u64
     }
 
     /// Returns the lowest `RLIMIT_NOFILE` that permits a restore.

@@ -8,7 +8,7 @@ use procfs_core::{FromBufRead as _, LockKind, LockType, Locks};
 use serde::{Deserialize, Serialize};
 
 use super::open_files::OpenFile;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, unsupported};
 use crate::files::is_unlinked;
 use crate::sys::abi::FileLock;
 use crate::tracer::{Batch, Target};
@@ -45,12 +45,14 @@ impl Lock {
         let range = FileLock {
             kind: kind as i16,
             start: lock.offset_first,
+            // A length of zero extends to the end of the file.
             length: lock.offset_last.map_or(0, |it| it + 1 - lock.offset_first),
             ..FileLock::default()
         };
         Some(Self::Range { command, range })
     }
 
+    /// Adds the call that takes this lock through descriptor `number`, without blocking.
     fn take(&self, batch: &mut Batch, number: u64) {
         let (call, command, argument) = match self {
             Self::Whole { operation } => (SYS_flock, *operation, 0),
@@ -62,13 +64,19 @@ impl Lock {
     }
 }
 
+/// Returns the locks that are held through the descriptor of `file`.
 pub(super) fn capture(file: &OpenFile) -> Result<Vec<Lock>> {
-    let lines = file.info.lines().filter_map(|it| it.strip_prefix("lock:"));
-    // The companion has a deleted file open for writing while it restores the file.
-    let is_possible = |it: &Lock| !matches!(it, Lock::ReadLease) || !is_unlinked(&file.path);
-    let locks = lines.map(|it| Lock::parse(it).filter(is_possible));
-    let locks: Option<_> = locks.collect();
-    locks.ok_or_else(|| Error::Unsupported(format!("holds a lease on {}", file.path.display())))
+    let refuse = || unsupported(format!("holds a lease on {}", file.path.display()));
+    let mut locks = Vec::new();
+    for line in file.info.lines().filter_map(|it| it.strip_prefix("lock:")) {
+        match Lock::parse(line) {
+            // The companion has a deleted file open for writing while it restores the file.
+            Some(Lock::ReadLease) if is_unlinked(&file.path) => return refuse(),
+            Some(lock) => locks.push(lock),
+            None => return refuse(),
+        }
+    }
+    Ok(locks)
 }
 
 /// Takes the locks of each descriptor, which the previous process may hold until it has exited.
@@ -76,12 +84,14 @@ pub(super) fn restore<'a>(
     process: &mut Target<'_>,
     descriptors: impl Iterator<Item = (i32, &'a [Lock])>,
 ) -> Result<()> {
-    let (start, mut batch) = (Instant::now(), Batch::default());
+    let start = Instant::now();
+    let mut batch = Batch::default();
     for (number, locks) in descriptors {
         for lock in locks {
             lock.take(&mut batch, number as u64);
         }
     }
+    // Taking a lock again has no effect, so the whole batch can be repeated.
     loop {
         match process.run(&mut batch) {
             Err(Error::System { .. }) if start.elapsed() < LOCK_TIMEOUT => {

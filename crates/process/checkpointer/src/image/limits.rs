@@ -39,24 +39,28 @@ pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
 
 impl ProcessImage {
     fn mapped_bytes(&self) -> u64 {
-        self.mappings.iter().map(|it| it.span()[1]).sum()
+        self.mappings.iter().map(|it| it.length()).sum()
     }
 
-    /// See [`Image::check_limits`](super::Image::check_limits).
+    /// Fails if the process already uses more than a hard limit of this host. Otherwise, returns a
+    /// warning for each limit that will be lower than before.
     pub(super) fn check_limits(&self) -> Result<Vec<String>> {
         check(self.descriptors.required_limit(), self.mappings.len())?;
-        let own = sys::limits().context(ACTION)?;
+        let host = sys::limits().context(ACTION)?;
         let size = self.mapped_bytes();
-        if size > own[RLIMIT_AS as usize].hard {
+        if size > host[RLIMIT_AS as usize].hard {
             let text = format!("has mapped {} KiB, which exceeds 'ulimit -Hv'", size >> 10);
             return unsupported(text);
         }
-        let is_lower = |resource: usize| own[resource].hard < self.limits[resource].soft;
-        let lower = NAMES.iter().filter(|it| is_lower(it.0 as usize));
-        let warn = |(_, name, option): &(u32, &str, char)| {
-            format!("this host lowers the program's limit on {name}; see 'ulimit -H{option}'")
-        };
-        Ok(lower.map(warn).collect())
+        let mut warnings = Vec::new();
+        for (resource, name, option) in NAMES {
+            if host[resource as usize].hard < self.limits[resource as usize].soft {
+                warnings.push(format!(
+                    "this host lowers the program's limit on {name}; see 'ulimit -H{option}'"
+                ));
+            }
+        }
+        Ok(warnings)
     }
 }
 
@@ -68,20 +72,31 @@ impl Image {
     /// is the original one of the largest process, whose repeated work then gets the same pointers.
     pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Result<(Vec<Limit>, bool)> {
         const STACK: usize = RLIMIT_STACK as usize;
-        let all = || self.processes.iter();
-        let stack_limits = all().map(|it| it.limits[STACK].soft);
-        let randomized = stack_limits.fold(initial[STACK].soft, u64::max);
-        let depth = |it: &ProcessImage| ADDRESS_END - it.executable.stack_end;
-        let needed = randomized.saturating_add(all().map(depth).max().unwrap_or(0));
-        let largest = all().max_by_key(|it| it.mapped_bytes());
-        let base = largest.and_then(|it| it.executable.mmap_base);
-        let original = base.map_or(0, |it| (ADDRESS_END - it).saturating_sub(STACK_GAP));
-        let fixed = original.max(needed);
-        // Randomization leaves enough room by itself.
-        let is_fixed = fixed <= sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard
-            && sys::can_fix_layout();
-        let mut limits = vec![Limit { soft: !0, hard: !0 }; initial.len()];
-        limits[STACK].soft = if is_fixed { fixed } else { randomized };
+        const UNLIMITED: Limit = Limit { soft: !0, hard: !0 };
+        let processes = || self.processes.iter();
+
+        // With randomization, the kernel leaves enough room for the largest stack limit.
+        let stack_limits = processes().map(|process| process.limits[STACK].soft);
+        let randomized_limit = stack_limits.fold(initial[STACK].soft, u64::max);
+
+        // Without it, the limit must also cover the random gap above each saved stack.
+        let gaps = processes().map(|process| ADDRESS_END - process.executable.stack_end);
+        let needed_limit = randomized_limit.saturating_add(gaps.max().unwrap_or(0));
+        let largest = processes().max_by_key(|process| process.mapped_bytes());
+        let original_limit = match largest.and_then(|process| process.executable.mmap_base) {
+            Some(base) => (ADDRESS_END - base).saturating_sub(STACK_GAP),
+            None => 0,
+        };
+        let fixed_limit = original_limit.max(needed_limit);
+
+        let hard_limit = sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
+        let is_fixed = fixed_limit <= hard_limit && sys::can_fix_layout();
+        let mut limits = vec![UNLIMITED; initial.len()];
+        limits[STACK].soft = if is_fixed {
+            fixed_limit
+        } else {
+            randomized_limit
+        };
         Ok((limits, is_fixed))
     }
 }

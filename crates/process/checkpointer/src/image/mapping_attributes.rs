@@ -46,33 +46,45 @@ pub(super) struct Attributes {
     /// The flags of `mlock2(2)`, if the mapping is locked.
     lock: Option<c_uint>,
     is_sealed: bool,
+    /// Whether the mapping has `MAP_DROPPABLE`.
     is_droppable: bool,
+    /// The memory protection key, or 0.
     key: u64,
+    /// The pages with `MADV_GUARD_INSTALL`.
     guards: RangeSet,
-    policy: Option<Box<(u64, NodeMask)>>,
+    policy: Option<Box<NumaPolicy>>,
+}
+
+/// The arguments of `mbind(2)`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct NumaPolicy {
+    mode: u64,
+    nodes: NodeMask,
 }
 
 impl Attributes {
     /// Parses the `VmFlags` of a mapping. Returns the first one that cannot be restored.
     fn parse(flags: &str) -> Result<Self, &str> {
-        let mut all = Self::default();
-        let hint = |flag: &str| Some(HINTS.iter().find(|it| it.0 == flag)?.1);
+        let mut attributes = Self::default();
         for flag in flags.split_whitespace().filter(|it| !IMPLIED.contains(it)) {
             match flag {
-                "nr" => all.flags |= MAP_NORESERVE,
-                "gd" => all.flags |= MAP_GROWSDOWN,
-                "dc" => all.advice.push(MADV_DONTFORK),
-                "wf" => all.advice.push(MADV_WIPEONFORK),
-                "lo" => all.lock = all.lock.or(Some(0)),
-                "lf" => all.lock = Some(MLOCK_ONFAULT),
-                "dp" => all.is_droppable = true,
-                "sl" => all.is_sealed = true,
+                "nr" => attributes.flags |= MAP_NORESERVE,
+                "gd" => attributes.flags |= MAP_GROWSDOWN,
+                "dc" => attributes.advice.push(MADV_DONTFORK),
+                "wf" => attributes.advice.push(MADV_WIPEONFORK),
+                "lo" => attributes.lock = attributes.lock.or(Some(0)),
+                "lf" => attributes.lock = Some(MLOCK_ONFAULT),
+                "dp" => attributes.is_droppable = true,
+                "sl" => attributes.is_sealed = true,
                 // The guard regions themselves are only in the page tables.
                 "gu" => {}
-                _ => all.advice.push(hint(flag).ok_or(flag)?),
+                _ => {
+                    let (_, advice) = HINTS.iter().find(|(name, _)| *name == flag).ok_or(flag)?;
+                    attributes.advice.push(*advice);
+                }
             }
         }
-        Ok(all)
+        Ok(attributes)
     }
 
     /// Returns whether the mapping's pages may be loaded after its attributes are restored.
@@ -94,7 +106,7 @@ impl Attributes {
         for advice in &self.advice {
             batch.try_call(SYS_madvise, &[start, length, *advice as u64]);
         }
-        if let Some((mode, nodes)) = self.policy.as_deref() {
+        if let Some(NumaPolicy { mode, nodes }) = self.policy.as_deref() {
             let nodes = batch.put(nodes);
             batch.try_call(SYS_mbind, &[start, length, *mode, nodes, NODE_BITS]);
         }
@@ -112,8 +124,12 @@ impl Attributes {
             let flags = (abi::MAP_DROPPABLE | MAP_ANONYMOUS | MAP_FIXED) as u64;
             batch.try_call(SYS_mmap, &[start, length, protection, flags, !0]);
         }
-        for it in self.guards.iter() {
-            let arguments = [it.start, it.end - it.start, abi::MADV_GUARD_INSTALL as u64];
+        for guard in self.guards.iter() {
+            let arguments = [
+                guard.start,
+                guard.end - guard.start,
+                abi::MADV_GUARD_INSTALL as u64,
+            ];
             let action = "restore a guard region, which needs Linux 6.13";
             batch.call(action, SYS_madvise, &arguments);
         }
@@ -147,10 +163,13 @@ struct Entry {
 impl MappingFlags {
     /// Reads the flags of process `pid`, which may be running.
     pub fn read(pid: Pid) -> Result<Self> {
-        let (mut entries, mut entry) = (Vec::new(), Entry::default());
+        let mut entries = Vec::new();
+        let mut entry = Entry::default();
+        // An entry starts with a line as in `maps`. Its other lines have the form `Name: value`.
         for line in procfs::read_text(pid, "smaps")?.lines() {
             match line.split_once(' ').unwrap_or_default() {
                 ("ProtectionKey:", key) => entry.key = key.trim().parse().unwrap_or(0),
+                // This is the last line of an entry.
                 ("VmFlags:", flags) => {
                     flags.clone_into(&mut entry.flags);
                     entries.push(std::mem::take(&mut entry));
@@ -171,14 +190,20 @@ impl MappingFlags {
 
 /// Returns the guard pages among `candidates`. They look swapped out, but cannot be read.
 fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
+    /// Bits in an entry of `/proc/PID/pagemap`.
     const SWAPPED_OR_GUARD: u64 = 1 << 62 | 1 << 58;
+    const ENTRY_BYTES: u64 = 8;
+    /// Limits the size of the buffer for the entries.
+    const CHUNK_BYTES: u64 = 1 << 30;
+
     let mut guards = RangeSet::default();
-    for chunk in candidates.chunks(1 << 30) {
-        let open = |name| File::open(format!("/proc/{pid}/{name}"));
-        let (pagemap, memory) = (open("pagemap")?, open("mem")?);
+    for chunk in candidates.chunks(CHUNK_BYTES) {
+        let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+        let memory = File::open(format!("/proc/{pid}/mem"))?;
         for range in chunk.iter() {
-            let mut entries = vec![0; ((range.end - range.start) / PAGE_BYTES * 8) as usize];
-            pagemap.read_exact_at(&mut entries, range.start / PAGE_BYTES * 8)?;
+            let page_count = (range.end - range.start) / PAGE_BYTES;
+            let mut entries = vec![0; (page_count * ENTRY_BYTES) as usize];
+            pagemap.read_exact_at(&mut entries, range.start / PAGE_BYTES * ENTRY_BYTES)?;
             let pages = range.step_by(PAGE_BYTES as usize);
             for (page, entry) in pages.zip(entries.as_chunks().0) {
                 if u64::from_ne_bytes(*entry) & SWAPPED_OR_GUARD != 0
@@ -194,36 +219,21 @@ fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
 
 /// Adds the attributes to the `mappings` of the paused program.
 pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
-    let memory = &process.state.observed.memory;
-    let recent = process.state.mapping_flags.take();
-    let recent = recent.filter(|_| !memory.has_flags);
-    let all = recent.map_or_else(|| MappingFlags::read(process.pid), Ok)?;
-    let (new, kernel_code) = (Entry::default(), &process.state.kernel_code);
-    for mapping in mappings.iter_mut().filter(|it| it.range != *kernel_code) {
-        let range = mapping.range.clone();
-        let Entry { key, flags, .. } = all.find(&range).unwrap_or(&new);
-        let refuse = |what: &str| {
-            Error::Unsupported(format!("has a mapping at {:#x} with {what}", range.start))
-        };
-        let mut it = Attributes::parse(flags)
-            .map_err(|flag| refuse(&format!("the VmFlags entry '{flag}'")))?;
-        if range.end - range.start > RESERVED_BYTES_MAX {
-            it.flags |= MAP_NORESERVE;
+    let observed = &process.state.observed.memory;
+    // Flags from before the pause suffice if the program has set nothing but performance hints.
+    let smaps = match process.state.mapping_flags.take() {
+        Some(recent) if !observed.has_flags => recent,
+        _ => MappingFlags::read(process.pid)?,
+    };
+    // A mapping that is newer than those flags has no entry.
+    let no_entry = Entry::default();
+    for mapping in mappings.iter_mut() {
+        if mapping.range != process.state.kernel_code {
+            let entry = smaps.find(&mapping.range).unwrap_or(&no_entry);
+            mapping.attributes = capture_mapping(process, mapping, entry)?;
         }
-        // The kernel has a key of its own for execute-only memory.
-        if memory.keys.contains(key) {
-            it.key = *key;
-        } else if *key != 0 && mapping.protection != PROT_EXEC {
-            return Err(refuse("a protection key that it has freed"));
-        }
-        let mut candidates: RangeSet = memory.guards.within(range.clone()).collect();
-        if candidates.is_empty() && flags.contains("gu") {
-            candidates = range.into();
-        }
-        it.guards = find_guards(process.pid, &candidates).context("find guard regions")?;
-        mapping.attributes = it;
     }
-    if memory.has_policies {
+    if observed.has_policies {
         for mappings in mappings.chunks_mut(MAPPINGS_PER_BATCH) {
             capture_policies(process, mappings)?;
         }
@@ -231,19 +241,56 @@ pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Res
     Ok(())
 }
 
+/// Returns the attributes of `mapping`, apart from its NUMA policy, given its `entry` in `smaps`.
+fn capture_mapping(process: &Target<'_>, mapping: &Mapping, entry: &Entry) -> Result<Attributes> {
+    let observed = &process.state.observed.memory;
+    let range = mapping.range.clone();
+    let refuse =
+        |what: &str| Error::Unsupported(format!("has a mapping at {:#x} with {what}", range.start));
+    let mut attributes = Attributes::parse(&entry.flags)
+        .map_err(|flag| refuse(&format!("the VmFlags entry '{flag}'")))?;
+    if range.end - range.start > RESERVED_BYTES_MAX {
+        attributes.flags |= MAP_NORESERVE;
+    }
+
+    // The kernel has a key of its own for execute-only memory.
+    if observed.keys.contains(&entry.key) {
+        attributes.key = entry.key;
+    } else if entry.key != 0 && mapping.protection != PROT_EXEC {
+        return Err(refuse("a protection key that it has freed"));
+    }
+
+    // Search where the program was seen to install guards, or else in all of a flagged mapping.
+    let mut candidates: RangeSet = observed.guards.within(range.clone()).collect();
+    if candidates.is_empty() && entry.flags.contains("gu") {
+        candidates = range.into();
+    }
+    attributes.guards = find_guards(process.pid, &candidates).context("find guard regions")?;
+    Ok(attributes)
+}
+
+/// Adds the NUMA policy to those `mappings` that do not have the default one.
 fn capture_policies(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
     let mut batch = Batch::default();
-    let queries = Vec::from_iter(mappings.iter().map(|it| {
-        let (mode, nodes) = (batch.put(&0_u64), batch.put(&NodeMask::default()));
+    let mut outputs = Vec::new();
+    for mapping in mappings.iter() {
+        let mode = batch.put(&0_u64);
+        let nodes = batch.put(&NodeMask::default());
         let flags = abi::MPOL_F_ADDR as u64;
-        let arguments = [mode, nodes, NODE_BITS, it.range.start, flags];
+        let arguments = [mode, nodes, NODE_BITS, mapping.range.start, flags];
         batch.try_call(SYS_get_mempolicy, &arguments);
-        (mode, nodes)
-    }));
+        outputs.push((mode, nodes));
+    }
     process.run(&mut batch)?;
-    for (mapping, (mode, nodes)) in mappings.iter_mut().zip(queries) {
-        let policy = (batch.get::<u64>(mode), batch.get(nodes));
-        mapping.attributes.policy = (policy.0 != 0).then(|| Box::new(policy));
+
+    for (mapping, (mode, nodes)) in mappings.iter_mut().zip(outputs) {
+        let policy = NumaPolicy {
+            mode: batch.get(mode),
+            nodes: batch.get(nodes),
+        };
+        if policy.mode != MPOL_DEFAULT as u64 {
+            mapping.attributes.policy = Some(Box::new(policy));
+        }
     }
     Ok(())
 }
@@ -252,6 +299,7 @@ fn capture_policies(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Resul
 pub(super) fn restore_registrations(process: &Target<'_>, batch: &mut Batch) {
     const ACTION: &str = "allocate the program's protection keys, which need a CPU with PKU";
     let memory = &process.state.observed.memory;
+    // The kernel assigns the lowest free key, so allocate them all, and then free the unused ones.
     let keys = 1..=memory.keys.last().copied().unwrap_or(0);
     for _ in keys.clone() {
         batch.call(ACTION, SYS_pkey_alloc, &[]);
@@ -270,7 +318,8 @@ pub(super) fn restore_registrations(process: &Target<'_>, batch: &mut Batch) {
 
 /// Locks future mappings if the program has asked for that.
 pub(super) fn restore_future_locks(process: &mut Target<'_>) -> Result<()> {
-    let (flags, mut batch) = (process.state.observed.memory.lock_flags, Batch::default());
+    let flags = process.state.observed.memory.lock_flags;
+    let mut batch = Batch::default();
     if flags & MCL_FUTURE != 0 {
         batch.try_call(SYS_mlockall, &[(flags & !MCL_CURRENT) as u64]);
     }

@@ -15,20 +15,25 @@ use serde::{Deserialize, Serialize};
 
 use super::Vdso;
 use super::mapping_attributes::{Attributes, MAPPINGS_PER_BATCH};
-use super::open_files::unnamed::is_write_sealed;
+use super::open_files::unnamed::{find_allocated, is_write_sealed};
 use crate::arch::{ADDRESS_BITS, ADDRESS_END};
 use crate::error::{Context as _, Result, device_remedy, unsupported};
 use crate::files::{Location, NamedFile, is_unlinked};
-use crate::memory::ObjectId;
+use crate::memory::{ObjectId, PAGE_BYTES};
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
+use crate::tracer::translation::shifts_clocks;
 use crate::tracer::{Batch, OVERFLOW, RESERVED, Target, VDSO};
 
 /// The distance that the kernel keeps between a growing stack and the mapping below it.
 pub(crate) const STACK_GAP: u64 = 1 << 20;
+/// Maximum size of a mapping of shared memory without a descriptor.
 const SHARED_BYTES_MAX: u64 = 4 << 30;
+/// The prefixes in `/proc/PID/maps` of memory that is not in a mounted file system.
 const SHARED_MEMORY_NAMES: [&str; 4] = ["/dev/zero", "/memfd:", "/anon_hugepage", "[anon_shmem:"];
+/// The prefixes of mappings that the kernel provides again.
 const KERNEL_NAMES: [&str; 3] = ["[vvar", "[vsyscall]", "[uprobes]"];
+/// The prefixes of mappings that cannot be restored.
 const REFUSED_NAMES: [&str; 5] = [
     "/SYSV",
     "anon_inode:",
@@ -70,6 +75,7 @@ pub(crate) struct Mapping {
     pub(super) attributes: Attributes,
 }
 
+/// Where the contents of a mapping come from when it is restored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Backing {
     Anonymous,
@@ -81,8 +87,14 @@ enum Backing {
     Code(ObjectId),
     /// Shared memory without a descriptor.
     Shared(ObjectId),
-    /// A System V segment, with its id and the flags of `shmat(2)`.
-    Segment(ObjectId, i32, i32),
+    /// A System V segment.
+    Segment {
+        object: ObjectId,
+        id: i32,
+        /// The flags of `shmat(2)`.
+        flags: i32,
+    },
+    /// A named file that is mapped again.
     File {
         file: NamedFile,
         is_writable: bool,
@@ -106,7 +118,12 @@ pub(crate) enum Contents {
 impl Mapping {
     /// Returns the address and the length.
     pub(super) fn span(&self) -> [u64; 2] {
-        [self.range.start, self.range.end - self.range.start]
+        [self.range.start, self.length()]
+    }
+
+    /// Returns the size in bytes.
+    pub(super) fn length(&self) -> u64 {
+        self.range.end - self.range.start
     }
 
     pub(crate) fn contents(&self) -> Contents {
@@ -117,6 +134,7 @@ impl Mapping {
         }
     }
 
+    /// Returns whether the pages that a checkpoint omits come from a file, and are not zero.
     pub(crate) fn is_restored_from_file(&self) -> bool {
         use Backing::{Anonymous, Copy, Stack};
         !matches!(self.backing, Anonymous | Stack | Copy)
@@ -125,7 +143,9 @@ impl Mapping {
     /// Returns the object whose contents are stored once for all of its mappings.
     pub(crate) fn object(&self) -> Option<&ObjectId> {
         match &self.backing {
-            Backing::Code(id) | Backing::Shared(id) | Backing::Segment(id, ..) => Some(id),
+            Backing::Code(object) | Backing::Shared(object) | Backing::Segment { object, .. } => {
+                Some(object)
+            }
             _ => None,
         }
     }
@@ -133,14 +153,14 @@ impl Mapping {
     /// Returns the id of the System V segment.
     pub(super) fn segment(&self) -> Option<i32> {
         match self.backing {
-            Backing::Segment(_, id, _) => Some(id),
+            Backing::Segment { id, .. } => Some(id),
             _ => None,
         }
     }
 
     /// Returns the mapped part of the file.
     pub(crate) fn offsets(&self) -> Range<u64> {
-        self.offset..self.offset + self.span()[1]
+        self.offset..self.offset + self.length()
     }
 
     /// Returns whether the mapping is restored as private anonymous memory of a fixed size.
@@ -158,8 +178,12 @@ impl Mapping {
             && self.attributes.is_inherited()
     }
 
-    pub(super) fn maps_unnamed(&self, index: usize) -> bool {
-        matches!(self.backing, Backing::Unnamed { index: it, .. } if it == index)
+    /// Returns the index of the unnamed file, if the mapping has one.
+    pub(super) fn unnamed_file(&self) -> Option<usize> {
+        match self.backing {
+            Backing::Unnamed { index, .. } => Some(index),
+            _ => None,
+        }
     }
 
     pub(crate) fn named_file(&self) -> Option<&Location> {
@@ -171,151 +195,239 @@ impl Mapping {
 
     /// Returns the named file that stores to this mapping can change.
     pub(crate) fn writable_file(&self) -> Option<&Location> {
-        let is_writable = matches!(self.backing, Backing::File { is_writable, .. } if is_writable);
-        let can_change = is_writable && self.protection & libc::PROT_WRITE != 0;
-        self.named_file().filter(|_| can_change)
+        match &self.backing {
+            Backing::File { file, is_writable }
+                if *is_writable && self.protection & libc::PROT_WRITE != 0 =>
+            {
+                Some(&file.location)
+            }
+            _ => None,
+        }
     }
 }
 
 /// Describes the mappings of the paused process. The job has the `unnamed` files open.
 pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Result<Vec<Mapping>> {
-    let mut maps = procfs::maps(process.pid)?;
-    let is_kernel = |it: &Vma| KERNEL_NAMES.iter().any(|name| it.is_named(name));
-    if maps.iter().any(|it| it.overlaps(&OVERFLOW)) {
-        let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
-        return unsupported(text);
-    }
-    let own = &process.state.executable.vdso.range;
-    let kernel = &process.state.kernel_code;
-    let may_be_copy = own != kernel || crate::tracer::translation::shifts_clocks();
-    let is_vdso =
-        |it: &Vma| it.range.contains(&own.start) && (may_be_copy || it.is_named("[vdso]"));
-    if !own.is_empty() && !maps.iter().any(is_vdso) {
-        return unsupported("has moved or unmapped its vDSO");
-    }
-    maps.retain(|it| !RESERVED.contains(&it.range.start) && !is_kernel(it));
-    if maps.last().is_some_and(|it| it.range.end > ADDRESS_END) {
-        return unsupported(format!("has a mapping above the {ADDRESS_BITS}-bit address space"));
-    }
-    let is_executable = |it: &&Vma| it.protection & libc::PROT_EXEC != 0;
+    let maps = program_maps(process)?;
+
+    // All mappings of an object are treated alike, so first collect the facts about each object.
+    let is_executable = |vma: &&Vma| vma.protection & libc::PROT_EXEC != 0;
     let code = BTreeSet::from_iter(maps.iter().filter(is_executable).map(ObjectId::of_shared));
     // Other shared mappings cannot change, so a private copy is stored, and only once.
-    let can_change = |it: &&Vma| {
-        it.is_shared
-            && (it.protection & libc::PROT_WRITE != 0
-                || process.files.is_mapped_for_writing(it.inode)
-                || SHARED_MEMORY_NAMES.iter().any(|name| it.is_named(name)))
+    let can_change = |vma: &&Vma| {
+        vma.is_shared
+            && (vma.protection & libc::PROT_WRITE != 0
+                || process.files.is_mapped_for_writing(vma.inode)
+                || SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)))
     };
     let shared = BTreeSet::from_iter(maps.iter().filter(can_change).map(ObjectId::of_shared));
-    let describe = |vma: &Vma| {
-        let is_code = code.contains(&ObjectId::of_shared(vma));
-        let mut backing = backing(process, vma, is_code, unnamed)?;
-        if matches!(backing, Backing::Copy) && shared.contains(&ObjectId::of_shared(vma)) {
-            backing = Backing::Shared(ObjectId::of_shared(vma));
-        }
-        let is_shared = vma.is_shared && !matches!(backing, Backing::Copy | Backing::Code(_));
-        Ok(Mapping {
+
+    let mut mappings = Vec::with_capacity(maps.len());
+    for vma in &maps {
+        let object = ObjectId::of_shared(vma);
+        let is_code = code.contains(&object);
+        let backing = match find_backing(process, vma, is_code, unnamed)? {
+            Backing::Copy if shared.contains(&object) => Backing::Shared(object),
+            backing => backing,
+        };
+        mappings.push(Mapping {
             range: vma.range.clone(),
             protection: vma.protection,
-            is_shared,
+            is_shared: vma.is_shared && !matches!(backing, Backing::Copy | Backing::Code(_)),
             offset: vma.offset,
             backing,
             attributes: Attributes::default(),
-        })
-    };
-    maps.iter().map(describe).collect()
+        });
+    }
+    Ok(mappings)
 }
 
-fn backing(
+/// Lists the mappings of a process, without those of the kernel and of the companion's stub.
+/// Refuses an address space that a restore could not lay out again.
+fn program_maps(process: &Target<'_>) -> Result<Vec<Vma>> {
+    let mut maps = procfs::maps(process.pid)?;
+    if maps.iter().any(|vma| vma.overlaps(&OVERFLOW)) {
+        let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
+        return unsupported(text);
+    }
+
+    // After a restore, the program's vDSO may be a patched copy, which has no name.
+    let vdso = &process.state.executable.vdso.range;
+    let may_be_copy = *vdso != process.state.kernel_code || shifts_clocks();
+    let is_vdso =
+        |vma: &Vma| vma.range.contains(&vdso.start) && (may_be_copy || vma.is_named("[vdso]"));
+    if !vdso.is_empty() && !maps.iter().any(is_vdso) {
+        return unsupported("has moved or unmapped its vDSO");
+    }
+
+    let is_kernel = |vma: &Vma| KERNEL_NAMES.iter().any(|name| vma.is_named(name));
+    maps.retain(|vma| !RESERVED.contains(&vma.range.start) && !is_kernel(vma));
+    if maps.last().is_some_and(|vma| vma.range.end > ADDRESS_END) {
+        return unsupported(format!(
+            "has a mapping above the {ADDRESS_BITS}-bit address space"
+        ));
+    }
+    Ok(maps)
+}
+
+/// Asserts invariant 3 of the [image](super) for the `mappings` of one process.
+pub(super) fn assert_ordered(mappings: &[Mapping]) {
+    let mut previous_end = 0;
+    for mapping in mappings {
+        let Range { start, end } = mapping.range;
+        let is_aligned = start.is_multiple_of(PAGE_BYTES) && end.is_multiple_of(PAGE_BYTES);
+        assert!(
+            is_aligned && previous_end <= start && start < end && end <= ADDRESS_END,
+            "image invariant 3: the mapping {start:#x}..{end:#x} follows {previous_end:#x}"
+        );
+        previous_end = end;
+    }
+}
+
+/// Decides how `vma` is restored. `is_code` tells whether its object has an executable mapping.
+fn find_backing(
     process: &mut Target<'_>,
     vma: &Vma,
     is_code: bool,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
     if vma.is_named("/SYSV") && super::system_v::is_isolated() {
-        let Range { start, end } = vma.range;
-        let link = format!("/proc/{}/map_files/{start:x}-{end:x}", process.pid);
-        let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
-        let flags = if is_read_only { libc::SHM_RDONLY } else { 0 };
-        // The inode number is the id, so only the name tells a segment from other shared memory.
-        let id = vma.inode as i32;
-        return Ok(Backing::Segment(ObjectId::of_code(vma), id, flags));
+        return Ok(segment_backing(process.pid, vma));
     }
-    let name = &vma.name;
-    let refuse = || unsupported(format!("maps {}{}", name.display(), device_remedy(name)));
-    if REFUSED_NAMES.iter().any(|it| vma.is_named(it)) {
-        return refuse();
+    if REFUSED_NAMES.iter().any(|name| vma.is_named(name)) {
+        return refuse(vma);
     }
     // Libraries reserve the gaps between their segments with inaccessible mappings.
     let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
-    if vma.inode == 0 || is_gap || (vma.is_named("/dev/zero") && !vma.is_shared) {
-        return Ok(match () {
-            () if vma.is_named("[stack]") => Backing::Stack,
-            () if vma.is_named("[vdso]") => Backing::Copy,
-            () => Backing::Anonymous,
-        });
+    let is_private_zeros = vma.is_named("/dev/zero") && !vma.is_shared;
+    if vma.inode != 0 && !is_gap && !is_private_zeros {
+        file_backing(process, vma, is_code, unnamed)
+    } else if vma.is_named("[stack]") {
+        Ok(Backing::Stack)
+    } else if vma.is_named("[vdso]") {
+        Ok(Backing::Copy)
+    } else {
+        Ok(Backing::Anonymous)
     }
+}
+
+/// Describes the System V segment that process `pid` has attached as `vma`.
+fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
+    // The mode of this link shows how the segment was attached, whatever `mprotect` did later.
+    let Range { start, end } = vma.range;
+    let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
+    let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
+    Backing::Segment {
+        // The inode number is the id, so only the name tells a segment from other shared memory.
+        object: ObjectId::of_code(vma),
+        id: vma.inode as i32,
+        flags: if is_read_only { libc::SHM_RDONLY } else { 0 },
+    }
+}
+
+/// Decides how a mapping of a file is restored. The pages are copied if the file is out of reach.
+fn file_backing(
+    process: &mut Target<'_>,
+    vma: &Vma,
+    is_code: bool,
+    unnamed: &[(usize, File)],
+) -> Result<Backing> {
     let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
     let id = ObjectId::of_code(vma);
     if !is_writable && process.code.contains(&id) {
         return Ok(Backing::Code(id));
     }
-    let (root, other_name) = (process.files.root(), process.files.other_name(vma.inode));
-    let other_name = other_name.filter(|it| is_unlinked(name) && maps_file(vma, &root.resolve(it)));
-    if other_name.is_none() && (!name.is_absolute() || is_unlinked(name)) {
-        let is_mapped = |file| maps_file(vma, &procfs::path_of(file));
-        let Some((index, file)) = unnamed.iter().find(|it| is_mapped(&it.1)) else {
-            return Ok(Backing::Copy);
-        };
-        return Ok(Backing::Unnamed {
-            index: *index,
-            is_write_sealed: is_write_sealed(file),
+
+    // If the mapped name has been deleted, the file may still have another hard link.
+    let root = process.files.root();
+    let hard_link = process
+        .files
+        .other_name(vma.inode)
+        .filter(|link| is_unlinked(&vma.name) && maps_file(vma, &root.resolve(link)));
+    if hard_link.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name)) {
+        return Ok(unnamed_backing(vma, unnamed));
+    }
+
+    if !is_writable && (is_code || is_system_file(vma)) {
+        let is_open = process.code.try_open(&id);
+        return Ok(if is_open {
+            Backing::Code(id)
+        } else {
+            Backing::Copy
         });
     }
-    if !is_writable && (is_code || is_system_file(vma)) {
-        let opened = process.code.open(&id);
-        return Ok(opened.map_or(Backing::Copy, |()| Backing::Code(id)));
-    }
-    let location = other_name.unwrap_or_else(|| root.locate(name));
+    let location = hard_link.unwrap_or_else(|| root.locate(&vma.name));
     match fs::metadata(root.resolve(&location)) {
         Ok(metadata) if metadata.is_file() => {
             let file = NamedFile::new(location);
             Ok(Backing::File { file, is_writable })
         }
-        Ok(_) => refuse(),
+        Ok(_) => refuse(vma),
         Err(_) => Ok(Backing::Copy),
     }
+}
+
+/// Finds the file of `vma` among the `unnamed` files that the job has open.
+fn unnamed_backing(vma: &Vma, unnamed: &[(usize, File)]) -> Backing {
+    for (index, file) in unnamed {
+        if maps_file(vma, &procfs::path_of(file)) {
+            return Backing::Unnamed {
+                index: *index,
+                is_write_sealed: is_write_sealed(file),
+            };
+        }
+    }
+    Backing::Copy
+}
+
+/// Refuses the checkpoint because `vma` maps a device or a similar object.
+fn refuse(vma: &Vma) -> Result<Backing> {
+    let name = &vma.name;
+    unsupported(format!("maps {}{}", name.display(), device_remedy(name)))
 }
 
 /// Returns whether `vma`, whose name has been deleted, maps the file at `path`. Each tmpfs counts
 /// its inodes from 1, so their numbers alone are ambiguous.
 fn maps_file(vma: &Vma, path: &Path) -> bool {
-    // For Btrfs and overlays, `/proc` shows another device than `stat` does.
-    let is_in_directory = |device| {
-        let ancestors = vma.name.ancestors().skip(1);
-        let mut directories = ancestors.filter_map(|it| it.metadata().ok());
-        !SHARED_MEMORY_NAMES.iter().any(|it| vma.is_named(it))
-            && (directories.next().is_some_and(|it| it.dev() == device)
-                || fs::read_link(path).is_ok_and(|it| it == vma.name))
+    let Ok(file) = path.metadata() else {
+        return false;
     };
-    (path.metadata()).is_ok_and(|it| {
-        it.ino() == vma.inode && (it.dev() == vma.device || is_in_directory(it.dev()))
-    })
+    if file.ino() != vma.inode {
+        return false;
+    }
+    if file.dev() == vma.device {
+        return true;
+    }
+    if SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)) {
+        return false;
+    }
+    // For Btrfs and overlays, `/proc` shows another device than `stat` does. Ask the nearest
+    // directory that still exists, or compare the names.
+    let directory = vma
+        .name
+        .ancestors()
+        .skip(1)
+        .find_map(|it| it.metadata().ok());
+    directory.is_some_and(|directory| directory.dev() == file.dev())
+        || fs::read_link(path).is_ok_and(|target| target == vma.name)
 }
 
 /// Fails if the program has shared memory that cannot be stored.
 pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
-    let is_object = |it: &&Mapping| matches!(it.backing, Backing::Shared(_) | Backing::Segment(..));
-    for it in mappings.iter().filter(is_object) {
-        let text = match it.is_shared {
-            false => "maps a closed file without a name both shared and privately",
-            // Reading such a mapping allocates all of its pages.
-            true if it.span()[1] > SHARED_BYTES_MAX => {
-                "maps more than 4 GiB of shared memory without a file descriptor"
-            }
-            true => continue,
-        };
-        return unsupported(text);
+    for mapping in mappings {
+        if !matches!(
+            mapping.backing,
+            Backing::Shared(_) | Backing::Segment { .. }
+        ) {
+            continue;
+        }
+        if !mapping.is_shared {
+            return unsupported("maps a closed file without a name both shared and privately");
+        }
+        // Reading such a mapping allocates all of its pages.
+        if mapping.length() > SHARED_BYTES_MAX {
+            return unsupported("maps more than 4 GiB of shared memory without a file descriptor");
+        }
     }
     Ok(())
 }
@@ -327,40 +439,48 @@ impl Mapping {
         process: &mut Target<'_>,
         unnamed: &[(usize, File)],
     ) -> Result<Option<File>> {
-        Ok(Some(match &self.backing {
-            Backing::File { file, is_writable } => {
-                let flags = if *is_writable { O_RDWR } else { O_RDONLY };
-                let mut file = file.open(process.files.root(), flags)?;
-                if *is_writable {
-                    let inode = file.metadata().context("inspect a file")?.ino();
-                    process.files.on_mapped_for_writing(inode);
-                    // Stores are tracked only while the file has a single description.
-                    let mapped = &mut process.events.mapped;
-                    file = mapped.find(&file).map_or(file, |it| it.1);
-                    mapped.on_mapped(process.pid, &file, self.span()[1]);
+        match &self.backing {
+            Backing::File {
+                file,
+                is_writable: false,
+            } => Ok(Some(file.open(process.files.root(), O_RDONLY)?)),
+            Backing::File {
+                file,
+                is_writable: true,
+            } => {
+                let mut file = file.open(process.files.root(), O_RDWR)?;
+                let inode = file.metadata().context("inspect a file")?.ino();
+                process.files.on_mapped_for_writing(inode);
+                // Stores are tracked only while the file has a single description.
+                let mapped = &mut process.events.mapped;
+                if let Some((_, existing)) = mapped.find(&file) {
+                    file = existing;
                 }
-                file
+                mapped.on_mapped(process.pid, &file, self.length());
+                Ok(Some(file))
             }
             Backing::Unnamed {
                 index,
                 is_write_sealed,
             } => {
-                let file = &unnamed[unnamed.partition_point(|it| it.0 < *index)].1;
-                match is_write_sealed {
+                let file = find_allocated(unnamed, *index);
+                let opened = if *is_write_sealed {
                     // A mapping that could become writable would prevent the seal.
-                    true => File::open(procfs::path_of(file)),
-                    false => file.try_clone(),
-                }
-                .context(ACTION)?
+                    File::open(procfs::path_of(file))
+                } else {
+                    file.try_clone()
+                };
+                Ok(Some(opened.context(ACTION)?))
             }
-            _ => return Ok(None),
-        }))
+            _ => Ok(None),
+        }
     }
 
     /// Adds the calls that map and close the descriptor `file`, or that map anonymous memory.
     pub(super) fn map(&self, batch: &mut Batch, file: Option<u64>) {
         let [start, length] = self.span();
-        if let Backing::Segment(_, id, flags) = self.backing {
+        if let Backing::Segment { id, flags, .. } = self.backing {
+            // `mprotect` may have split the segment. Its first part attaches all of it.
             if self.offset == 0 {
                 batch.call(ACTION, libc::SYS_shmat, &[id as u64, start, flags as u64]);
             }
@@ -368,8 +488,10 @@ impl Mapping {
             batch.call(ACTION, libc::SYS_mprotect, &arguments);
             return;
         }
-        let (source, number, offset) =
-            file.map_or((MAP_ANONYMOUS, !0, 0), |it| (0, it, self.offset));
+        let (source, number, offset) = match file {
+            Some(number) => (0, number, self.offset),
+            None => (MAP_ANONYMOUS, !0, 0),
+        };
         let kind = match self.backing {
             _ if self.is_shared => MAP_SHARED,
             Backing::Stack => MAP_PRIVATE | MAP_GROWSDOWN,
@@ -399,9 +521,12 @@ pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
 pub(super) fn protect(process: &mut Target<'_>, mappings: &[Mapping]) -> Result<()> {
     for mappings in mappings.chunks(MAPPINGS_PER_BATCH) {
         let mut batch = Batch::default();
-        for it in mappings {
-            it.attributes
-                .restore_access(&mut batch, it.span(), it.protection as u64);
+        for mapping in mappings {
+            mapping.attributes.restore_access(
+                &mut batch,
+                mapping.span(),
+                mapping.protection as u64,
+            );
         }
         process.run(&mut batch)?;
     }

@@ -8,6 +8,10 @@ use crate::procfs;
 use crate::sys::abi::MemoryMap;
 use crate::tracer::{Batch, Target};
 
+/// In place of a descriptor, this leaves `/proc/self/exe` unchanged.
+const SAME_EXECUTABLE: i32 = -1;
+
+/// The arguments of `prctl(PR_SET_MM_MAP)`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MemoryLayout {
     map: MemoryMap,
@@ -17,6 +21,7 @@ pub(super) struct MemoryLayout {
 impl Resource for MemoryLayout {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
+        // `/proc` does not show the end of the heap. A failed `brk` returns it.
         let call = batch.try_call(libc::SYS_brk, &[0]);
         process.run(&mut batch)?;
         let program_break = batch.result(call).context("read the program break")?;
@@ -31,15 +36,14 @@ impl Resource for MemoryLayout {
             environment: [stat.env_start, stat.env_end].map(Option::unwrap_or_default),
             auxv: 0,
             auxv_size: auxv.len() as u32,
-            // This leaves `/proc/self/exe` unchanged.
-            executable: -1,
+            executable: SAME_EXECUTABLE,
         };
         Ok(Self { map, auxv })
     }
 
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let mut batch = Batch::default();
-        let arguments = self.arguments(&mut batch, -1);
+        let arguments = self.arguments(&mut batch, SAME_EXECUTABLE);
         batch.call("restore the program break", libc::SYS_prctl, &arguments);
         process.run(&mut batch)
     }
@@ -53,10 +57,19 @@ impl MemoryLayout {
         batch.try_call(libc::SYS_prctl, &arguments)
     }
 
+    /// Returns the arguments of the `prctl(2)` call, and puts their data into `batch`.
     fn arguments(&self, batch: &mut Batch, executable: i32) -> [u64; 4] {
-        let mut map = self.map;
-        (map.auxv, map.executable) = (batch.put(&self.auxv[..]), executable);
-        let (option, size) = (libc::PR_SET_MM_MAP as u64, size_of_val(&map) as u64);
-        [libc::PR_SET_MM as u64, option, batch.put(&map), size]
+        let map = MemoryMap {
+            auxv: batch.put(&self.auxv[..]),
+            executable,
+            ..self.map
+        };
+        let size = size_of_val(&map) as u64;
+        [
+            libc::PR_SET_MM as u64,
+            libc::PR_SET_MM_MAP as u64,
+            batch.put(&map),
+            size,
+        ]
     }
 }

@@ -18,9 +18,9 @@ pub(super) struct ProcSettings([Option<String>; FILES.len()]);
 impl Resource for ProcSettings {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         Ok(Self(FILES.map(|(name, _)| {
-            let [program, own] =
-                [process.pid, std::process::id() as Pid].map(|it| procfs::read_text(it, name).ok());
-            program.filter(|it| Some(it) != own.as_ref())
+            let value = procfs::read_text(process.pid, name).ok();
+            let inherited = procfs::read_text(std::process::id() as Pid, name).ok();
+            if value == inherited { None } else { value }
         })))
     }
 

@@ -31,9 +31,10 @@ macro_rules! resources {
             }
 
             fn restore(&self, process: &mut Target<'_>) -> Result<()> {
-                let kinds: &[fn(&Self, &mut Target<'_>) -> Result<()>] =
-                    &[$(|all, process| all.$module.restore(process),)*];
-                kinds.iter().rev().try_for_each(|restore| restore(self, process))
+                // A macro cannot repeat in reverse order, so the steps go into an array.
+                let steps: &[fn(&Self, &mut Target<'_>) -> Result<()>] =
+                    &[$(|resources, process| resources.$module.restore(process),)*];
+                steps.iter().rev().try_for_each(|restore| restore(self, process))
             }
         }
     };

@@ -4,6 +4,8 @@
 //! call fails with `ERANGE` if an adjustment would leave the range of an `i16`, and a failed call
 //! has no effect. That permits a binary search.
 
+use std::ops::Range;
+
 use libc::{ERANGE, IPC_NOWAIT, SYS_semop};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +17,7 @@ use crate::tracer::{Batch, Target};
 const SEM_UNDO: i16 = 0x1000;
 const NOWAIT: i16 = IPC_NOWAIT as i16;
 
+/// The semaphores for which a process has an adjustment other than zero, each with that adjustment.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SemaphoreUndo(Vec<(Semaphore, i32)>);
 
@@ -22,20 +25,22 @@ pub(super) struct SemaphoreUndo(Vec<(Semaphore, i32)>);
 struct Semaphore {
     set: i32,
     index: i16,
+    /// The value at the checkpoint.
     value: i16,
 }
 
 impl Semaphore {
     /// Returns the arguments of a `semop` that adds `change` to the adjustment and sets `value`.
     fn adjust(self, batch: &mut Batch, change: i32, value: i16) -> [u64; 3] {
+        // Each operation is a `struct sembuf`. Starting from zero keeps the value in range.
         let mut operations = vec![[self.index, -self.value, NOWAIT]];
-        let [up, down] = match change {
-            ..0 => [SEM_UNDO, 0],
-            0.. => [0, SEM_UNDO],
-        };
+        // Raising and lowering the value changes the adjustment if only one step has `SEM_UNDO`.
+        let raise_flags = if change < 0 { SEM_UNDO } else { 0 };
+        let lower_flags = if change < 0 { 0 } else { SEM_UNDO };
         // Each third fits in an `i16`.
-        for part in (0..3).map(|it| ((change.abs() + it) / 3) as i16) {
-            operations.extend([[self.index, part, up], [self.index, -part, down]]);
+        for third in (0..3).map(|it| ((change.abs() + it) / 3) as i16) {
+            operations.push([self.index, third, raise_flags]);
+            operations.push([self.index, -third, lower_flags]);
         }
         operations.push([self.index, value, NOWAIT]);
         let address = batch.put(&operations[..]);
@@ -50,36 +55,63 @@ impl Semaphore {
     }
 }
 
+/// The binary search for the adjustment of one semaphore.
+struct Search {
+    semaphore: Semaphore,
+    /// The values that the adjustment can still have.
+    candidates: Range<i32>,
+}
+
+impl Search {
+    fn is_open(&self) -> bool {
+        self.candidates.len() > 1
+    }
+}
+
+/// Advances all open `searches` by one step, with a single batch of calls.
+fn bisect(process: &mut Target<'_>, searches: &mut [Search]) -> Result<()> {
+    let mut batch = Batch::default();
+    let mut probes = Vec::new();
+    for search in searches.iter_mut().filter(|it| it.is_open()) {
+        let bound = match search.candidates.start {
+            // Nearly all adjustments are zero.
+            0 => 1,
+            start => i32::midpoint(start, search.candidates.end),
+        };
+        let is_below = search.semaphore.is_below(&mut batch, bound);
+        probes.push((search, bound, is_below));
+    }
+    process.run(&mut batch)?;
+    for (search, bound, is_below) in probes {
+        if is_below(&batch) {
+            search.candidates.end = bound;
+        } else {
+            search.candidates.start = bound;
+        }
+    }
+    Ok(())
+}
+
 impl Resource for SemaphoreUndo {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
-        // Each semaphore has the range that contains its adjustment.
-        let mut all = Vec::new();
+        let mut searches = Vec::new();
         for object in system_v::list(Class::Semaphores)? {
             let set = object.id;
             for (index, value) in (0..).zip(object.values().unwrap_or_default()) {
-                all.push((Semaphore { set, index, value }, -1 << 15..1 << 15));
+                searches.push(Search {
+                    semaphore: Semaphore { set, index, value },
+                    candidates: i32::from(i16::MIN)..i32::from(i16::MAX) + 1,
+                });
             }
         }
-        while all.iter().any(|it| it.1.len() > 1) {
-            let (mut batch, mut probes) = (Batch::default(), Vec::new());
-            for (semaphore, range) in all.iter_mut().filter(|it| it.1.len() > 1) {
-                // Nearly all adjustments are zero.
-                let bound = match range.start {
-                    0 => 1,
-                    start => i32::midpoint(start, range.end),
-                };
-                probes.push((semaphore.is_below(&mut batch, bound), bound, range));
-            }
-            process.run(&mut batch)?;
-            for (is_below, bound, range) in probes {
-                match is_below(&batch) {
-                    true => range.end = bound,
-                    false => range.start = bound,
-                }
-            }
+        while searches.iter().any(Search::is_open) {
+            bisect(process, &mut searches)?;
         }
-        let all = all.into_iter().map(|(it, range)| (it, range.start));
-        Ok(Self(all.filter(|it| it.1 != 0).collect()))
+        searches.retain(|search| search.candidates.start != 0);
+        let adjustments = searches
+            .iter()
+            .map(|search| (search.semaphore, search.candidates.start));
+        Ok(Self(adjustments.collect()))
     }
 
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {

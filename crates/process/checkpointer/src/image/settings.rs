@@ -10,17 +10,17 @@ use crate::sys::abi;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{Batch, Events, Tracee};
 
-/// Options of `prctl(2)`, each with its query, and whether that stores the value at an address.
-const OPTIONS: [(c_int, c_int, bool); 9] = [
-    (PR_SET_PDEATHSIG, PR_GET_PDEATHSIG, true),
-    (PR_SET_KEEPCAPS, PR_GET_KEEPCAPS, false),
-    (PR_SET_TSC, PR_GET_TSC, true),
-    (PR_SET_TIMERSLACK, PR_GET_TIMERSLACK, false),
-    (PR_MCE_KILL, PR_MCE_KILL_GET, false),
-    (PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER, true),
-    (PR_SET_THP_DISABLE, PR_GET_THP_DISABLE, false),
-    (abi::PR_SET_MDWE, abi::PR_GET_MDWE, false),
-    (abi::PR_SET_MEMORY_MERGE, abi::PR_GET_MEMORY_MERGE, false),
+/// The options of `prctl(2)` that are saved.
+const OPTIONS: [Prctl; 9] = [
+    Prctl::stored(PR_SET_PDEATHSIG, PR_GET_PDEATHSIG),
+    Prctl::returned(PR_SET_KEEPCAPS, PR_GET_KEEPCAPS),
+    Prctl::stored(PR_SET_TSC, PR_GET_TSC),
+    Prctl::returned(PR_SET_TIMERSLACK, PR_GET_TIMERSLACK),
+    Prctl::returned(PR_MCE_KILL, PR_MCE_KILL_GET),
+    Prctl::stored(PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER),
+    Prctl::returned(PR_SET_THP_DISABLE, PR_GET_THP_DISABLE),
+    Prctl::returned(abi::PR_SET_MDWE, abi::PR_GET_MDWE),
+    Prctl::returned(abi::PR_SET_MEMORY_MERGE, abi::PR_GET_MEMORY_MERGE),
 ];
 const IOPRIO_WHO_PROCESS: u64 = 1;
 const SCHED_ATTR_BYTES: u64 = size_of::<sched_attr>() as u64;
@@ -40,10 +40,42 @@ pub(crate) enum Setting {
     /// The control of one kind of speculative execution.
     Speculation(u64),
     /// An entry of [`OPTIONS`].
-    Option((c_int, c_int, bool)),
+    Option(Prctl),
+}
+
+/// The options of `prctl(2)` that set and get one value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Prctl {
+    set: c_int,
+    get: c_int,
+    /// Whether `get` stores the value at an address, instead of returning it.
+    is_stored: bool,
+}
+
+impl Prctl {
+    const fn stored(set: c_int, get: c_int) -> Self {
+        Self {
+            set,
+            get,
+            is_stored: true,
+        }
+    }
+
+    const fn returned(set: c_int, get: c_int) -> Self {
+        Self {
+            set,
+            get,
+            is_stored: false,
+        }
+    }
 }
 
 impl Setting {
+    /// Returns whether this is the setting that the `prctl(2)` call with `option` changes.
+    pub(crate) fn is_prctl(self, option: c_int) -> bool {
+        matches!(self, Self::Option(prctl) if prctl.set == option)
+    }
+
     /// Returns the setting that `call` changes, if any.
     pub(crate) fn changed_by(call: &Syscall) -> Option<Self> {
         Some(match (call.number, call.arguments[0] as c_int) {
@@ -54,7 +86,7 @@ impl Setting {
             (SYS_set_mempolicy, _) => Self::MemoryPolicy,
             (SYS_personality, _) => Self::Personality,
             (SYS_prctl, PR_SET_SPECULATION_CTRL) => Self::Speculation(call.arguments[1]),
-            (SYS_prctl, option) => Self::Option(OPTIONS.into_iter().find(|it| it.0 == option)?),
+            (SYS_prctl, option) => Self::Option(OPTIONS.into_iter().find(|it| it.set == option)?),
             _ => return None,
         })
     }
@@ -76,9 +108,12 @@ impl Value {
         tracee: Tracee,
         settings: &BTreeSet<Setting>,
     ) -> Result<Vec<Self>> {
-        let (mut batch, mut queries) = (Batch::default(), Vec::new());
+        let mut batch = Batch::default();
+        let mut queries = Vec::new();
         for &setting in settings {
-            let (number, structure) = (batch.put(&0_u64), batch.put(&NodeMask::default()));
+            // These are the addresses at which a call can store its output.
+            let number = batch.put(&0_u64);
+            let structure = batch.put(&NodeMask::default());
             let (call, arguments) = match setting {
                 Setting::Scheduling => (SYS_sched_getattr, [0, structure, SCHED_ATTR_BYTES]),
                 Setting::IoPriority => (SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0, 0]),
@@ -87,32 +122,39 @@ impl Value {
                 Setting::Speculation(kind) => {
                     (SYS_prctl, [PR_GET_SPECULATION_CTRL as u64, kind, 0])
                 }
-                Setting::Option((_, query, true)) => (SYS_prctl, [query as u64, number, 0]),
-                Setting::Option((_, query, false)) => (SYS_prctl, [query as u64, 0, 0]),
+                Setting::Option(prctl) if prctl.is_stored => {
+                    (SYS_prctl, [prctl.get as u64, number, 0])
+                }
+                Setting::Option(prctl) => (SYS_prctl, [prctl.get as u64, 0, 0]),
             };
             queries.push((setting, batch.try_call(call, &arguments), number, structure));
         }
         events.run(tracee, &mut batch)?;
-        let value = |(setting, call, number, structure)| {
-            Some(Self {
-                setting,
-                // A query either returns its value, or stores it and returns zero.
-                number: batch.result(call).ok()? | batch.get::<u64>(number),
-                structure: batch.get(structure),
-            })
-        };
-        Ok(queries.into_iter().filter_map(value).collect())
+
+        let mut values = Vec::new();
+        for (setting, call, number, structure) in queries {
+            if let Ok(result) = batch.result(call) {
+                values.push(Self {
+                    setting,
+                    // A query either returns its value, or stores it and returns zero.
+                    number: result | batch.get::<u64>(number),
+                    structure: batch.get(structure),
+                });
+            }
+        }
+        Ok(values)
     }
 
     /// Returns whether the value must be set before any pages are loaded.
     pub(super) fn precedes_loading(&self) -> bool {
-        matches!(self.setting, Setting::Option((PR_SET_THP_DISABLE, ..)))
+        self.setting.is_prctl(PR_SET_THP_DISABLE)
     }
 
     /// Adds the call that sets the value. Tuning that this host rejects, such as a NUMA node that
     /// it lacks, is dropped.
     pub(super) fn restore(&self, batch: &mut Batch) {
-        let (number, structure) = (self.number, batch.put(&self.structure));
+        let number = self.number;
+        let structure = batch.put(&self.structure);
         let prctl = |option: c_int, first, second| (SYS_prctl, [option as u64, first, second]);
         let (call, arguments) = match self.setting {
             Setting::Scheduling => (SYS_sched_setattr, [0, structure, 0]),
@@ -120,21 +162,26 @@ impl Value {
             Setting::MemoryPolicy => (SYS_set_mempolicy, [number, structure, NODE_BITS]),
             Setting::Personality => (SYS_personality, [number, 0, 0]),
             Setting::Speculation(kind) => {
+                // The query adds this bit to show that the setting can be changed.
                 let control = number & !u64::from(PR_SPEC_PRCTL);
                 prctl(PR_SET_SPECULATION_CTRL, kind, control)
             }
-            Setting::Option((PR_MCE_KILL, ..)) => {
-                prctl(PR_MCE_KILL, PR_MCE_KILL_SET as u64, number)
-            }
-            Setting::Option((PR_SET_THP_DISABLE, ..)) => {
-                prctl(PR_SET_THP_DISABLE, number & 1, number & !1)
-            }
-            Setting::Option((option, ..)) => prctl(option, number, 0),
+            Setting::Option(Prctl { set, .. }) => match set {
+                PR_MCE_KILL => prctl(set, PR_MCE_KILL_SET as u64, number),
+                // The query combines the switch in bit 0 with its flags.
+                PR_SET_THP_DISABLE => prctl(set, number & 1, number & !1),
+                _ => prctl(set, number, 0),
+            },
         };
-        let action = "restore PR_SET_MDWE, which needs Linux 6.3";
-        match self.setting {
-            Setting::Option((abi::PR_SET_MDWE, ..)) => batch.call(action, call, &arguments),
-            _ => batch.try_call(call, &arguments),
-        };
+        if self.setting.is_prctl(abi::PR_SET_MDWE) {
+            // This is a security restriction, which must not be dropped.
+            batch.call(
+                "restore PR_SET_MDWE, which needs Linux 6.3",
+                call,
+                &arguments,
+            );
+        } else {
+            batch.try_call(call, &arguments);
+        }
     }
 }

@@ -11,6 +11,8 @@ use crate::sys::{Pid, ptrace};
 use crate::tracer::translation::{has_sender, restored};
 use crate::tracer::{Batch, Target};
 
+/// The size of the kernel's `sigset_t`.
+pub(super) const SIGSET_BYTES: u64 = 8;
 /// Maximum length of a signal queue, so that its restore fits into a [`Batch`].
 const PENDING_MAX: usize = 20_000;
 
@@ -22,25 +24,36 @@ pub(super) struct Signals {
     pending: Vec<SignalInfo>,
 }
 
+/// Iterates over the signals whose action a process can change.
 fn catchable() -> impl Iterator<Item = u64> {
     (1..=64).filter(|it| ![SIGKILL, SIGSTOP].contains(&(*it as c_int)))
 }
 
-/// Returns the signal queue of thread `tid`, or the one that it shares with the other threads.
-pub(super) fn pending_signals(tid: Pid, is_shared: bool) -> Result<Vec<SignalInfo>> {
-    let mut queue = ptrace::pending_signals(tid, is_shared).context("read pending signals")?;
-    queue.retain(|it| !is_external(it));
-    match queue.len() {
-        ..=PENDING_MAX => Ok(queue),
-        count => unsupported(format!("has {count} pending signals")),
+/// The queue in which a signal is pending.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Queue {
+    Thread,
+    /// The queue that all threads of a process share.
+    Process,
+}
+
+/// Returns the signals in a `queue` of thread `tid`, except stop signals from outside the job.
+pub(super) fn pending_signals(tid: Pid, queue: Queue) -> Result<Vec<SignalInfo>> {
+    let is_shared = queue == Queue::Process;
+    let mut signals = ptrace::pending_signals(tid, is_shared).context("read pending signals")?;
+    signals.retain(|info| !is_external(info));
+    if signals.len() > PENDING_MAX {
+        return unsupported(format!("has {} pending signals", signals.len()));
     }
+    Ok(signals)
 }
 
 /// Returns a saved signal as it must be queued again.
 pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
-    let sender = match has_sender(info) {
-        true => restored(info.sender),
-        false => info.sender,
+    let sender = if has_sender(info) {
+        restored(info.sender)
+    } else {
+        info.sender
     };
     add_sender(sender);
     SignalInfo { sender, ..*info }
@@ -49,12 +62,14 @@ pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
 impl Resource for Signals {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
-        let query = |it| batch.query::<SignalAction>(SYS_rt_sigaction, &[it, 0, 0, 8], 2);
+        let query = |signal| {
+            batch.query::<SignalAction>(SYS_rt_sigaction, &[signal, 0, 0, SIGSET_BYTES], 2)
+        };
         let actions = Vec::from_iter(catchable().map(query));
         process.run(&mut batch)?;
         Ok(Self {
             actions: actions.into_iter().map(|it| batch.get(it)).collect(),
-            pending: pending_signals(process.pid, true)?,
+            pending: pending_signals(process.pid, Queue::Process)?,
         })
     }
 
@@ -63,7 +78,7 @@ impl Resource for Signals {
         let mut batch = Batch::default();
         for (signal, action) in catchable().zip(&self.actions) {
             let action = batch.put(action);
-            batch.call(ACTION, SYS_rt_sigaction, &[signal, action, 0, 8]);
+            batch.call(ACTION, SYS_rt_sigaction, &[signal, action, 0, SIGSET_BYTES]);
         }
         for info in self.pending.iter().map(restored_signal) {
             let arguments = [process.pid as u64, info.signal as u64, batch.put(&info)];

@@ -29,11 +29,16 @@ const SHM_DEST: c_int = 0o1000;
 /// Maximum size of all segments that no process has attached, which are part of the image.
 const DETACHED_BYTES_MAX: u64 = 64 << 20;
 
-/// The tables of the host's namespace, once the job has left it.
+/// The tables of the host's namespace, in the order of [`CLASSES`], once the job has left it.
 static OUTSIDE: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
+/// Opens the list of the objects of `class` in this thread's namespace.
 fn open_table(class: Class) -> io::Result<File> {
-    let name = ["sem", "msg", "shm"][class as usize];
+    let name = match class {
+        Class::Semaphores => "sem",
+        Class::Queue => "msg",
+        Class::Segment => "shm",
+    };
     File::open(format!("/proc/sysvipc/{name}"))
 }
 
@@ -48,25 +53,27 @@ pub(crate) fn isolate(environment: &[OsString]) {
     }
 }
 
+/// Returns whether the job has its own IPC namespace.
 pub(crate) fn is_isolated() -> bool {
     OUTSIDE.lock().is_ok_and(|it| !it.is_empty())
 }
 
 /// Warns if `call` asks for an object that exists only in the host's namespace.
 pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
+    // `shmat` names an object by its id, and the other calls by its key.
     let name = call.arguments[0] as c_int;
-    let (class, is_id) = match call.number {
-        SYS_shmat => (Class::Segment, true),
+    let is_id = call.number == SYS_shmat;
+    let class = match call.number {
+        SYS_shmat => Class::Segment,
         _ if name == IPC_PRIVATE => return,
-        SYS_semget => (Class::Semaphores, false),
-        SYS_msgget => (Class::Queue, false),
-        SYS_shmget => (Class::Segment, false),
+        SYS_semget => Class::Semaphores,
+        SYS_msgget => Class::Queue,
+        SYS_shmget => Class::Segment,
         _ => return,
     };
-    let name_of = |it: &Object| if is_id { it.id } else { it.key };
-    let has = |all: Vec<Object>| all.iter().any(|it| name_of(it) == name);
-    let read_outside = || read_table(class, OUTSIDE.lock().ok()?.get(class as usize)?).ok();
-    if read_outside().is_some_and(has) && !list(class).is_ok_and(has) {
+    let is_named = |object: &Object| name == if is_id { object.id } else { object.key };
+    let contains_it = |objects: Vec<Object>| objects.iter().any(is_named);
+    if list_outside(class).is_some_and(contains_it) && !list(class).is_ok_and(contains_it) {
         host.warn(format!(
             "the program cannot see the System V object {name:#x} of a process outside the job; \
              set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while they exist"
@@ -86,9 +93,11 @@ pub(super) struct Object {
     activity: i64,
 }
 
+/// Parses a `table` in `/proc/sysvipc`. Its heading is skipped, because it has no numbers.
 fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
     let parse = |row: &str| {
         let fields = Vec::from_iter(row.split_whitespace());
+        // These are the columns `qnum` and `otime`.
         let activity = fields.get(if class == Class::Queue { 4 } else { 8 })?;
         Some(Object {
             class,
@@ -102,6 +111,12 @@ fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
     table.rewind()?;
     let text = io::read_to_string(table)?;
     Ok(text.lines().filter_map(parse).collect())
+}
+
+/// Lists the objects in the host's namespace, if the job has left it.
+fn list_outside(class: Class) -> Option<Vec<Object>> {
+    let tables = OUTSIDE.lock().ok()?;
+    read_table(class, tables.get(class as usize)?).ok()
 }
 
 /// Lists the objects in the job's own namespace.
@@ -133,33 +148,47 @@ impl SystemV {
     /// Captures the objects of a paused job whose processes have `mappings`.
     pub(super) fn capture<'a>(mappings: impl Iterator<Item = &'a Mapping>) -> Result<Self> {
         let mappings = Vec::from_iter(mappings.filter(|it| it.segment().is_some()));
-        let (mut all, mut detached) = (Vec::new(), 0);
-        let tables: Result<Vec<_>> = CLASSES.into_iter().map(list).collect();
-        for object in tables?.into_iter().flatten() {
+        let mut objects = Vec::new();
+        for class in CLASSES {
+            objects.extend(list(class)?);
+        }
+
+        let mut saved = Vec::new();
+        let mut detached_bytes = 0;
+        for object in objects {
             let is_segment = object.class == Class::Segment;
             let is_attached = is_segment && object.is_attached(&mappings)?;
             if is_segment && !is_attached {
-                detached += object.size;
+                detached_bytes += object.size;
             }
             if object.mode & 0o600 != 0o600 {
                 return unsupported("has a System V object without read and write permission");
-            } else if detached > DETACHED_BYTES_MAX {
+            } else if detached_bytes > DETACHED_BYTES_MAX {
                 return unsupported("has more than 64 MiB of detached System V shared memory");
             }
             let contents = object.read(is_attached).context("read a System V object")?;
-            all.push((object, contents));
+            saved.push((object, contents));
         }
-        all.sort_by_key(|it| it.0.id);
-        Ok(Self(all))
+        saved.sort_by_key(|(object, _)| object.id);
+        Ok(Self(saved))
+    }
+
+    fn objects(&self) -> impl Iterator<Item = &Object> {
+        self.0.iter().map(|(object, _)| object)
     }
 
     /// Repeats `IPC_RMID` for the segments that outlive it, once they have been attached.
     pub(super) fn remove_marked(&self) -> Result<()> {
-        let mut marked = self.0.iter().filter(|it| it.0.mode & SHM_DEST != 0);
-        let removed = marked.try_for_each(|(it, _)| it.class.remove(it.id));
-        removed.context("remove a System V segment")
+        for object in self.objects().filter(|it| it.mode & SHM_DEST != 0) {
+            object
+                .class
+                .remove(object.id)
+                .context("remove a System V segment")?;
+        }
+        Ok(())
     }
 
+    /// Creates all objects with their ids and contents. Attached segments are filled later.
     pub(super) fn restore(&self) -> Result<()> {
         const ACTION: &str = "restore a System V object with its id";
         if !self.0.is_empty() && !is_isolated() {
@@ -167,11 +196,12 @@ impl SystemV {
             return Err(Error::Incompatible(text.to_owned()));
         }
         for class in CLASSES {
-            let objects = self.0.iter().map(|it| &it.0).filter(|it| it.class == class);
-            create_all(class, objects).context(ACTION)?;
+            create_all(class, self.objects().filter(|it| it.class == class)).context(ACTION)?;
         }
-        let mut all = self.0.iter();
-        all.try_for_each(|(it, contents)| it.write(contents).context(ACTION))
+        for (object, contents) in &self.0 {
+            object.write(contents).context(ACTION)?;
+        }
+        Ok(())
     }
 }
 
@@ -181,30 +211,37 @@ impl SystemV {
 /// The kernel assigns the free slots cyclically, and increments the sequence number when it wraps
 /// around. The cycle grows with the number of objects, so fillers occupy the slots below a target.
 fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io::Result<()> {
-    let (mut last, mut occupied, mut fillers) = (-1, BTreeSet::new(), Vec::new());
+    let mut last_id = -1;
+    let mut occupied_slots = BTreeSet::new();
+    let mut fillers = Vec::new();
     for object in objects {
-        while last < object.id {
-            if last / SLOTS < object.id / SLOTS {
-                fillers.drain(..).try_for_each(|it| class.remove(it))?;
-            } else if (last + 1..object.id).any(|it| !occupied.contains(&(it % SLOTS))) {
-                last = class.create(IPC_PRIVATE, 1, 0)?;
-                fillers.push(last);
+        while last_id < object.id {
+            let has_sequence = last_id / SLOTS == object.id / SLOTS;
+            let is_free = |id: c_int| !occupied_slots.contains(&(id % SLOTS));
+            if !has_sequence {
+                // Without fillers, the kernel wraps around sooner.
+                fillers.drain(..).try_for_each(|id| class.remove(id))?;
+            } else if (last_id + 1..object.id).any(is_free) {
+                last_id = class.create(IPC_PRIVATE, 1, 0)?;
+                fillers.push(last_id);
                 continue;
             }
-            last = class.create(object.key, object.size, object.mode & 0o777)?;
-            if last != object.id {
-                class.remove(last)?;
+            // The next id may be the right one.
+            last_id = class.create(object.key, object.size, object.mode & 0o777)?;
+            if last_id != object.id {
+                class.remove(last_id)?;
             }
         }
-        if last > object.id {
+        if last_id > object.id {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
-        occupied.insert(last % SLOTS);
+        occupied_slots.insert(last_id % SLOTS);
     }
-    fillers.into_iter().try_for_each(|it| class.remove(it))
+    fillers.into_iter().try_for_each(|id| class.remove(id))
 }
 
 impl Object {
+    /// Reads the values of a semaphore set.
     pub(super) fn values(&self) -> io::Result<Vec<i16>> {
         let value = |index| ipc::value(self.id, index as u16);
         (0..self.size).map(value).collect()
@@ -212,19 +249,25 @@ impl Object {
 
     /// Returns whether `mappings` contain this segment. `shmat(2)` can only map all of it.
     fn is_attached(&self, mappings: &[&Mapping]) -> Result<bool> {
-        let own = Vec::from_iter(mappings.iter().filter(|it| it.segment() == Some(self.id)));
-        for parts in own.chunk_by(|it, next| {
-            (it.range.end, it.offsets().end) == (next.range.start, next.offsets().start)
-        }) {
-            if parts.iter().map(|it| it.span()[1]).sum::<u64>()
-                != self.size.next_multiple_of(PAGE_BYTES)
-            {
+        let of_segment = mappings
+            .iter()
+            .copied()
+            .filter(|it| it.segment() == Some(self.id));
+        let of_segment = Vec::from_iter(of_segment);
+        // `mprotect` splits one attachment into several mappings.
+        let is_contiguous = |first: &&Mapping, second: &&Mapping| {
+            first.range.end == second.range.start && first.offsets().end == second.offsets().start
+        };
+        for attachment in of_segment.chunk_by(is_contiguous) {
+            let mapped_bytes: u64 = attachment.iter().map(|it| it.length()).sum();
+            if mapped_bytes != self.size.next_multiple_of(PAGE_BYTES) {
                 return unsupported("has unmapped a part of a System V shared memory segment");
             }
         }
-        Ok(!own.is_empty())
+        Ok(!of_segment.is_empty())
     }
 
+    /// Copies the contents of the object without changing it.
     fn read(&self, is_attached: bool) -> io::Result<Contents> {
         let peek = |index| ipc::peek(self.id, index, self.size as usize);
         Ok(match self.class {
@@ -238,6 +281,7 @@ impl Object {
         })
     }
 
+    /// Gives the saved `contents` to the newly created object.
     fn write(&self, contents: &Contents) -> io::Result<()> {
         match contents {
             Contents::Values(values) => {
@@ -245,8 +289,10 @@ impl Object {
                 if self.activity != 0 {
                     ipc::touch(self.id)?;
                 }
-                let mut values = (0..).zip(values);
-                values.try_for_each(|(index, it)| ipc::set_value(self.id, index, *it))
+                for (index, value) in (0..).zip(values) {
+                    ipc::set_value(self.id, index, *value)?;
+                }
+                Ok(())
             }
             Contents::Messages { capacity, messages } => {
                 messages.iter().try_for_each(|it| ipc::send(self.id, it))?;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use libc::{EXTPROC, ICANON, IEXTEN, IXON, O_CLOEXEC, O_NOCTTY, O_NONBLOCK, O_RDWR};
 use libc::{VEOF, VLNEXT, VSTART, VSTOP};
+use procfs_core::process::Stat;
 use rustix::event::PollFlags;
 use rustix::fs::OFlags;
 use rustix::io::ioctl_fionread;
@@ -58,6 +59,21 @@ struct Session {
     detached: Vec<Pid>,
 }
 
+impl Session {
+    /// Returns the session that terminal `index` controls, given the `stats` of all processes.
+    fn find(index: u32, stats: &[Stat]) -> Option<Self> {
+        let device = libc::makedev(SLAVE_MAJOR, index) as i32;
+        let member = stats.iter().find(|stat| stat.tty_nr == device)?;
+        let is_detached = |stat: &&Stat| stat.session == member.session && stat.tty_nr == 0;
+        Some(Self {
+            leader: member.session,
+            foreground: member.tpgid,
+            detached: stats.iter().filter(is_detached).map(|it| it.pid).collect(),
+        })
+    }
+}
+
+/// Opens the slave side of terminal `index`, without making it the controlling terminal.
 pub(super) fn open_slave(index: u32, flags: i32) -> io::Result<File> {
     let flags = OFlags::from_bits_retain((flags | O_NOCTTY | O_CLOEXEC) as u32);
     Ok(rustix::fs::open(format!("/dev/pts/{index}"), flags, 0.into())?.into())
@@ -69,66 +85,71 @@ impl Terminals {
         sides: &[Terminal],
         processes: impl Iterator<Item = &'a Pid>,
     ) -> Result<Self> {
-        let mut all = BTreeMap::new();
+        let mut terminals = BTreeMap::new();
         for side in sides {
-            if let Terminal::Master(index, (pid, number)) = *side {
+            if let Terminal::Master(index, holder) = *side {
                 if !namespaces::is_isolated() {
                     return unsupported(format!("has a pseudo-terminal open{NAMESPACE_REMEDY}"));
                 }
-                let master = Tracee::main(pid).descriptor(number).context(CAPTURE)?;
-                let slave = check(&master, index, sides.contains(&Terminal::Slave(index)))?;
-                all.insert(index, State::capture(&master, &slave).context(CAPTURE)?);
+                let master = holder.duplicate().context(CAPTURE)?;
+                let is_slave_open = sides.contains(&Terminal::Slave(index));
+                let slave = open_checked_slave(&master, index, is_slave_open)?;
+                terminals.insert(index, State::capture(&master, &slave).context(CAPTURE)?);
             }
         }
         for side in sides {
             if let Terminal::Slave(index) = side
-                && !all.contains_key(index)
+                && !terminals.contains_key(index)
             {
                 return unsupported(format!("has the outside terminal /dev/pts/{index} open"));
             }
         }
-        let processes = processes.filter(|_| !all.is_empty());
-        let stats = processes.map(|it| procfs::stat(*it));
-        let stats = stats.collect::<Result<Vec<_>>>()?;
-        for (index, state) in &mut all {
-            let device = libc::makedev(SLAVE_MAJOR, *index) as i32;
-            state.session = stats.iter().find(|it| it.tty_nr == device).map(|member| {
-                let (leader, foreground) = (member.session, member.tpgid);
-                let members = stats.iter().filter(|it| it.session == leader);
-                let detached = members.filter(|it| it.tty_nr == 0);
-                Session {
-                    leader,
-                    foreground,
-                    detached: detached.map(|it| it.pid).collect(),
-                }
-            });
+        if !terminals.is_empty() {
+            let stats: Vec<Stat> = processes
+                .map(|pid| procfs::stat(*pid))
+                .collect::<Result<_>>()?;
+            for (index, state) in &mut terminals {
+                state.session = Session::find(*index, &stats);
+            }
         }
-        Ok(Self(all))
+        Ok(Self(terminals))
     }
 
+    /// Iterates over the sessions, each with the index of its terminal.
     fn sessions(&self) -> impl Iterator<Item = (u32, &Session)> {
-        let all = self.0.iter();
-        all.filter_map(|(index, it)| Some((*index, it.session.as_ref()?)))
+        let terminals = self.0.iter();
+        terminals.filter_map(|(index, state)| Some((*index, state.session.as_ref()?)))
     }
 
     /// Gives a new session its controlling terminal, which members can only inherit from `leader`.
     pub(super) fn acquire(&self, events: &mut Events, leader: Pid) -> Result<()> {
-        let mut own = self.sessions().filter(|it| it.1.leader == leader);
-        own.try_for_each(|(index, _)| request(events, leader, index, libc::TIOCSCTTY, 0))
+        for (index, session) in self.sessions() {
+            if session.leader == leader {
+                request(events, leader, index, libc::TIOCSCTTY, 0)?;
+            }
+        }
+        Ok(())
     }
 
     /// Completes the sessions once all process groups exist.
     pub(super) fn restore_job_control(&self, events: &mut Events) -> Result<()> {
-        for (index, it) in self.sessions() {
+        for (index, session) in self.sessions() {
             // This fails if all members of the foreground group have exited.
-            let _ = request(events, it.leader, index, libc::TIOCSPGRP, it.foreground);
-            for pid in &it.detached {
+            let _ = request(
+                events,
+                session.leader,
+                index,
+                libc::TIOCSPGRP,
+                session.foreground,
+            );
+            for pid in &session.detached {
                 request(events, *pid, index, libc::TIOCNOTTY, 0)?;
             }
         }
         Ok(())
     }
 
+    /// Creates the terminals with their indexes, modes and queued data.
     pub(super) fn restore(&self) -> Result<Masters> {
         let mut masters = Masters::new();
         let Some(&last) = self.0.keys().next_back() else {
@@ -142,6 +163,7 @@ impl Terminals {
         }
         masters.retain(|index, _| self.0.contains_key(index));
         for ((index, state), master) in self.0.iter().zip(masters.values()) {
+            // A new terminal is locked.
             TIOCSPTLCK.call(master, 0).context(RESTORE)?;
             TIOCSWINSZ.call(master, state.window).context(RESTORE)?;
             let slave = open_slave(*index, O_RDWR | O_NONBLOCK).context(RESTORE)?;
@@ -155,18 +177,22 @@ impl Terminals {
 /// in the image.
 fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: Pid) -> Result<()> {
     let [pid, value] = [pid, value].map(crate::tracer::translation::restored);
-    let (mut open, mut batch) = (Batch::default(), Batch::default());
+    let mut open = Batch::default();
     let path = open.put(format!("/dev/pts/{index}\0").as_bytes());
-    let call = open.call(RESTORE, libc::SYS_open, &[path, (O_RDWR | O_NOCTTY) as u64]);
+    let arguments = [libc::AT_FDCWD as u64, path, (O_RDWR | O_NOCTTY) as u64];
+    let call = open.call(RESTORE, libc::SYS_openat, &arguments);
     events.run(Tracee::main(pid), &mut open)?;
-    let (slave, value) = (open.result(call).context(RESTORE)?, batch.put(&value));
+    let slave = open.result(call).context(RESTORE)?;
+
+    let mut batch = Batch::default();
+    let value = batch.put(&value);
     batch.call(RESTORE, libc::SYS_ioctl, &[slave, code as _, value]);
     batch.call(RESTORE, libc::SYS_close, &[slave]);
     events.run(Tracee::main(pid), &mut batch)
 }
 
 /// Refuses a terminal whose queues could not be written back. Otherwise opens its slave.
-fn check(master: &File, index: u32, is_slave_open: bool) -> Result<File> {
+fn open_checked_slave(master: &File, index: u32, is_slave_open: bool) -> Result<File> {
     let refuse = |state| unsupported(format!("has a pseudo-terminal {state}"));
     // Closing a slave that was never open would signal a hang-up to the master.
     if !is_slave_open && !readiness(master).contains(PollFlags::HUP) {
@@ -175,11 +201,10 @@ fn check(master: &File, index: u32, is_slave_open: bool) -> Result<File> {
     let Ok(slave) = open_slave(index, O_RDWR | O_NONBLOCK) else {
         return refuse("that is locked");
     };
-    let special = [
-        TIOCGPKT.get(master),
-        TIOCGETD.get(&slave),
-        TIOCGEXCL.get(&slave),
-    ];
+    let packet_mode = TIOCGPKT.get(master);
+    let line_discipline = TIOCGETD.get(&slave);
+    let exclusive_mode = TIOCGEXCL.get(&slave);
+    let special = [packet_mode, line_discipline, exclusive_mode];
     let modes = TCGETS2.get(&slave).context(CAPTURE)?;
     if special.iter().any(|it| !matches!(it, Ok(0))) || modes.local & EXTPROC != 0 {
         return refuse("in packet or exclusive mode, or with a special line discipline");
@@ -189,15 +214,16 @@ fn check(master: &File, index: u32, is_slave_open: bool) -> Result<File> {
             && ioctl_fionread(side).is_ok_and(|it| it < limit as u64)
     };
     // The count of the input omits an incomplete line.
-    match has_room(master, QUEUE_BYTES) && has_room(&slave, QUEUE_BYTES / 2) {
-        true => Ok(slave),
-        false => refuse("that is stopped or full"),
+    if !has_room(master, QUEUE_BYTES) || !has_room(&slave, QUEUE_BYTES / 2) {
+        return refuse("that is stopped or full");
     }
+    Ok(slave)
 }
 
 /// Returns the results of all reads that would not block.
 fn drain(mut side: &File) -> io::Result<Vec<Vec<u8>>> {
-    let (mut reads, mut buffer) = (Vec::new(), [0; QUEUE_BYTES + 1]);
+    let mut reads = Vec::new();
+    let mut buffer = [0; QUEUE_BYTES + 1];
     while readiness(side) & (PollFlags::IN | PollFlags::HUP) == PollFlags::IN {
         let count = side.read(&mut buffer)?;
         reads.push(buffer[..count].to_vec());
@@ -218,16 +244,17 @@ fn wait_until(is_done: impl Fn() -> bool) -> io::Result<()> {
 }
 
 impl State {
+    /// Reads the modes, and empties both queues. Then writes the data back.
     fn capture(master: &File, slave: &File) -> io::Result<Self> {
-        let (modes, window) = (TCGETS2.get(slave)?, TIOCGWINSZ.get(slave)?);
         let mut state = Self {
-            modes,
-            window,
+            modes: TCGETS2.get(slave)?,
+            window: TIOCGWINSZ.get(slave)?,
             ..Self::default()
         };
-        match modes.local & ICANON {
-            0 => state.input = drain(slave)?.concat(),
-            _ => state.lines = drain(slave)?,
+        if state.modes.local & ICANON == 0 {
+            state.input = drain(slave)?.concat();
+        } else {
+            state.lines = drain(slave)?;
         }
         // This reveals an incomplete line, or fewer bytes than `VMIN`.
         TCSETS2.call(slave, state.raw_modes())?;
@@ -237,6 +264,7 @@ impl State {
         Ok(state)
     }
 
+    /// Returns modes in which the terminal passes all data through unchanged.
     fn raw_modes(&self) -> TerminalModes {
         TerminalModes {
             control: self.modes.control,
@@ -261,20 +289,25 @@ impl State {
     /// Enters the input in canonical mode, because a change of mode would merge the lines.
     fn type_lines(&self, mut master: &File, slave: &File) -> io::Result<()> {
         let mut modes = self.raw_modes();
-        (modes.input, modes.local) = (IXON, ICANON | IEXTEN);
-        // Any distinct characters will do.
-        let [end, literal, stop, start] = [VEOF, VLNEXT, VSTOP, VSTART].map(|it| {
-            modes.characters[it] = it as u8;
-            it as u8
+        modes.input = IXON;
+        modes.local = ICANON | IEXTEN;
+        // Any distinct control characters will do, so each gets the value of its index.
+        let [end_of_file, literal, stop, start] = [VEOF, VLNEXT, VSTOP, VSTART].map(|index| {
+            modes.characters[index] = index as u8;
+            index as u8
         });
         TCSETS2.call(slave, modes)?;
+
+        // Each byte of the text is escaped, so that only the `last` one has a special meaning.
         let quote = |text: &[u8], last| {
-            Vec::from_iter(text.iter().flat_map(|it| [literal, *it]).chain([last]))
+            Vec::from_iter(text.iter().flat_map(|byte| [literal, *byte]).chain([last]))
         };
         for line in &self.lines {
-            let text = line.strip_suffix(b"\n");
-            let (text, last) = text.map_or((&line[..], end), |it| (it, b'\n'));
-            master.write_all(&quote(text, last))?;
+            let keys = match line.strip_suffix(b"\n") {
+                Some(text) => quote(text, b'\n'),
+                None => quote(line, end_of_file),
+            };
+            master.write_all(&keys)?;
         }
         // The effect of flow control shows that the preceding input has been processed.
         master.write_all(&quote(&self.input, stop))?;

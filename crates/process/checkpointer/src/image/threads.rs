@@ -5,7 +5,7 @@ use rustix::thread::{self, CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 
 use super::settings::Value;
-use super::signals::{pending_signals, restored_signal};
+use super::signals::{Queue, pending_signals, restored_signal};
 use super::{CpuTime, Resource};
 use crate::arch::{Context, optional_registers};
 use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
@@ -20,13 +20,25 @@ const CAPABILITY_HEADER: CapabilityHeader = CapabilityHeader {
     version: linux_raw_sys::general::_LINUX_CAPABILITY_VERSION_3,
     thread: 0,
 };
+const CAPTURE: &str = "read the state of a thread";
 const ACTION: &str = "restore a thread";
 
 /// The threads of a process. The main thread is first.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Threads(pub(super) Vec<Thread>);
+pub(super) struct Threads(Vec<Thread>);
 
 impl Threads {
+    /// Returns the main thread.
+    pub(super) fn main(&self) -> &Thread {
+        self.0
+            .first()
+            .expect("image invariant 1: a process has a main thread")
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Thread> {
+        self.0.iter()
+    }
+
     /// Creates all threads but the main thread, and waits until they have stopped.
     pub(super) fn create(&self, process: &mut Target<'_>, ids: &Permutation) -> Result<()> {
         let flags =
@@ -57,6 +69,7 @@ pub(super) struct Thread {
     pub(super) tid: Pid,
     name: [u8; 16],
     context: Context,
+    /// See [`optional_registers`].
     may_use_optional_registers: bool,
     signal_mask: u64,
     pending_signals: Vec<SignalInfo>,
@@ -74,29 +87,21 @@ pub(super) struct Thread {
     settings: Vec<Value>,
 }
 
+/// Returns the CPUs on which thread `tid` may run. The id 0 stands for the calling thread.
 fn affinity(tid: Pid) -> Option<Vec<usize>> {
     let set = sched_getaffinity(thread::Pid::from_raw(tid)).ok()?;
     Some((0..CpuSet::MAX_CPU).filter(|it| set.is_set(*it)).collect())
 }
 
 impl Thread {
+    /// Reads the state of a stopped thread. Most of it is visible only to the thread itself.
     fn capture(process: &mut Target<'_>, tid: Pid) -> Result<Self> {
-        const ACTION: &str = "read the state of a thread";
-        let pid = process.pid;
-        let tracee = Tracee { tid, pid };
-        let rseq = ptrace::rseq(tid).context(ACTION)?;
-        let mut registers = ptrace::registers(tid).context(ACTION)?;
-        if let Some(abort) = rseq_abort(tracee, rseq.address, registers.instruction_pointer()) {
-            registers.set_instruction_pointer(abort);
-            ptrace::set_registers(tid, registers).context(ACTION)?;
-        }
-        // The kernel's state for continuing a call is lost, so the call starts again.
-        process.tasks.get(tid).resolve_restart(&mut registers);
-        if registers.needs_restart_block() {
-            registers.set_result(-ERESTARTNOHAND);
-        }
-        let context = Context::read(tid, registers)?;
-        optional_registers::check_unused(&context)?;
+        let tracee = Tracee {
+            tid,
+            pid: process.pid,
+        };
+        let rseq = ptrace::rseq(tid).context(CAPTURE)?;
+        let context = capture_context(process, tracee, rseq.address)?;
 
         let mut batch = Batch::default();
         let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
@@ -105,23 +110,24 @@ impl Thread {
         let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
         let robust_list = batch.put(&[0_u64; 2]);
         let arguments = [0, robust_list, robust_list + 8];
-        batch.call(ACTION, SYS_get_robust_list, &arguments);
+        batch.call(CAPTURE, SYS_get_robust_list, &arguments);
         let may_use_optional_registers = optional_registers::query_permission(&mut batch);
-        let priority = batch.call(ACTION, SYS_getpriority, &[]);
+        let priority = batch.call(CAPTURE, SYS_getpriority, &[]);
         process.events.run(tracee, &mut batch)?;
         // The kernel releases a robust mutex only if it contains the real id of its owner.
         let head: u64 = batch.get(robust_list);
-        if !namespaces::is_isolated() && tracee.read::<u64>(head).is_ok_and(|it| it != head) {
+        // The head of an empty list points to itself.
+        if !namespaces::is_isolated() && tracee.read::<u64>(head).is_ok_and(|first| first != head) {
             return unsupported(format!("holds a robust mutex{NAMESPACE_REMEDY}"));
         }
         Ok(Self {
-            priority: batch.result(priority).context(ACTION)?,
+            priority: batch.result(priority).context(CAPTURE)?,
             tid,
             name: batch.get(name),
             context,
-may_use_optional_registers: may_use_optional_registers(&batch),
-            signal_mask: ptrace::signal_mask(tid).context(ACTION)?,
-            pending_signals: pending_signals(tid, false)?,
+            may_use_optional_registers: may_use_optional_registers(&batch),
+            signal_mask: ptrace::signal_mask(tid).context(CAPTURE)?,
+            pending_signals: pending_signals(tid, Queue::Thread)?,
             signal_stack: batch.get(signal_stack),
             clear_tid: batch.get(clear_tid),
             robust_list: batch.get(robust_list),
@@ -140,57 +146,114 @@ may_use_optional_registers: may_use_optional_registers(&batch),
     /// Restores the settings of the main thread that affect how pages are allocated.
     pub(super) fn prepare_loading(&self, process: &mut Target<'_>) -> Result<()> {
         let mut batch = Batch::default();
-        let early = self.settings.iter().filter(|it| it.precedes_loading());
-        early.for_each(|it| it.restore(&mut batch));
+        for setting in self.settings.iter().filter(|it| it.precedes_loading()) {
+            setting.restore(&mut batch);
+        }
         process.run(&mut batch)
     }
 
     /// Gives the stopped thread its saved state.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
-        let (tid, pid, mut batch) = (restored(self.tid), process.pid, Batch::default());
-        let mut signal_stack = self.signal_stack;
-        signal_stack.flags &= !SS_ONSTACK;
-        let (name, signal_stack) = (batch.put(&self.name), batch.put(&signal_stack));
-        batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
-        batch.call(ACTION, SYS_sigaltstack, &[signal_stack]);
-        batch.call(ACTION, SYS_set_tid_address, &[self.clear_tid]);
-        batch.call(ACTION, SYS_set_robust_list, &self.robust_list);
-        if self.rseq.address != 0 {
-            let (size, signature) = (self.rseq.size.into(), self.rseq.signature.into());
-            batch.call(ACTION, SYS_rseq, &[self.rseq.address, size, 0, signature]);
-        }
-        self.settings.iter().for_each(|it| it.restore(&mut batch));
-        // This fails if the station runs with a lower priority.
-        batch.try_call(SYS_setpriority, &[0, 0, 20_u64.wrapping_sub(self.priority)]);
-        if self.may_use_optional_registers {
-optional_registers::request_permission(&mut batch, ACTION);
-        }
-        for info in self.pending_signals.iter().map(restored_signal) {
-            let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(&info)];
-            batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
-        }
+        let tid = restored(self.tid);
+        let tracee = Tracee {
+            tid,
+            pid: process.pid,
+        };
+        let mut batch = self.restoring_calls(tracee);
         if process.is_unprivileged {
+            // Drop the capability that the process has had for the restore.
             let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&[0_u32; 6])];
             batch.call(ACTION, SYS_capset, &arguments);
         }
-        let is_suspended = process.tasks.get(pid).is_suspended;
+
+        let is_suspended = process.tasks.get(process.pid).is_suspended;
         let task = process.tasks.get(tid);
-        (task.cpu_time, task.is_suspended, task.is_paused) = (self.cpu_time, is_suspended, true);
-        process.events.run(Tracee { tid, pid }, &mut batch)?;
+        task.cpu_time = self.cpu_time;
+        task.is_suspended = is_suspended;
+        task.is_paused = true;
+        process.events.run(tracee, &mut batch)?;
+
         if let Some(cpus) = &self.affinity {
             let mut set = CpuSet::new();
-            cpus.iter().for_each(|cpu| set.set(*cpu));
+            for cpu in cpus {
+                set.set(*cpu);
+            }
             // This host may not have those CPUs, in which case the thread may run on any.
             let _ = sched_setaffinity(thread::Pid::from_raw(tid), &set);
         }
         self.context.write(tid)?;
         ptrace::set_signal_mask(tid, self.signal_mask).context(ACTION)
     }
+
+    /// Returns the calls for the state that only the new thread itself can set.
+    fn restoring_calls(&self, Tracee { tid, pid }: Tracee) -> Batch {
+        let mut batch = Batch::default();
+        let name = batch.put(&self.name);
+        batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
+        // The kernel derives this flag from the stack pointer.
+        let signal_stack = batch.put(&SignalStack {
+            flags: self.signal_stack.flags & !SS_ONSTACK,
+            ..self.signal_stack
+        });
+        batch.call(ACTION, SYS_sigaltstack, &[signal_stack]);
+        batch.call(ACTION, SYS_set_tid_address, &[self.clear_tid]);
+        batch.call(ACTION, SYS_set_robust_list, &self.robust_list);
+        if self.rseq.address != 0 {
+            let Rseq {
+                address,
+                size,
+                signature,
+                ..
+            } = self.rseq;
+            batch.call(
+                ACTION,
+                SYS_rseq,
+                &[address, size.into(), 0, signature.into()],
+            );
+        }
+
+        for setting in &self.settings {
+            setting.restore(&mut batch);
+        }
+        // This fails if the station runs with a lower priority.
+        let nice = 20_u64.wrapping_sub(self.priority);
+        batch.try_call(SYS_setpriority, &[0, 0, nice]);
+        if self.may_use_optional_registers {
+            optional_registers::request_permission(&mut batch, ACTION);
+        }
+
+        for info in self.pending_signals.iter().map(restored_signal) {
+            let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(&info)];
+            batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
+        }
+        batch
+    }
+}
+
+/// Returns the registers with which a restored copy of `tracee` continues. `rseq_area` is the
+/// address of its `struct rseq`.
+fn capture_context(process: &mut Target<'_>, tracee: Tracee, rseq_area: u64) -> Result<Context> {
+    let tid = tracee.tid;
+    let mut registers = ptrace::registers(tid).context(CAPTURE)?;
+    // An interrupted sequence must be aborted. After the stub has run, the kernel would miss that.
+    if let Some(abort) = rseq_abort(tracee, rseq_area, registers.instruction_pointer()) {
+        registers.set_instruction_pointer(abort);
+        ptrace::set_registers(tid, registers).context(CAPTURE)?;
+    }
+    // The kernel's state for continuing a call is lost, so the call starts again.
+    process.tasks.get(tid).resolve_restart(&mut registers);
+    if registers.needs_restart_block() {
+        registers.set_result(-ERESTARTNOHAND);
+    }
+    let context = Context::read(tid, registers)?;
+    optional_registers::check_unused(&context)?;
+    Ok(context)
 }
 
 /// If the thread is inside a restartable sequence, returns the address of its abort handler.
 fn rseq_abort(tracee: Tracee, area: u64, instruction: u64) -> Option<u64> {
-    let [_, section]: [u64; 2] = tracee.read(area).ok()?;
-    let [_, start, length, abort]: [u64; 4] = tracee.read(section).ok()?;
+    // These are the starts of a `struct rseq`, and of the `struct rseq_cs` that it points to.
+    let [_cpu_ids, section]: [u64; 2] = tracee.read(area).ok()?;
+    let [_flags, start, length, abort]: [u64; 4] = tracee.read(section).ok()?;
     (instruction.wrapping_sub(start) < length).then_some(abort)
 }

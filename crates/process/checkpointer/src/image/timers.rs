@@ -16,6 +16,7 @@ const TIMER_ID_MAX: u64 = 50_000;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Timers {
+    /// The timers of `setitimer(2)`, by their kind.
     interval_timers: [TimerSetting; 3],
     /// In ascending order of their ids.
     timers: Vec<Timer>,
@@ -40,11 +41,14 @@ impl Resource for Timers {
         };
         timers.sort_by_key(|it| it.id);
         let threads = process.tasks.threads(process.pid);
-        timers.iter_mut().try_for_each(|it| it.resolve(&threads))?;
+        for timer in &mut timers {
+            timer.resolve(&threads)?;
+        }
 
         let mut batch = Batch::default();
         let mut query = |call, id| batch.query::<TimerSetting>(call, &[id], 1);
-        let interval_timers = [0, 1, 2].map(|it| query(SYS_getitimer, it));
+        let kinds = [ITIMER_REAL, ITIMER_VIRTUAL, ITIMER_PROF];
+        let interval_timers = kinds.map(|kind| query(SYS_getitimer, kind as u64));
         let settings = Vec::from_iter(timers.iter().map(|it| query(SYS_timer_gettime, it.id)));
         process.run(&mut batch)?;
         for (timer, setting) in timers.iter_mut().zip(settings) {
@@ -67,7 +71,10 @@ impl Resource for Timers {
             let setting = batch.put(&setting);
             batch.call(ACTION, SYS_setitimer, &[kind, setting]);
         }
-        let (mut next_id, created) = (0, batch.put(&0_u64));
+
+        // The kernel assigns ids in sequence, so temporary timers use up those in between.
+        let mut next_id = 0;
+        let created = batch.put(&0_u64);
         for timer in &self.timers {
             for unused in next_id..timer.id {
                 let arguments = [CLOCK_MONOTONIC as u64, 0, created];
@@ -94,30 +101,31 @@ impl Timer {
     /// independent of the thread that creates the timer.
     fn resolve(&mut self, threads: &[Pid]) -> Result<()> {
         // A CPU-time clock has the complement of an id, zero for the caller, above three flag bits.
-        const PER_THREAD: i32 = 4;
+        const FLAGS: i32 = 0b111;
+        const PER_THREAD: i32 = 0b100;
+        const CALLING_THREAD_CLOCK: i32 = -2;
         let target = self.event.thread;
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
-            self.clock = -2;
+            self.clock = CALLING_THREAD_CLOCK;
         }
-        let mut owner = match self.clock {
-            ..0 => !(self.clock >> 3),
-            0.. => 0,
-        };
-        if self.clock < 0 && owner == 0 && self.clock & PER_THREAD != 0 {
+        let is_cpu_clock = self.clock < 0;
+        let mut owner = if is_cpu_clock { !(self.clock >> 3) } else { 0 };
+        if is_cpu_clock && owner == 0 && self.clock & PER_THREAD != 0 {
             // The kernel does not show the creator. Profilers signal the thread that they measure.
             if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
-                let text = "has a timer for the CPU time of an unknown thread";
-                return unsupported(text);
+                return unsupported("has a timer for the CPU time of an unknown thread");
             }
-            (owner, self.clock) = (target, !target << 3 | self.clock & 7);
+            owner = target;
+            self.clock = (!owner << 3) | (self.clock & FLAGS);
         }
-        match threads.contains(&target) && (owner == 0 || threads.contains(&owner)) {
-            true => Ok(()),
-            false => unsupported("has a timer for a thread that has exited"),
+        if !threads.contains(&target) || (owner != 0 && !threads.contains(&owner)) {
+            return unsupported("has a timer for a thread that has exited");
         }
+        Ok(())
     }
 
-    /// Parses an entry of `/proc/PID/timers`, without its leading `ID: `.
+    /// Parses an entry of `/proc/PID/timers`, without its leading `ID: `. The remaining lines look
+    /// like `signal: 27/00ff`, `notify: signal/tid.8` and `ClockID: -2`.
     fn parse(text: &str) -> Option<Self> {
         let mut values = text.lines().filter_map(|it| it.rsplit(' ').next());
         let id = values.next()?.parse().ok()?;

@@ -19,7 +19,6 @@ use crate::procfs::{self, Vma};
 use crate::tracer::translation::{clock_shift, shifts_clocks};
 use crate::tracer::{Batch, Target, Tracee, VDSO};
 
-
 /// The location of a vDSO and of its functions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Vdso {
@@ -41,7 +40,9 @@ impl Vdso {
         let file = object::File::parse(&bytes[..]).map_err(io::Error::other);
         let file = file.context(ACTION)?;
         let offsets = file.dynamic_symbols().filter_map(|symbol| {
-            let (_, call) = FUNCTIONS.iter().find(|it| symbol.name() == Ok(it.0))?;
+            let (_, call) = FUNCTIONS
+                .iter()
+                .find(|(name, _)| symbol.name() == Ok(*name))?;
             Some((*call, symbol.address()))
         });
         let offsets = offsets.collect();
@@ -51,26 +52,28 @@ impl Vdso {
     /// Makes the restored copy of this vDSO work. `new` is that of the kernel, which replaces the
     /// copy if they are equal, and if its data pages fit in front of it.
     pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
-        let (main, maps) = (Tracee::main(process.pid), procfs::maps(process.pid)?);
+        let main = Tracee::main(process.pid);
+        let maps = procfs::maps(process.pid)?;
         if shifts_clocks() {
             process.state.kernel_code = self.range.clone();
             return self.shift_clocks(main);
         }
-        let [old_code, new_code] = [self, new].map(|Self { range, .. }| {
-            let mut bytes = vec![0; (range.end - range.start) as usize];
-            main.read_bytes(range.start, &mut bytes).ok()?;
-            Some(bytes)
-        });
+        // The kernel's data pages have been moved to `VDSO`, and its code follows them.
         let data_bytes = new.range.start.saturating_sub(VDSO);
-        let start = self.range.start.saturating_sub(data_bytes);
-        let data = start..self.range.start;
-        let is_taken = maps.iter().any(|it| it.overlaps(&data));
-        if old_code != new_code || is_taken {
+        let data = self.range.start.saturating_sub(data_bytes)..self.range.start;
+        let has_room = !maps.iter().any(|vma| vma.overlaps(&data));
+        if self.read_code(main) != new.read_code(main) || !has_room {
             return self.redirect(main, new);
         }
         let mut batch = Batch::default();
-        process.state.kernel_code = move_to(start, maps, &mut batch);
+        process.state.kernel_code = move_to(data.start, maps, &mut batch);
         process.run(&mut batch)
+    }
+
+    fn read_code(&self, tracee: Tracee) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; (self.range.end - self.range.start) as usize];
+        tracee.read_bytes(self.range.start, &mut bytes).ok()?;
+        Some(bytes)
     }
 
     /// Replaces all functions with system calls, to whose results the job's clock shifts are added.
@@ -79,17 +82,23 @@ impl Vdso {
         if self.range.is_empty() {
             return Ok(());
         }
+        // The new `clock_gettime` and its table of `timespec`s go just before the trampolines.
         let shifts = (0..stub::CLOCKS).map(clock_shift);
         let table = Vec::from_iter(shifts.map(|it| [it.div_euclid(SECOND), it.rem_euclid(SECOND)]));
         let code = [&stub::SHIFTED_CLOCK[..], table.as_bytes()].concat();
         let start = self.range.end - FUNCTIONS.len() as u64 * TRAMPOLINE_BYTES - code.len() as u64;
         tracee.write(start, &code[..]).context("patch the vDSO")?;
-        let offsets = [(libc::SYS_clock_gettime, 0)].into();
-        let range = start..self.range.end;
-        self.redirect(tracee, &Self { range, offsets })
+
+        // Treat that code as a vDSO with one function. The others become plain system calls.
+        let replacement = Self {
+            range: start..self.range.end,
+            offsets: [(libc::SYS_clock_gettime, 0)].into(),
+        };
+        self.redirect(tracee, &replacement)
     }
 
-    /// Makes the functions in the restored copy of this vDSO call those of `new`.
+    /// Makes the functions in the restored copy of this vDSO call those of `new`. A function that
+    /// `new` lacks makes a system call instead.
     pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
         const ACTION: &str = "redirect the vDSO";
         for (index, (call, offset)) in (1..).zip(&self.offsets) {
@@ -115,9 +124,11 @@ impl Vdso {
 /// The vDSO finds its data at a fixed distance, so that moves too, and begins at `address`.
 pub(super) fn move_to(address: u64, mut maps: Vec<Vma>, batch: &mut Batch) -> Range<u64> {
     maps.retain(|it| it.is_named("[vvar") || it.is_named("[vdso]"));
-    let (flags, mut code) = ((libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64, 0..0);
+    let flags = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;
+    let mut code = 0..0;
     for vma in &maps {
-        let (start, length) = (vma.range.start, vma.range.end - vma.range.start);
+        let start = vma.range.start;
+        let length = vma.range.end - start;
         let target = address + (start - maps[0].range.start);
         let arguments = [start, length, length, flags, target];
         batch.call("move the vDSO", libc::SYS_mremap, &arguments);

@@ -18,6 +18,7 @@ pub(super) struct WorkingDirectory {
     umask: u32,
 }
 
+/// How a restore finds the directory.
 #[derive(Debug, Serialize, Deserialize)]
 enum Place {
     Named(Location),
@@ -25,11 +26,13 @@ enum Place {
     Stale,
     /// The process has the directory open as this descriptor.
     Open(i32),
+    /// A directory of a process in `/proc`.
     Proc(Proc),
     Deleted(Deleted),
 }
 
 impl Place {
+    /// Describes the working directory of a paused process.
     fn capture(process: &Target<'_>) -> Result<Self> {
         const ACTION: &str = "read the program's working directory";
         let link = format!("/proc/{}/cwd", process.pid);
@@ -40,24 +43,26 @@ impl Place {
         let Ok(metadata) = fs::metadata(&link) else {
             return Ok(Self::Stale);
         };
-        let is_same = |it: &OpenFile| FileId::of(&it.metadata) == FileId::of(&metadata);
-        let open = OpenFile::list(process.pid)?.into_iter().find(is_same);
-        if let Some(file) = open.filter(|_| !is_of_process(&path)) {
-            Ok(Self::Open(file.number))
-        } else if !is_of_process(&path) {
-            let deleted = Deleted::new(process.files.root(), &path, metadata.mode());
-            Ok(Self::Deleted(deleted))
-        } else {
-            match Proc::describe(path, &metadata, libc::O_PATH) {
+        let descriptors = OpenFile::list(process.pid)?;
+        if is_of_process(&path) {
+            return match Proc::describe(path, &metadata, libc::O_PATH) {
                 Some(Proc::Reaped { .. }) => Ok(Self::Stale),
-                Some(it) => Ok(Self::Proc(it)),
+                Some(entry) => Ok(Self::Proc(entry)),
                 None => unsupported("has its working directory in Plurix's part of /proc"),
-            }
+            };
         }
+        // The directory has been deleted. A descriptor for it must remain the same inode.
+        let is_same = |file: &&OpenFile| FileId::of(&file.metadata) == FileId::of(&metadata);
+        if let Some(file) = descriptors.iter().find(is_same) {
+            return Ok(Self::Open(file.number));
+        }
+        let deleted = Deleted::new(process.files.root(), &path, metadata.mode());
+        Ok(Self::Deleted(deleted))
     }
 }
 
 impl WorkingDirectory {
+    /// Returns the directory's location, if it has a name.
     pub(super) fn location(&self) -> Option<&Location> {
         match &self.place {
             Place::Named(it) => Some(it),
@@ -77,14 +82,16 @@ impl Resource for WorkingDirectory {
 
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's working directory";
-        let (root, mut batch) = (process.files.root(), Batch::default());
+        let root = process.files.root();
         let main = Tracee::main(process.pid);
         let directory = match &self.place {
             Place::Named(_) | Place::Stale => root.open_directory(self.location())?,
             Place::Open(number) => main.descriptor(*number).context(ACTION)?,
-            Place::Proc(it) => it.open(libc::O_PATH).context(ACTION)?.into(),
-            Place::Deleted(it) => it.open(root).context(ACTION)?,
+            Place::Proc(entry) => entry.open(libc::O_PATH).context(ACTION)?.into(),
+            Place::Deleted(deleted) => deleted.open(root).context(ACTION)?,
         };
+        // The process enters the directory through the companion's descriptor in `/proc`.
+        let mut batch = Batch::default();
         let path = batch.put(format!("{}\0", procfs::path_of(&directory).display()).as_bytes());
         batch.call(ACTION, libc::SYS_chdir, &[path]);
         batch.call(ACTION, libc::SYS_umask, &[self.umask.into()]);

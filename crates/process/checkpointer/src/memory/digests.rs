@@ -15,6 +15,7 @@ use twox_hash::XxHash3_128;
 use super::PAGE_BYTES;
 use crate::RangeSet;
 
+/// The digests of the pages in one aligned block of [`BLOCK_BYTES`].
 type Block = Box<[Option<NonZeroU128>]>;
 
 fn empty_block() -> Block {
@@ -30,11 +31,14 @@ pub struct Digests {
 
 impl Default for Digests {
     fn default() -> Self {
-        let (blocks, key) = (BTreeMap::new(), RandomState::new().hash_one(()));
-        Self { blocks, key }
+        Self {
+            blocks: BTreeMap::new(),
+            key: RandomState::new().hash_one(()),
+        }
     }
 }
 
+/// Returns the number of the block that contains `address`, and the index of the page in it.
 fn position(address: u64) -> (u64, usize) {
     let index = address % BLOCK_BYTES / PAGE_BYTES;
     (address / BLOCK_BYTES, index as usize)
@@ -53,7 +57,8 @@ impl Digests {
 
     /// Records the contents of the page at `address`. Returns whether they are new.
     pub fn update(&mut self, address: u64, page: &[u8]) -> bool {
-        let ((block, index), digest) = (position(address), self.digest(page));
+        let (block, index) = position(address);
+        let digest = self.digest(page);
         let block = self.blocks.entry(block).or_insert_with(empty_block);
         std::mem::replace(&mut block[index], digest) != digest
     }
@@ -62,7 +67,9 @@ impl Digests {
     pub fn remove(&mut self, pages: &RangeSet) {
         for address in pages.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize)) {
             let (block, index) = position(address);
-            self.blocks.entry(block).and_modify(|it| it[index] = None);
+            if let Some(digests) = self.blocks.get_mut(&block) {
+                digests[index] = None;
+            }
         }
     }
 
@@ -78,8 +85,10 @@ impl Digests {
                 }
             }
         }
-        let (blocks, key) = (part, self.key);
-        Self { blocks, key }
+        Self {
+            blocks: part,
+            key: self.key,
+        }
     }
 
     /// Adds the digests of a set that was [split off](Self::split_off) this one. An empty set
@@ -90,8 +99,10 @@ impl Digests {
         }
         assert_eq!(self.key, other.key, "the sets have the same origin");
         for (block, digests) in other.blocks {
-            let own = self.blocks.entry(block).or_insert_with(empty_block);
-            (own.iter_mut().zip(digests)).for_each(|(own, other)| *own = other.or(*own));
+            let merged = self.blocks.entry(block).or_insert_with(empty_block);
+            for (slot, digest) in merged.iter_mut().zip(digests) {
+                *slot = digest.or(*slot);
+            }
         }
     }
 

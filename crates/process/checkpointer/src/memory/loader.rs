@@ -32,8 +32,10 @@ pub(crate) fn load(
     pages: &RangeSet,
     mut write: impl FnMut(Range<u64>, &[u8]) -> io::Result<()>,
 ) -> Result<()> {
-    let (mut blocks, mut outstanding) = (pages.chunks(BLOCK_BYTES).into_iter(), 0);
+    let mut blocks = pages.chunks(BLOCK_BYTES).into_iter();
+    let mut outstanding = 0;
     loop {
+        // No page fault waits behind these requests, so the window can be larger.
         while outstanding < 4 * WINDOW_BYTES
             && let Some(block) = blocks.next()
         {
@@ -44,10 +46,16 @@ pub(crate) fn load(
             return Ok(());
         }
         for (range, bytes) in source.receive(&[])? {
-            outstanding -= range.end - range.start;
+            outstanding = still_outstanding(outstanding, &range);
             write(range, &bytes).context(ACTION)?;
         }
     }
+}
+
+/// Returns how many of the `outstanding` bytes remain after `range` has arrived.
+fn still_outstanding(outstanding: u64, range: &Range<u64>) -> u64 {
+    let rest = outstanding.checked_sub(range.end - range.start);
+    rest.expect("memory invariant 5: a source delivers only requested pages")
 }
 
 /// The state that the [`Loader`] shares with the companion's main thread.
@@ -81,7 +89,7 @@ impl Progress {
     pub(crate) fn admit(&self, call: &Syscall) -> bool {
         use libc::*;
         let [_, buffer, length, ..] = call.arguments;
-        let extra = match call.number {
+        let data = match call.number {
             SYS_read | SYS_write | SYS_pread64 | SYS_pwrite64 => {
                 buffer..buffer.saturating_add(length)
             }
@@ -93,7 +101,7 @@ impl Progress {
         };
         // Treat every argument as a pointer to at most one page of data.
         let pointers = call.arguments.map(|it| it..it.saturating_add(PAGE_BYTES));
-        let ranges = Vec::from_iter(pointers.into_iter().chain([extra]).map(whole_pages));
+        let ranges = Vec::from_iter(pointers.into_iter().chain([data]).map(whole_pages));
         let is_waiting = |state: &mut State| {
             let is_missing = |it: &Range<u64>| state.missing.within(it.clone()).next().is_some();
             ranges.iter().any(is_missing) && !state.is_complete
@@ -183,6 +191,7 @@ impl Loader {
     pub fn run(&mut self, source: &mut dyn PageSource) -> Result<()> {
         let source = &mut Shifted(source, self.base);
         loop {
+            // Request the pages that threads and system calls are waiting for.
             for fault in self.userfault.faults().context(ACTION)? {
                 self.fetch(source, whole_pages(fault.address..fault.address + 1))?;
             }
@@ -192,6 +201,8 @@ impl Loader {
             for range in wanted {
                 self.fetch(source, range)?;
             }
+
+            // Fill the rest of the window with background requests.
             while self.outstanding < WINDOW_BYTES
                 && let Some(address) = self.next_unrequested()
             {
@@ -202,10 +213,20 @@ impl Loader {
             }
             let wake = [self.userfault.as_fd(), self.progress.wake.as_fd()];
             for (range, bytes) in source.receive(&wake)? {
-                self.outstanding -= range.end - range.start;
+                self.outstanding = still_outstanding(self.outstanding, &range);
                 self.install(range, &bytes).context(ACTION)?;
             }
         }
+        self.finish()
+    }
+
+    /// Stops intercepting accesses, and lets all system calls proceed.
+    fn finish(&self) -> Result<()> {
+        let lost = self.stored.intersection(&self.progress.state().missing);
+        assert!(
+            lost.is_empty(),
+            "memory invariant 5: {lost:#x?} has not been loaded"
+        );
         for range in &self.mappings {
             self.userfault.unregister(range).context(ACTION)?;
         }
@@ -238,22 +259,32 @@ impl Loader {
         Ok(())
     }
 
+    /// Returns the next stored page that has not been requested, from the cursor on and cyclically.
     fn next_unrequested(&self) -> Option<u64> {
-        let first_from = |mut address: u64| loop {
+        self.first_unrequested(self.cursor)
+            .or_else(|| self.first_unrequested(0))
+    }
+
+    /// Returns the first stored page from `address` on that has not been requested.
+    fn first_unrequested(&self, mut address: u64) -> Option<u64> {
+        loop {
             address = self.stored.within(address..u64::MAX).next()?.start;
             match self.requested.within(address..u64::MAX).next() {
                 Some(requested) if requested.start == address => address = requested.end,
                 _ => return Some(address),
             }
-        };
-        first_from(self.cursor).or_else(|| first_from(0))
+        }
     }
 
+    /// Fills the pages in `range` with `bytes`, or with zeros if that is empty, and wakes the threads
+    /// that wait for them.
     fn install(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
         // One request must not span several mappings.
-        let mappings = self.mappings.iter();
-        let overlapping = mappings.filter(|it| it.start < range.end && range.start < it.end);
-        for part in overlapping.map(|it| it.start.max(range.start)..it.end.min(range.end)) {
+        for mapping in &self.mappings {
+            let part = mapping.start.max(range.start)..mapping.end.min(range.end);
+            if part.is_empty() {
+                continue;
+            }
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
             let fill = bytes.get(offsets).map_or(Fill::Zeros, Fill::Bytes);
             self.userfault.fill_all(part, fill, false)?;

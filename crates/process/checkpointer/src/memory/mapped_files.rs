@@ -8,9 +8,10 @@ use std::ops::Range;
 
 use plurix_undo::Survey;
 
+use super::Epoch;
 use super::write_tracking::Space;
 use crate::files::Location;
-use crate::image::{Mapping, Mappings};
+use crate::image::Mappings;
 use crate::sys::Pid;
 use crate::tracer::ProcessTree;
 
@@ -18,49 +19,57 @@ use crate::tracer::ProcessTree;
 #[derive(Debug, PartialEq, Eq)]
 struct View {
     pid: Pid,
-    /// The process's address space, and the number of copies that `fork` has made of it.
-    version: [u64; 2],
+    /// The process's address space.
+    space: u64,
+    /// Number of copies that `fork` has made of that address space.
+    forks: u64,
     addresses: Range<u64>,
     file: Location,
     offset: u64,
 }
 
+/// A survey, and the writable mappings that existed when it began.
 #[derive(Debug)]
 pub(super) struct MappedFiles {
     survey: Survey,
     views: Vec<View>,
 }
 
-fn views(job: &ProcessTree, mappings: &Mappings) -> Vec<View> {
-    let processes = mappings.iter();
-    let all = processes.flat_map(|(pid, all)| all.iter().map(move |it| (*pid, it)));
-    let view = |(pid, it): (Pid, &Mapping)| {
-        let program = &job.processes.by_id[&pid];
-        Some(View {
-            pid,
-            version: [program.space, program.forks],
-            addresses: it.range.clone(),
-            file: it.writable_file()?.clone(),
-            offset: it.offsets().start,
-        })
-    };
-    all.filter_map(view).collect()
+/// Lists those `mappings` through which the job can change named files.
+fn views(tree: &ProcessTree, mappings: &Mappings) -> Vec<View> {
+    let mut views = Vec::new();
+    for (&pid, mappings) in mappings {
+        let process = &tree.processes.by_id[&pid];
+        for mapping in mappings {
+            if let Some(file) = mapping.writable_file() {
+                views.push(View {
+                    pid,
+                    space: process.space,
+                    forks: process.forks,
+                    addresses: mapping.range.clone(),
+                    file: file.clone(),
+                    offset: mapping.offsets().start,
+                });
+            }
+        }
+    }
+    views
 }
 
 impl MappedFiles {
-    /// Starts to observe the paused `job`. Returns `None` if the kernel cannot.
+    /// Starts to observe the paused job. Returns `None` if the kernel cannot.
     pub(super) fn begin(
-        job: &mut ProcessTree,
+        tree: &mut ProcessTree,
         spaces: &BTreeMap<u64, Space>,
         mappings: &Mappings,
-        is_new_epoch: bool,
+        epoch: Epoch,
     ) -> Option<Self> {
-        let views = views(job, mappings);
+        let views = views(tree, mappings);
         for pid in mappings.keys() {
-            job.events.mapped.release_unmapped(*pid, 0..0);
+            tree.events.mapped.release_unmapped(*pid, 0..0);
         }
         let files = views.iter().map(|it| &it.file);
-        let survey = job.files.begin_survey(files, is_new_epoch);
+        let survey = tree.files.begin_survey(files, epoch == Epoch::New);
         for view in views.iter().filter(|it| survey.covers(&it.file)) {
             let space = spaces.values().find(|it| it.pid == view.pid)?;
             space.protect_shared(&view.addresses).ok()?;
@@ -68,14 +77,14 @@ impl MappedFiles {
         Some(Self { survey, views })
     }
 
-    /// Returns whether the survey can continue, given the `mappings` of the paused `job`.
-    pub(super) fn is_valid(&self, job: &mut ProcessTree, mappings: &Mappings) -> bool {
-        self.views == views(job, mappings) && self.validate(job)
+    /// Returns whether the survey can continue, given the `mappings` of the paused job.
+    pub(super) fn is_valid(&self, tree: &mut ProcessTree, mappings: &Mappings) -> bool {
+        self.views == views(tree, mappings) && self.validate(tree)
     }
 
-    fn validate(&self, job: &mut ProcessTree) -> bool {
-        job.files
-            .validate(&self.survey, job.events.mapped.private())
+    fn validate(&self, tree: &mut ProcessTree) -> bool {
+        tree.files
+            .validate(&self.survey, tree.events.mapped.private())
     }
 
     /// Compares the files with their backups while the job runs.
@@ -83,18 +92,18 @@ impl MappedFiles {
         self.survey.run();
     }
 
-    /// Returns the survey without the pages that the paused `job` has modified meanwhile.
+    /// Returns the survey without the pages that the paused job has modified meanwhile.
     pub(super) fn end(
         mut self,
-        job: &mut ProcessTree,
+        tree: &mut ProcessTree,
         spaces: &BTreeMap<u64, Space>,
         mappings: &Mappings,
     ) -> Option<Survey> {
-        if self.views != views(job, mappings) {
+        if self.views != views(tree, mappings) {
             return None;
         }
         // The undo log ignores the files that fail this check.
-        self.validate(job);
+        self.validate(tree);
         self.views.retain(|it| self.survey.covers(&it.file));
         for view in self.views {
             let is_tracked = |it: &&Space| it.pid == view.pid && it.can_precopy;

@@ -7,17 +7,37 @@
 //!   0                FIRST_POOL     FIRST_OBJECT          FIRST_FILE      NAMED_FILES
 //!   │ address spaces │ shared pages │ code, shared memory │ unnamed files │ named files
 //! ```
+//!
+//! # Invariants
+//!
+//! [`PageIndex::assert_consistent`] asserts invariants 1 to 3 twice: when a [`Tracker`] has scanned
+//! the paused job, and before a restore loads a page. An assertion fails only for a bug in Plurix.
+//! A process that is killed, or that unmaps its memory, causes an error or unreadable pages.
+//!
+//! 1. **Whole pages.** A checkpoint stores only whole, aligned pages.
+//! 2. **Separate ranges.** Each process and each pool has its own aligned range of [`SPACE_BYTES`]
+//!    addresses, within its part of the diagram.
+//! 3. **One place.** A page of a process is stored in its address space or in a [`pool`], never in
+//!    both.
+//! 4. **Complete pools.** A pool stores each page that a member of its family leaves to it.
+//!    [`PageIndex::assert_covers`] asserts this at the same two times.
+//! 5. **Complete loading.** A [`PageSource`] delivers no more than was requested. The [`Loader`]
+//!    stops intercepting accesses only after it has installed every stored page, because a missing
+//!    page would then read as zeros.
+//!
+//! [`tracker`], [`pool`], [`snapshot`] and [`mapped_files`] each state an invariant about the
+//! contents of pages. Asserting those would take a copy of the memory.
 
 mod digests;
 mod loader;
+mod mapped_files;
 mod objects;
 mod pool;
 mod snapshot;
-mod write_tracking;
-mod mapped_files;
 mod tracker;
+mod write_tracking;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
@@ -38,8 +58,9 @@ pub(crate) use loader::{Progress, load};
 pub(crate) use objects::{CodeFiles, ObjectId};
 pub use snapshot::Snapshot;
 pub(crate) use snapshot::SnapshotForks;
-pub(crate) use write_tracking::has_soft_dirty_bits;
+pub(crate) use tracker::Epoch;
 pub use tracker::Tracker;
+pub(crate) use write_tracking::has_soft_dirty_bits;
 
 /// Size of the address range of each unnamed file.
 const FILE_BYTES_MAX: u64 = 1 << 44;
@@ -54,15 +75,81 @@ const FIRST_FILE: u64 = 1 << 61;
 pub struct PageIndex {
     /// The addresses of the stored pages. All other pages are zero, or come from a mapped file.
     pub pages: RangeSet,
-    /// For each process, its first address, and those of its pages that are in a pool.
-    pub(crate) spaces: BTreeMap<Pid, (u64, RangeSet)>,
+    pub(crate) spaces: BTreeMap<Pid, StoredSpace>,
     /// The first address of each family's pool.
     pub(crate) pools: BTreeMap<u64, u64>,
     pub(crate) objects: BTreeMap<ObjectId, Range<u64>>,
 }
 
+/// Where a checkpoint has the private pages of one process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StoredSpace {
+    /// The address in the checkpoint that corresponds to the process's address 0.
+    pub(crate) base: u64,
+    /// The pages that are in the pool of its family instead, as the process addresses them.
+    pub(crate) pooled: RangeSet,
+}
+
+impl PageIndex {
+    /// Asserts invariants 1 to 3 of [this module](self).
+    pub(crate) fn assert_consistent(&self) {
+        for range in self.pages.iter() {
+            assert!(
+                range.start.is_multiple_of(PAGE_BYTES) && range.end.is_multiple_of(PAGE_BYTES),
+                "memory invariant 1: {range:#x?} has a partial page"
+            );
+        }
+
+        let spaces = self
+            .spaces
+            .values()
+            .map(|space| (space.base, 0..FIRST_POOL));
+        let pools = self
+            .pools
+            .values()
+            .map(|base| (*base, FIRST_POOL..FIRST_OBJECT));
+        let mut used = BTreeSet::new();
+        for (base, region) in spaces.chain(pools) {
+            let is_new = used.insert(base);
+            assert!(
+                is_new && region.contains(&base) && base.is_multiple_of(SPACE_BYTES),
+                "memory invariant 2: the range at {base:#x} is misplaced or used twice"
+            );
+        }
+
+        for (pid, space) in &self.spaces {
+            for range in space.pooled.iter() {
+                assert!(
+                    self.pages.within(shift(range, space.base)).next().is_none(),
+                    "memory invariant 3: process {pid} stores a page that is in its pool"
+                );
+            }
+        }
+    }
+
+    /// Asserts that the index has all pages of process `pid` of `family`. This is invariant 4 of
+    /// [this module](self), and a part of invariant 7 of the [image](crate::image).
+    pub(crate) fn assert_covers(&self, pid: Pid, family: u64) {
+        let (Some(space), Some(&pool)) = (self.spaces.get(&pid), self.pools.get(&family)) else {
+            panic!("image invariant 7: process {pid} has no address space or no pool");
+        };
+        for range in space.pooled.iter().map(|range| shift(range, pool)) {
+            assert!(
+                self.pages.within(range.clone()).next() == Some(range),
+                "memory invariant 4: the pool lacks a page of process {pid}"
+            );
+        }
+    }
+}
+
+/// Adds `distance` to both ends of `range`.
 pub(crate) fn shift(range: Range<u64>, distance: u64) -> Range<u64> {
     range.start + distance..range.end + distance
+}
+
+/// Adds `pages` of the address space or pool at `base` to a `set` of addresses in the checkpoint.
+fn extend_shifted(set: &mut RangeSet, pages: &RangeSet, base: u64) {
+    set.extend(pages.iter().map(|range| shift(range, base)));
 }
 
 /// Iterates over the `pages` in the address space or pool at `base`, as a process addresses them.
@@ -70,7 +157,8 @@ pub(crate) fn relative_to(pages: &RangeSet, base: u64) -> impl Iterator<Item = R
     (pages.within(base..base + SPACE_BYTES)).map(move |it| it.start - base..it.end - base)
 }
 
-/// Fills `buffer` by calling `read`. A page for which that returns zero is `unreadable`.
+/// Fills `buffer` with the bytes from `address` on, by calling `read` until it is full. A page for
+/// which `read` returns no bytes is filled with zeros, and added to `unreadable`.
 fn read_pages<E>(
     mut address: u64,
     mut buffer: &mut [u8],
@@ -84,7 +172,8 @@ fn read_pages<E>(
             buffer[..count].fill(0);
             unreadable.insert(whole_pages(address..address + 1));
         }
-        (address, buffer) = (address + count as u64, &mut buffer[count..]);
+        address += count as u64;
+        buffer = &mut buffer[count..];
     }
     Ok(())
 }
@@ -115,12 +204,17 @@ pub(crate) struct Shifted<'a>(pub(crate) &'a mut dyn PageSource, pub(crate) u64)
 
 impl PageSource for Shifted<'_> {
     fn request(&mut self, range: Range<u64>) -> Result<()> {
-        self.0.request(shift(range, self.1))
+        let Self(source, base) = self;
+        source.request(shift(range, *base))
     }
 
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
-        let all = self.0.receive(wake)?.into_iter();
-        Ok((all.map(|(it, bytes)| (it.start - self.1..it.end - self.1, bytes))).collect())
+        let Self(source, base) = self;
+        let mut pages = source.receive(wake)?;
+        for (range, _) in &mut pages {
+            *range = range.start - *base..range.end - *base;
+        }
+        Ok(pages)
     }
 }
 
@@ -128,13 +222,16 @@ impl Events {
     /// Creates a userfaultfd for a stopped process. Returns `None` if the system forbids that, or
     /// lacks `features`.
     pub(crate) fn userfault(&mut self, pid: Pid, features: u32) -> Result<Option<Userfault>> {
-        let (main, mut batch) = (Tracee::main(pid), Batch::default());
+        // Only the process itself can create the descriptor. The companion then takes it over.
+        let main = Tracee::main(pid);
+        let mut batch = Batch::default();
         let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS.into()]);
         self.run(main, &mut batch)?;
         let Ok(number) = batch.result(call) else {
             return Ok(None);
         };
-        let (file, mut batch) = (main.descriptor(number as i32), Batch::default());
+        let file = main.descriptor(number as i32);
+        let mut batch = Batch::default();
         batch.try_call(libc::SYS_close, &[number]);
         self.run(main, &mut batch)?;
         Ok(sys::userfault(pid, file.context("take a userfaultfd")?, features).ok())

@@ -13,7 +13,7 @@ use rangemap::RangeMap;
 use rustix::process::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 
-use super::{FIRST_OBJECT, PAGE_BYTES, shift, whole_pages};
+use super::{FIRST_OBJECT, PAGE_BYTES, extend_shifted, shift, whole_pages};
 use crate::RangeSet;
 use crate::image::Mapping;
 use crate::procfs::{self, Vma};
@@ -28,6 +28,7 @@ pub(crate) struct ObjectId {
 }
 
 impl ObjectId {
+    /// Identifies a code file or a System V segment, for which the name matters.
     pub(crate) fn of_code(vma: &Vma) -> Self {
         let name = vma.name.clone().into();
         Self {
@@ -38,18 +39,21 @@ impl ObjectId {
 
     /// Returns the id of the in-memory `file` that replaces this object after a restore.
     pub(crate) fn of_copy(&self, file: &File) -> io::Result<Self> {
-        let (metadata, path) = (file.metadata()?, fs::read_link(procfs::path_of(file))?);
+        let metadata = file.metadata()?;
+        let path = fs::read_link(procfs::path_of(file))?;
+        let is_code = !self.name.is_empty();
         Ok(Self {
             device: metadata.dev(),
             inode: metadata.ino(),
-            name: match self.name.is_empty() {
-                true => OsString::new(),
-                false => path.into(),
+            name: if is_code {
+                path.into()
+            } else {
+                OsString::new()
             },
         })
     }
 
-    /// Shared memory may have been mapped under several names.
+    /// Identifies an object without its name, because shared memory may be mapped under several.
     pub(crate) fn of_shared(vma: &Vma) -> Self {
         Self {
             device: vma.device,
@@ -68,14 +72,20 @@ impl CodeFiles {
         self.0.contains_key(id)
     }
 
-    /// Opens a file, unless it has been replaced or descriptors are scarce.
-    pub(crate) fn open(&mut self, id: &ObjectId) -> Option<()> {
+    /// Opens a file, unless it has been replaced or descriptors are scarce. Returns whether it has.
+    pub(crate) fn try_open(&mut self, id: &ObjectId) -> bool {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 4;
-        let file = File::open(&id.name).ok()?;
-        let metadata = file.metadata().ok()?;
-        let is_same = metadata.is_file() && metadata.ino() == id.inode;
-        (is_same && (self.0.len() as u64) < limit)
-            .then(|| _ = self.0.insert(id.clone(), file.into()))
+        let Ok(file) = File::open(&id.name) else {
+            return false;
+        };
+        let is_same = file
+            .metadata()
+            .is_ok_and(|it| it.is_file() && it.ino() == id.inode);
+        if !is_same || self.0.len() as u64 >= limit {
+            return false;
+        }
+        self.0.insert(id.clone(), file.into());
+        true
     }
 
     /// Adds the in-memory copy that a restore has made of a file.
@@ -87,27 +97,51 @@ impl CodeFiles {
 /// The addresses and the sources of the objects' pages.
 #[derive(Debug, Default)]
 pub(super) struct Objects {
-    /// The addresses of each object, and when it was modified. A modified file gets new addresses.
-    places: BTreeMap<ObjectId, (Range<u64>, Option<SystemTime>)>,
+    places: BTreeMap<ObjectId, Place>,
     /// Number of addresses that have been assigned.
     allocated: u64,
-    /// For each address, an index into `files`, and the distance to the offset in that file.
-    sources: RangeMap<u64, (usize, u64)>,
+    sources: RangeMap<u64, Source>,
+    /// The files that the `sources` refer to: code files, and `/proc/PID/mem` for shared memory.
     files: Vec<Arc<File>>,
+    /// The pages that some process maps.
     pub(super) needed: RangeSet,
     /// The pages of shared memory, whose changes are not tracked.
     pub(super) shared: RangeSet,
 }
 
+/// The addresses of an object in the checkpoint.
+#[derive(Debug, Default)]
+struct Place {
+    addresses: Range<u64>,
+    /// When a code file was modified. A modified file gets new addresses.
+    modified: Option<SystemTime>,
+}
+
+/// From where the pages at some addresses are read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Source {
+    /// An index into [`Objects::files`].
+    file: usize,
+    /// An address minus its offset in that file.
+    distance: u64,
+}
+
 impl Objects {
-    /// Starts with the `addresses` of a restored job.
-    pub(super) fn new(addresses: &BTreeMap<ObjectId, Range<u64>>, code: &CodeFiles) -> Self {
+    /// Starts with the addresses of the `restored` objects.
+    pub(super) fn new(restored: &BTreeMap<ObjectId, Range<u64>>, code: &CodeFiles) -> Self {
         let modified = |id| code.0.get(id)?.metadata().ok()?.modified().ok();
-        let place = |(id, it): (_, &Range<u64>)| (ObjectId::clone(id), (it.clone(), modified(id)));
-        let ends = addresses.values().map(|it| it.end);
-        let end = ends.fold(FIRST_OBJECT, u64::max);
+        let mut places = BTreeMap::new();
+        let mut end = FIRST_OBJECT;
+        for (id, addresses) in restored {
+            let place = Place {
+                addresses: addresses.clone(),
+                modified: modified(id),
+            };
+            places.insert(id.clone(), place);
+            end = end.max(addresses.end);
+        }
         Self {
-            places: addresses.iter().map(place).collect(),
+            places,
             allocated: end.next_multiple_of(PAGE_BYTES) - FIRST_OBJECT,
             ..Self::default()
         }
@@ -121,14 +155,21 @@ impl Objects {
         mappings: impl Iterator<Item = (&'a Mapping, &'a Arc<File>)>,
     ) -> io::Result<()> {
         let mut users = BTreeMap::<_, Vec<_>>::new();
-        for (id, user) in mappings.filter_map(|it| Some((it.0.object()?, it))) {
-            users.entry(id).or_default().push(user);
+        for (mapping, memory) in mappings {
+            if let Some(id) = mapping.object() {
+                users.entry(id).or_default().push((mapping, memory));
+            }
         }
         code.0.retain(|id, _| users.contains_key(id));
         self.places.retain(|id, _| users.contains_key(id));
-        (self.sources, self.files, self.needed, self.shared) = Default::default();
+        self.sources.clear();
+        self.files.clear();
+        self.needed = RangeSet::default();
+        self.shared = RangeSet::default();
+
         for (id, users) in users {
-            let mapped = RangeSet::from_iter(users.iter().map(|it| it.0.offsets()));
+            let mapped = RangeSet::from_iter(users.iter().map(|(mapping, _)| mapping.offsets()));
+            // Code is read from its file.
             if let Some(file) = code.0.get(id) {
                 let metadata = file.metadata()?;
                 let base = self.place(id, metadata.len(), metadata.modified().ok());
@@ -137,27 +178,38 @@ impl Objects {
                 }
                 continue;
             }
-            let base = self.place(id, mapped.iter().last().map_or(0, |it| it.end), None);
-            self.shared.extend(mapped.iter().map(|it| shift(it, base)));
-            for (it, memory) in users {
-                self.add_source(shift(it.offsets(), base), memory, it.range.start);
+            // Shared memory is read through the processes that map it.
+            let size = mapped.iter().last().map_or(0, |offsets| offsets.end);
+            let base = self.place(id, size, None);
+            extend_shifted(&mut self.shared, &mapped, base);
+            for (mapping, memory) in users {
+                self.add_source(shift(mapping.offsets(), base), memory, mapping.range.start);
             }
         }
         Ok(())
     }
 
-    /// Returns the first address of an object with `size` bytes.
+    /// Returns the first address of an object with `size` bytes. A new or changed object gets
+    /// addresses that have never been used, so that none of its pages counts as stored.
     fn place(&mut self, id: &ObjectId, size: u64, modified: Option<SystemTime>) -> u64 {
         let place = self.places.entry(id.clone()).or_default();
-        if *place != (shift(0..size, place.0.start), modified) {
-            *place = (shift(0..size, FIRST_OBJECT + self.allocated), modified);
+        if place.addresses.end - place.addresses.start != size || place.modified != modified {
+            let addresses = shift(0..size, FIRST_OBJECT + self.allocated);
+            *place = Place {
+                addresses,
+                modified,
+            };
             self.allocated += size.next_multiple_of(PAGE_BYTES);
         }
-        place.0.start
+        place.addresses.start
     }
 
+    /// Records that the pages at `addresses` are in `file`, from `offset` on.
     fn add_source(&mut self, addresses: Range<u64>, file: &Arc<File>, offset: u64) {
-        let source = (self.files.len(), addresses.start - offset);
+        let source = Source {
+            file: self.files.len(),
+            distance: addresses.start - offset,
+        };
         self.sources.insert(addresses.clone(), source);
         self.needed.insert(addresses);
         self.files.push(Arc::clone(file));
@@ -166,16 +218,24 @@ impl Objects {
     /// Reads some bytes from `address` on. Returns zero at the end of an object.
     pub(super) fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let source = self.sources.get_key_value(&address);
-        let (range, (index, distance)) = source.ok_or(io::ErrorKind::NotFound)?;
+        let (range, source) = source.ok_or(io::ErrorKind::NotFound)?;
         let count = buffer.len().min((range.end - address) as usize);
-        match self.files[*index].read_at(&mut buffer[..count], address - distance) {
+        match self.files[source.file].read_at(&mut buffer[..count], address - source.distance) {
+            // A mapping of shared memory can extend beyond the end of its object.
             Err(_) if self.shared.within(address..address + 1).next().is_some() => Ok(0),
             result => result,
         }
     }
 
+    /// Returns whether an object has addresses.
+    pub(super) fn contains(&self, id: &ObjectId) -> bool {
+        self.places.contains_key(id)
+    }
+
     pub(super) fn addresses(&self) -> BTreeMap<ObjectId, Range<u64>> {
         let places = self.places.iter();
-        places.map(|(id, it)| (id.clone(), it.0.clone())).collect()
+        places
+            .map(|(id, place)| (id.clone(), place.addresses.clone()))
+            .collect()
     }
 }

@@ -41,18 +41,26 @@ impl Pool {
         members: &mut [&mut Space],
         is_running: bool,
     ) -> io::Result<(RangeSet, RangeSet)> {
-        let mut used = (members.iter()).fold(RangeSet::default(), |all, it| all.union(&it.pooled));
-        let (mut changed, count) = (RangeSet::default(), members.len());
-        (members.iter_mut()).for_each(|it| it.is_exclusive = count == 1 && !is_running);
-        for member in members.iter_mut().filter(|_| count > 1) {
-            let candidates = match member.find_shared(self.has_new_members, is_running) {
-                // The process has exited.
-                Err(_) if is_running => continue,
-                result => result?,
-            };
-            let (added, replaced) = self.add(member, &candidates, &used);
-            member.pooled = member.pooled.union(&added);
-            (used, changed) = (used.union(&added), changed.union(&replaced));
+        let has_relatives = members.len() > 1;
+        let mut used = RangeSet::default();
+        for member in members.iter_mut() {
+            used = used.union(&member.pooled);
+            member.is_exclusive = !has_relatives && !is_running;
+        }
+
+        let mut changed = RangeSet::default();
+        if has_relatives {
+            for member in members {
+                let candidates = match member.find_shared(self.has_new_members, is_running) {
+                    // The process has exited.
+                    Err(_) if is_running => continue,
+                    result => result?,
+                };
+                let (added, replaced) = self.add(member, &candidates, &used);
+                member.pooled = member.pooled.union(&added);
+                used = used.union(&added);
+                changed = changed.union(&replaced);
+            }
         }
         self.has_new_members = false;
         Ok((used, changed))
@@ -61,7 +69,8 @@ impl Pool {
     /// Returns the `pages` of `member` that the pool has now, and those among them that are new.
     /// The `used` pages of the pool are not replaced.
     fn add(&mut self, member: &Space, pages: &RangeSet, used: &RangeSet) -> (RangeSet, RangeSet) {
-        let (mut added, mut replaced) = (RangeSet::default(), RangeSet::default());
+        let mut added = RangeSet::default();
+        let mut replaced = RangeSet::default();
         let mut buffer = Vec::new();
         for batch in pages.chunks(BATCH_BYTES) {
             buffer.resize(batch.len() as usize, 0);
@@ -69,12 +78,15 @@ impl Pool {
             let addresses = batch.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
             for (address, bytes) in addresses.zip(buffer.chunks(PAGE_BYTES as usize)) {
                 let page = address..address + PAGE_BYTES;
-                if used.within(page.clone()).next().is_none() {
-                    replaced.extend(self.digests.update(address, bytes).then(|| page.clone()));
-                } else if !self.digests.matches(address, bytes) {
-                    continue;
+                let is_free = used.within(page.clone()).next().is_none();
+                if is_free {
+                    if self.digests.update(address, bytes) {
+                        replaced.insert(page.clone());
+                    }
+                    added.insert(page);
+                } else if self.digests.matches(address, bytes) {
+                    added.insert(page);
                 }
-                added.insert(page);
             }
         }
         (added, replaced)
@@ -88,16 +100,24 @@ impl Pool {
         address: u64,
         buffer: &mut [u8],
     ) -> Option<usize> {
-        let mut members = spaces.filter(|it| it.family == self.family);
-        members.find_map(|member| {
-            let mut pooled = member.pooled.within(address..address + buffer.len() as u64);
-            let range = pooled.next().filter(|it| it.start == address)?;
+        let wanted = address..address + buffer.len() as u64;
+        for member in spaces.filter(|space| space.family == self.family) {
+            let pooled = member.pooled.within(wanted.clone()).next();
+            let Some(range) = pooled.filter(|range| range.start == address) else {
+                continue;
+            };
             let buffer = &mut buffer[..(range.end - address) as usize];
             member.read(std::slice::from_ref(&range), buffer);
-            let addresses = range.step_by(PAGE_BYTES as usize);
-            let pages = addresses.zip(buffer.chunks(PAGE_BYTES as usize));
-            let unchanged = pages.take_while(|(it, bytes)| self.digests.matches(*it, bytes));
-            Some(unchanged.count() * PAGE_BYTES as usize).filter(|it| *it > 0)
-        })
+            // A running member may have modified its copy since the scan.
+            let unchanged = range
+                .step_by(PAGE_BYTES as usize)
+                .zip(buffer.chunks(PAGE_BYTES as usize))
+                .take_while(|(page, bytes)| self.digests.matches(*page, bytes))
+                .count();
+            if unchanged > 0 {
+                return Some(unchanged * PAGE_BYTES as usize);
+            }
+        }
+        None
     }
 }

@@ -17,10 +17,9 @@ use std::path::Path;
 use libc::*;
 
 use super::write_tracking::{Space, read_slowly};
-use super::{SPACE_BYTES, relative_to, shift};
+use super::{SPACE_BYTES, extend_shifted, relative_to};
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::FileId;
-use crate::image::Setting;
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, ProcessTree, RESERVED, Tracee};
 use crate::{RangeSet, procfs};
@@ -49,32 +48,28 @@ impl Snapshot {
     /// Adds `pages` of the paused address `space` at `base`, unless it cannot be forked.
     pub(super) fn add(
         &mut self,
-        job: &mut ProcessTree,
+        tree: &mut ProcessTree,
         base: u64,
         space: &Space,
         pages: &RangeSet,
     ) {
         let is_top = procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
-        let mut settings = (job.processes.by_id.values()).flat_map(|it| &it.observed.settings);
-        let is_subreaper = |it: &_| matches!(it, Setting::Option((PR_SET_CHILD_SUBREAPER, ..)));
         // A subreaper would adopt the fork. Without overcommit, the program's allocations could
         // fail because of it.
-        if (!is_top && settings.any(is_subreaper))
-            || fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|it| it.starts_with(b"2"))
-        {
+        if (!is_top && may_have_subreaper(tree)) || is_overcommit_disabled() {
             return;
         }
         // The usual cause of a failure is a limit on processes. The caller then copies the pages.
-        let Ok(pid) = job.events.fork_detached(space.pid, is_top) else {
+        let Ok(pid) = tree.events.fork_detached(space.pid, is_top) else {
             return;
         };
-        match Fork::new(&mut job.events, pid, base, space) {
+        match Fork::new(&mut tree.events, pid, base, space) {
             Ok(fork) => {
-                job.snapshot_forks.0.insert(pid);
+                tree.snapshot_forks.0.insert(pid);
                 self.forks.push(fork);
-                self.pages.extend(pages.iter().map(|it| shift(it, base)));
+                extend_shifted(&mut self.pages, pages, base);
             }
-            Err(_) => job.events.kill_and_wait(pid),
+            Err(_) => tree.events.kill_and_wait(pid),
         }
     }
 
@@ -99,12 +94,14 @@ impl Snapshot {
     ///
     /// # Errors
     /// [`crate::Error::Unsupported`] if the snapshot has been killed.
-    pub fn release(&self, job: &mut ProcessTree, addresses: Range<u64>) -> Result<()> {
+    pub fn release(&self, tree: &mut ProcessTree, addresses: Range<u64>) -> Result<()> {
         for fork in &self.forks {
-            let [start, end] = [addresses.start, addresses.end]
-                .map(|it| it.saturating_sub(fork.base).min(SPACE_BYTES));
-            if !job.snapshot_forks.0.contains(&fork.pid)
-                || unmap(&mut job.events, fork.pid, fork.mapped.within(start..end)).is_err()
+            let in_fork = |address: u64| address.saturating_sub(fork.base).min(SPACE_BYTES);
+            let ranges = fork
+                .mapped
+                .within(in_fork(addresses.start)..in_fork(addresses.end));
+            if !tree.snapshot_forks.0.contains(&fork.pid)
+                || unmap(&mut tree.events, fork.pid, ranges).is_err()
             {
                 return unsupported("has lost its snapshot to a signal or to a lack of memory");
             }
@@ -123,9 +120,22 @@ impl Snapshot {
     }
 
     /// Ends the snapshot's processes, and waits until they are gone.
-    pub fn discard(&self, job: &mut ProcessTree) {
-        job.snapshot_forks.end(&mut job.events);
+    pub fn discard(&self, tree: &mut ProcessTree) {
+        tree.snapshot_forks.end(&mut tree.events);
     }
+}
+
+/// Returns whether a process of the job has used `PR_SET_CHILD_SUBREAPER`.
+fn may_have_subreaper(tree: &ProcessTree) -> bool {
+    tree.processes
+        .by_id
+        .values()
+        .flat_map(|process| &process.observed.settings)
+        .any(|setting| setting.is_prctl(PR_SET_CHILD_SUBREAPER))
+}
+
+fn is_overcommit_disabled() -> bool {
+    fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.starts_with(b"2"))
 }
 
 /// The processes of the current [`Snapshot`] whose exit has not been handled.
@@ -149,16 +159,22 @@ impl SnapshotForks {
         events: &mut Events,
         path: impl Fn() -> Option<std::path::PathBuf>,
     ) {
-        let id = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
-        let executable = |pid| id(format!("/proc/{pid}/exe").as_ref());
-        let mut busy = self.0.iter().filter_map(executable);
-        if busy.any(|it| Some(it) == path().and_then(|it| id(&it))) {
+        let id_of = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
+        let executable_of = |pid| id_of(format!("/proc/{pid}/exe").as_ref());
+        let target = || id_of(&path()?);
+        if self
+            .0
+            .iter()
+            .filter_map(executable_of)
+            .any(|busy| Some(busy) == target())
+        {
             self.end(events);
         }
     }
 }
 
 impl Fork {
+    /// Reduces the new fork `pid` of `space` to its anonymous memory, and opens that for reading.
     fn new(events: &mut Events, pid: Pid, base: u64, space: &Space) -> Result<Self> {
         unmap(events, pid, space.unforkable())?;
         // If the kernel must kill a process, it should not be the program.
@@ -189,18 +205,22 @@ impl Events {
         let flags = CLONE_VM | CLONE_FILES | if is_top { CLONE_PARENT } else { 0 };
         let helper = self.spawn_stopped(pid, flags)?;
         let mut batch = Batch::default();
-        let (name, root) = (batch.put(b"plurix-snapshot\0"), batch.put(b"/\0"));
-        let all = [0, c_uint::MAX.into(), CLOSE_RANGE_UNSHARE.into()];
-        batch.call(ACTION, SYS_close_range, &all);
+        // The helper drops what the fork must not inherit: descriptors, session and directory.
+        let name = batch.put(b"plurix-snapshot\0");
+        let root = batch.put(b"/\0");
+        let all_descriptors = [0, c_uint::MAX.into(), CLOSE_RANGE_UNSHARE.into()];
+        batch.call(ACTION, SYS_close_range, &all_descriptors);
         batch.call(ACTION, SYS_setsid, &[]);
         batch.call(ACTION, SYS_chdir, &[root]);
         batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
         let detached = self.run(Tracee::main(helper), &mut batch);
         let fork = detached.and_then(|()| self.spawn_stopped(helper, 0));
+
+        // The fork becomes an orphan, which the companion adopts. The process reaps the helper.
         self.kill_and_wait(helper);
         let mut batch = Batch::default();
         batch.try_call(SYS_wait4, &[helper as u64, 0, (__WALL | WNOHANG) as u64]);
-        // `Process::check_paused` reports a process that has been killed meanwhile.
+        // `ProcessTree::check_paused` reports a process that has been killed meanwhile.
         let _ = self.run(Tracee::main(pid), &mut batch);
         fork
     }

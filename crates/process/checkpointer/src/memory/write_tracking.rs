@@ -33,19 +33,21 @@ const DENSE_BYTES_MIN: u64 = 4 << 20;
 /// Number of pages whose entries are read from `/proc/PID/pagemap` at a time.
 const PAGEMAP_BATCH: u64 = 1 << 14;
 
+/// Size of an entry in that file.
+const ENTRY_BYTES: u64 = 8;
 /// The write tracking of one address space. Addresses are those of the process.
 #[derive(Debug)]
 pub(super) struct Space {
     pub(super) pid: Pid,
-    /// The [`Process::space`](crate::tracer::Program::space).
+    /// The [`Process::space`](crate::tracer::Process::space).
     pub(super) id: u64,
     pub(super) family: u64,
     pagemap: File,
     pub(super) memory: Arc<File>,
     userfault: Option<Userfault>,
     uses_soft_dirty: bool,
-    /// The mappings as of the last pause, each with whether writes to it are tracked.
-    mappings: Vec<(Range<u64>, Contents, bool)>,
+    /// The mappings as of the last pause.
+    mappings: Vec<Region>,
     /// The mappings whose pages come from a file until they are written.
     of_files: RangeSet,
     /// The private pages at the last scan, except in mappings that have been replaced since.
@@ -72,14 +74,24 @@ pub(super) struct Space {
     changed_remotely: RangeSet,
 }
 
+/// What write tracking needs to know about a mapping.
+#[derive(Debug)]
+struct Region {
+    range: Range<u64>,
+    contents: Contents,
+    /// Whether the mapping is registered with the userfaultfd, which then records the writes.
+    is_tracked: bool,
+}
+
 impl Events {
     /// Returns a userfaultfd with which the kernel tracks the writes of a process, if it can.
     pub(crate) fn write_tracking(&mut self, pid: Pid) -> Result<Option<Userfault>> {
         let pagemap = File::open(format!("/proc/{pid}/pagemap")).context("open /proc")?;
-        match pagemap::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}) {
-            Ok(()) => self.userfault(pid, UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED),
-            Err(_) => Ok(None),
+        let has_scan = pagemap::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}).is_ok();
+        if !has_scan {
+            return Ok(None);
         }
+        self.userfault(pid, UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED)
     }
 }
 
@@ -87,14 +99,16 @@ impl Events {
 /// them. The stub's code is kept dirty, so its bit is missing if the kernel has no such bits, or if
 /// the program clears them too, as some garbage collectors do.
 pub(crate) fn has_soft_dirty_bits(pid: Pid) -> bool {
-    let (mut entry, offset) = ([0; 8], RESERVED.start / PAGE_BYTES * 8);
-    let mut open = procfs::descriptors(pid).filter_map(|it| fs::read_link(it.path()).ok());
-    File::open(format!("/proc/{pid}/pagemap"))
-        .is_ok_and(|it| it.read_exact_at(&mut entry, offset).is_ok())
-        && Page::from_bits_retain(u64::from_ne_bytes(entry)).contains(Page::SOFT_DIRTY)
-        && !open.any(|it| it.ends_with("clear_refs"))
+    let mut entry = [0; ENTRY_BYTES as usize];
+    let offset = RESERVED.start / PAGE_BYTES * ENTRY_BYTES;
+    let pagemap = File::open(format!("/proc/{pid}/pagemap"));
+    let is_stub_dirty = pagemap.is_ok_and(|it| it.read_exact_at(&mut entry, offset).is_ok())
+        && Page::from_bits_retain(u64::from_ne_bytes(entry)).contains(Page::SOFT_DIRTY);
+    let mut open_files = procfs::descriptors(pid).filter_map(|it| fs::read_link(it.path()).ok());
+    is_stub_dirty && !open_files.any(|path| path.ends_with("clear_refs"))
 }
 
+/// Returns whether a page exists, and belongs to the process rather than to a file.
 fn is_private(flags: Page) -> bool {
     flags.intersects(Page::PRESENT | Page::SWAP) && !flags.contains(Page::FILE)
 }
@@ -144,9 +158,16 @@ impl Space {
 
     /// Replaces the remote pages. Call this after [`register`](Self::register).
     pub(super) fn set_remote(&mut self, pages: &RemotePages) {
-        let private = self.mappings.iter().filter(|it| it.1 != Contents::None);
-        let remote = (pages.all).intersection(&private.map(|it| it.0.clone()).collect());
-        let moved = (self.remote.difference(&remote)).union(&remote.difference(&self.remote));
+        let private: RangeSet = self
+            .mappings
+            .iter()
+            .filter(|region| region.contents != Contents::None)
+            .map(|region| region.range.clone())
+            .collect();
+        let remote = pages.all.intersection(&private);
+        let returned = self.remote.difference(&remote);
+        let departed = remote.difference(&self.remote);
+        let moved = returned.union(&departed);
         self.changed_remotely = self.changed_remotely.union(&moved).union(&pages.modified);
         self.remote = remote;
     }
@@ -154,29 +175,17 @@ impl Space {
     /// Registers the mappings that are new or were moved. The program must be paused, because a
     /// mapping that grows meanwhile would be split, and `mremap` would then fail.
     pub(super) fn register(&mut self, mappings: &[Mapping]) -> io::Result<()> {
-        (self.mappings, self.of_files, self.poolable, self.untracked) = Default::default();
+        self.mappings.clear();
+        self.of_files = RangeSet::default();
+        self.poolable = RangeSet::default();
+        self.untracked = RangeSet::default();
         let forkable = mappings.iter().filter(|it| it.is_forkable());
         self.forkable = forkable.map(|it| it.range.clone()).collect();
+
         for mapping in mappings {
-            let (range, contents) = (mapping.range.clone(), mapping.contents());
-            let mut is_tracked = false;
-            if let Some(userfault) = &self.userfault
-                && contents != Contents::None
-            {
-                let query = Query {
-                    none_of: PAGE_IS_WPALLOWED,
-                    pages_max: 1,
-                    ..Query::default()
-                };
-                is_tracked = true;
-                pagemap::scan(&self.pagemap, range.clone(), query, |_, _| {
-                    is_tracked = false
-                })?;
-                if !is_tracked {
-                    self.replaced.insert(range.clone());
-                    is_tracked = userfault.register(&range, UFFDIO_REGISTER_MODE_WP).is_ok();
-                }
-            }
+            let range = mapping.range.clone();
+            let contents = mapping.contents();
+            let is_tracked = contents != Contents::None && self.track(&range)?;
             if contents == Contents::All || mapping.is_restored_from_file() {
                 self.of_files.insert(range.clone());
             }
@@ -186,10 +195,37 @@ impl Space {
             if !is_tracked || !self.can_precopy {
                 self.untracked.insert(range.clone());
             }
-            self.mappings.push((range, contents, is_tracked));
+            self.mappings.push(Region {
+                range,
+                contents,
+                is_tracked,
+            });
         }
         self.private = self.private.difference(&self.replaced);
         Ok(())
+    }
+
+    /// Registers the mapping at `range` with the userfaultfd if necessary. Returns whether its
+    /// writes are tracked from now on.
+    fn track(&mut self, range: &Range<u64>) -> io::Result<bool> {
+        let Some(userfault) = &self.userfault else {
+            return Ok(false);
+        };
+        let unregistered = Query {
+            none_of: PAGE_IS_WPALLOWED,
+            pages_max: 1,
+            ..Query::default()
+        };
+        let mut is_registered = true;
+        pagemap::scan(&self.pagemap, range.clone(), unregistered, |_, _| {
+            is_registered = false
+        })?;
+        if is_registered {
+            return Ok(true);
+        }
+        // A mapping loses its registration when it is replaced or moved.
+        self.replaced.insert(range.clone());
+        Ok(userfault.register(range, UFFDIO_REGISTER_MODE_WP).is_ok())
     }
 
     /// Write-protects all pages of a shared mapping. The program must be paused.
@@ -212,14 +248,17 @@ impl Space {
         const PM_UFFD_WP: u64 = 1 << 57;
         let mut pages = RangeSet::default();
         self.read_pagemap(range, |page, flags| {
-            pages.extend((flags.bits() & PM_UFFD_WP == 0).then_some(page));
+            if flags.bits() & PM_UFFD_WP == 0 {
+                pages.insert(page);
+            }
         })?;
         Ok(pages)
     }
 
+    /// Iterates over the mappings that a [snapshot](super::snapshot) does not contain.
     pub(super) fn unforkable(&self) -> impl Iterator<Item = Range<u64>> {
-        let all = self.mappings.iter().map(|it| it.0.clone());
-        all.filter(|it| self.forkable.within(it.clone()).next().is_none())
+        let ranges = self.mappings.iter().map(|region| region.range.clone());
+        ranges.filter(|range| self.forkable.within(range.clone()).next().is_none())
     }
 
     /// Updates the needed pages, and returns the addresses that may have changed.
@@ -228,58 +267,84 @@ impl Space {
             return Ok(RangeSet::default());
         }
         self.uses_soft_dirty = self.uses_soft_dirty && has_soft_dirty_bits(self.pid);
-        let [mut complete, mut private, mut written] = [(); 3].map(|()| RangeSet::default());
-        for (range, contents, is_tracked) in &self.mappings {
-            if *contents == Contents::All {
-                complete.insert(range.clone());
+
+        // These are the mappings that are stored completely, the pages that do not come from a
+        // file, and the pages that may have been written.
+        let mut complete = RangeSet::default();
+        let mut private = RangeSet::default();
+        let mut written = RangeSet::default();
+        for region in &self.mappings {
+            if region.contents == Contents::All {
+                complete.insert(region.range.clone());
             }
-            if !is_tracked && !self.uses_soft_dirty {
-                written.insert(range.clone());
+            if !region.is_tracked && !self.uses_soft_dirty {
+                written.insert(region.range.clone());
             }
-            let mut visit = |pages: Range<u64>, is_written| {
+            let scanned = self.scan_region(region, is_running, |pages, is_written| {
                 private.insert(pages.clone());
-                written.extend(Some(pages).filter(|_| is_written));
-            };
-            let scanned = match (is_tracked, contents) {
-                // A discarded page of a file leaves a marker that looks like a swapped page.
-                (true, _) if self.of_files.within(range.clone()).next().is_some() => {
-                    self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
+                if is_written {
+                    written.insert(pages);
                 }
-                (true, _) if is_running => self.scan_private(range.clone(), 0, visit),
-                (true, _) => self.scan_quickly(range, visit),
-                (false, Contents::Modified) if !is_running => self.scan_pagemap(range, visit),
-                // All pages of a new mapping are soft-dirty, even if they are not present.
-                (false, Contents::All) if self.uses_soft_dirty => {
-                    self.read_pagemap(range, |page, flags| {
-                        if is_private(flags) || flags.contains(Page::SOFT_DIRTY) {
-                            visit(page, may_be_written(flags));
-                        }
-                    })
-                }
-                (false, _) => Ok(()),
-            };
+            });
             match scanned {
                 // The process may have exited.
-                Err(_) if is_running => written.insert(range.clone()),
+                Err(_) if is_running => written.insert(region.range.clone()),
                 result => result?,
             }
         }
         if self.uses_soft_dirty {
             self.uses_soft_dirty = self.clear_soft_dirty().is_ok();
         }
+
         let discarded = self.private.difference(&private);
         let changed = written
             .union(&discarded)
             .union(&std::mem::take(&mut self.replaced))
             .difference(&self.remote)
             .union(&std::mem::take(&mut self.changed_remotely));
-        (self.needed, self.private) = (private.union(&complete).union(&self.remote), private);
-        let unchanged = self.pooled.difference(&changed);
-        let poolable = unchanged.intersection(&self.poolable);
-        self.pooled = poolable.intersection(&self.needed);
+        self.needed = private.union(&complete).union(&self.remote);
+        self.private = private;
+        // A page leaves the pool when it changes, or when its mapping does.
+        self.pooled = self
+            .pooled
+            .difference(&changed)
+            .intersection(&self.poolable)
+            .intersection(&self.needed);
         Ok(changed)
     }
 
+    /// Visits the private pages of one mapping, each with whether it may have been written. Uses
+    /// the fastest method that is correct for the mapping.
+    fn scan_region(
+        &self,
+        region: &Region,
+        is_running: bool,
+        mut visit: impl FnMut(Range<u64>, bool),
+    ) -> io::Result<()> {
+        let range = &region.range;
+        if region.is_tracked {
+            return if self.of_files.within(range.clone()).next().is_some() {
+                // A discarded page of a file leaves a marker that looks like a swapped page.
+                self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
+            } else if is_running {
+                self.scan_private(range.clone(), 0, visit)
+            } else {
+                self.scan_quickly(range, visit)
+            };
+        }
+        match region.contents {
+            Contents::Modified if !is_running => self.scan_pagemap(range, visit),
+            // All pages of a new mapping are soft-dirty, even if they are not present.
+            Contents::All if self.uses_soft_dirty => self.read_pagemap(range, |page, flags| {
+                if is_private(flags) || flags.contains(Page::SOFT_DIRTY) {
+                    visit(page, may_be_written(flags));
+                }
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Clears all soft-dirty bits, and then sets that of the stub, for [`has_soft_dirty_bits`].
     fn clear_soft_dirty(&self) -> io::Result<()> {
         fs::write(format!("/proc/{}/clear_refs", self.pid), "4")?;
         Tracee::main(self.pid).write(RESERVED.start, &stub::CODE)
@@ -349,7 +414,8 @@ impl Space {
             next = dense.end;
             // The query skips addresses without a page table, such as a discarded huge page.
             for table in dense.start / TABLE_BYTES..dense.end.div_ceil(TABLE_BYTES) {
-                let (start, mut exists) = (dense.start.max(table * TABLE_BYTES), false);
+                let start = dense.start.max(table * TABLE_BYTES);
+                let mut exists = false;
                 self.scan_pagemap(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
                 if !exists {
                     visit(start..dense.end.min((table + 1) * TABLE_BYTES), true);
@@ -373,15 +439,18 @@ impl Space {
         })
     }
 
+    /// Visits each page in `range` with its flags in `/proc/PID/pagemap`.
     fn read_pagemap(
         &self,
         range: &Range<u64>,
         mut visit: impl FnMut(Range<u64>, Page),
     ) -> io::Result<()> {
-        let (first, end) = (range.start / PAGE_BYTES, range.end / PAGE_BYTES);
+        let first = range.start / PAGE_BYTES;
+        let end = range.end / PAGE_BYTES;
         for start in (first..end).step_by(PAGEMAP_BATCH as usize) {
-            let mut entries = vec![0; 8 * PAGEMAP_BATCH.min(end - start) as usize];
-            self.pagemap.read_exact_at(&mut entries, 8 * start)?;
+            let mut entries = vec![0; (ENTRY_BYTES * PAGEMAP_BATCH.min(end - start)) as usize];
+            self.pagemap
+                .read_exact_at(&mut entries, ENTRY_BYTES * start)?;
             for (page, entry) in (start..).zip(entries.as_chunks().0) {
                 let flags = Page::from_bits_retain(u64::from_ne_bytes(*entry));
                 visit(page * PAGE_BYTES..(page + 1) * PAGE_BYTES, flags);
@@ -398,10 +467,13 @@ impl Space {
             ..Query::default()
         };
         // Pages of a file mapping that were never accessed are reported as written, but are not.
-        let modified = self.mappings.iter().filter(|it| it.1 == Contents::Modified);
-        for (range, ..) in modified.filter(|it| it.0.start < span.end && span.start < it.0.end) {
-            let range = range.start.max(span.start)..range.end.min(span.end);
-            if pagemap::scan(&self.pagemap, range.clone(), query, |it, _| visit(it)).is_err() {
+        for region in &self.mappings {
+            let range = region.range.start.max(span.start)..region.range.end.min(span.end);
+            if region.contents != Contents::Modified || range.is_empty() {
+                continue;
+            }
+            if pagemap::scan(&self.pagemap, range.clone(), query, |pages, _| visit(pages)).is_err()
+            {
                 visit(range);
             }
         }
@@ -411,14 +483,16 @@ impl Space {
     pub(super) fn read(&self, ranges: &[Range<u64>], mut buffer: &mut [u8]) -> RangeSet {
         let mut unreadable = RangeSet::default();
         for batch in ranges.chunks(RANGES_PER_READ) {
-            let mut copied = match self.is_exclusive {
-                true => sys::read_memory(self.pid, batch, buffer).unwrap_or(0),
-                false => 0,
-            };
+            // The fast call stops at the first page that the process itself cannot read.
+            let mut copied = 0;
+            if self.is_exclusive {
+                copied = sys::read_memory(self.pid, batch, buffer).unwrap_or(0);
+            }
             for range in batch {
                 let (part, rest) = buffer.split_at_mut((range.end - range.start) as usize);
+                buffer = rest;
                 let done = copied.min(part.len());
-                (buffer, copied) = (rest, copied - done);
+                copied -= done;
                 let start = range.start + done as u64;
                 unreadable.extend(read_slowly(&self.memory, start, &mut part[done..]).iter());
             }

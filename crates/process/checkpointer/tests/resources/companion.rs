@@ -145,7 +145,7 @@ impl Pages {
         process.pause(host)?;
         let (image, _) = Image::capture(process, tracker)?;
         let tracker = tracker.as_mut().expect("a capture creates the tracker");
-        let (needed, dirty) = tracker.scan(false)?;
+        let (needed, dirty) = tracker.scan()?;
         let snapshot = tracker.snapshot(process, &dirty, 0);
         let rest = dirty.difference(snapshot.pages());
         self.store(&rest, |it| drop(tracker.read(&rest, it).expect("readable")));

@@ -64,17 +64,19 @@ impl Deleted {
 
     /// Creates the inode, and returns an `O_PATH` descriptor.
     pub(crate) fn open(&self, root: &Root) -> io::Result<File> {
-        let name = format!("{BACKUP_PREFIX}{:x}", RandomState::new().hash_one(0));
-        let spare = |parent: PathBuf| self.open_at(&parent.join(&name));
-        let backup = self.backup.as_ref().map(|it| root.resolve(it));
-        let original = backup.and_then(|it| self.open_at(&it).ok());
-        // On NFS, a deleted directory is stale.
-        match original.filter(|it| it.metadata().is_ok()) {
-            Some(file) => Ok(file),
-            None => spare("/dev/shm".into()).or_else(|_| spare(std::env::temp_dir())),
+        // Prefer the former name. On NFS, however, a deleted directory is stale.
+        if let Some(backup) = &self.backup
+            && let Ok(file) = self.open_at(&root.resolve(backup))
+            && file.metadata().is_ok()
+        {
+            return Ok(file);
         }
+        let name = format!("{BACKUP_PREFIX}{:x}", RandomState::new().hash_one(0));
+        let open_in = |parent: PathBuf| self.open_at(&parent.join(&name));
+        open_in("/dev/shm".into()).or_else(|_| open_in(std::env::temp_dir()))
     }
 
+    /// Creates the inode at `path`, opens it, and deletes the entry again.
     fn open_at(&self, path: &Path) -> io::Result<File> {
         let kind = FileType::from_raw_mode(self.mode);
         match kind {

@@ -1,6 +1,6 @@
 //! The interest list of an epoll instance.
 
-use std::cell::LazyCell;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
@@ -8,8 +8,8 @@ use libc::{EPOLL_CTL_ADD, SYS_close, SYS_dup3, SYS_epoll_ctl};
 use rustix::event::epoll;
 use serde::{Deserialize, Serialize};
 
-use super::{Creation, Descriptors, Kind, OpenFile};
-use crate::error::{Context as _, Error, Result};
+use super::{Creation, Descriptors, Holder, Kind, OpenFile};
+use crate::error::{Context as _, Result, unsupported};
 use crate::image::descriptor_channel::renumber;
 use crate::sys::{Pid, abi};
 use crate::tracer::translation::restored;
@@ -26,52 +26,34 @@ impl Kind for Epoll {
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
-        let all = LazyCell::new(|| {
-            Vec::from_iter(OpenFile::of_job(process).map(|it| (it.pid, it.number as u64)))
-        });
-        let is_same = |(pid, number), kind, other| {
-            is_shared([pid, file.pid], kind, [number, other]).unwrap_or(false)
+        let search = Search {
+            process,
+            instance: file.holder(),
+            descriptors: OnceCell::new(),
+            instances: OnceCell::new(),
         };
-        let is_instance = |it: &(Pid, u64)| is_same(*it, abi::KCMP_FILE, file.number as u64);
-        let holders =
-            LazyCell::new(|| BTreeMap::from_iter(all.iter().copied().filter(is_instance)));
+        let mut interests = Vec::new();
+        // Several files can have been added with the same number.
         let mut counts = BTreeMap::<u64, u32>::new();
-        let describe = |[added_as, events, data]: [u64; 3]| {
+        for (added_as, event) in file.info.lines().filter_map(parse) {
             let count = counts.entry(added_as).or_default();
-            // This is a `struct kcmp_epoll_slot`.
-            let slot = [file.number as u32, added_as as u32, *count];
+            let entry = Entry {
+                added_as: added_as as i32,
+                position: *count,
+            };
             *count += 1;
-            let is_watched = |it: (Pid, u64)| match *HAS_KCMP {
-                true => is_same(it, abi::KCMP_EPOLL_TFD, slot.as_ptr() as u64),
-                // Only a file that still has its number is found, and only once per number.
-                false if it.1 != added_as || slot[2] > 0 => false,
-                false if it.0 == file.pid => is_in_epoll(it.0, file.number as u64, it.1),
-                false => holders
-                    .get(&it.0)
-                    .is_some_and(|epoll| is_in_epoll(it.0, *epoll, it.1)),
+            let Some((watched, epoll)) = search.find(entry) else {
+                return unsupported("watches a closed file with epoll");
             };
-            let ((pid, current), epoll) = match (file.pid, added_as) {
-                usual if is_watched(usual) => (usual, file.number as u64),
-                _ => all
-                    .iter()
-                    .filter(|it| is_watched(**it))
-                    .find_map(|it| Some((*it, *holders.get(&it.0)?)))?,
-            };
-            let event = abi::EpollEvent {
-                events: events as u32,
-                data: data.to_ne_bytes(),
-            };
-            Some(Interest {
-                pid,
-                epoll,
+            interests.push(Interest {
+                pid: watched.pid,
+                epoll: epoll as u64,
                 added_as,
-                current,
+                current: watched.number as u64,
                 event,
-            })
-        };
-        let all: Option<_> = file.info.lines().filter_map(parse).map(describe).collect();
-        all.map(Self)
-            .ok_or_else(|| Error::Unsupported("watches a closed file with epoll".to_owned()))
+            });
+        }
+        Ok(Self(interests))
     }
 
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
@@ -84,8 +66,91 @@ impl Epoll {
     pub(super) fn watch(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         let spare = table.spare();
         for interest in self.0.iter().filter(|it| restored(it.pid) == pid) {
-            interest.restore(batch, interest.epoll, spare, table);
+            interest.restore(batch, spare, table);
         }
+    }
+}
+
+/// Identifies an entry in an interest list.
+#[derive(Clone, Copy)]
+struct Entry {
+    /// The descriptor with which the file was added.
+    added_as: i32,
+    /// Number of earlier entries with the same descriptor.
+    position: u32,
+}
+
+/// Finds descriptors for the files that one epoll instance watches.
+struct Search<'a, 'b> {
+    process: &'a Target<'b>,
+    instance: Holder,
+    /// The results of the methods with these names, which are slow and rarely needed.
+    descriptors: OnceCell<Vec<Holder>>,
+    instances: OnceCell<BTreeMap<Pid, i32>>,
+}
+
+impl Search<'_, '_> {
+    /// Returns a descriptor for the file of `entry`, and the number that the instance has in the
+    /// same process.
+    fn find(&self, entry: Entry) -> Option<(Holder, i32)> {
+        // Usually, the file still has the descriptor with which it was added.
+        let usual = Holder {
+            pid: self.instance.pid,
+            number: entry.added_as,
+        };
+        if self.is_watched(usual, entry) {
+            return Some((usual, self.instance.number));
+        }
+        self.descriptors()
+            .iter()
+            .filter(|candidate| self.is_watched(**candidate, entry))
+            .find_map(|watched| Some((*watched, *self.instances().get(&watched.pid)?)))
+    }
+
+    /// Returns whether `candidate` refers to the file of `entry`.
+    fn is_watched(&self, candidate: Holder, entry: Entry) -> bool {
+        let Holder { pid, number } = candidate;
+        if *HAS_KCMP {
+            // This is a `struct kcmp_epoll_slot`.
+            let slot = [
+                self.instance.number as u32,
+                entry.added_as as u32,
+                entry.position,
+            ];
+            let arguments = [number as u64, slot.as_ptr() as u64];
+            let pids = [pid, self.instance.pid];
+            return is_shared(pids, abi::KCMP_EPOLL_TFD, arguments).unwrap_or(false);
+        }
+        // Without `kcmp`, only a file that still has its number is found, and only once per number.
+        if number != entry.added_as || entry.position > 0 {
+            return false;
+        }
+        let epoll = if pid == self.instance.pid {
+            Some(self.instance.number)
+        } else {
+            self.instances().get(&pid).copied()
+        };
+        epoll.is_some_and(|epoll| is_in_epoll(pid, epoll as u64, number as u64))
+    }
+
+    /// Returns all descriptors of the job.
+    fn descriptors(&self) -> &[Holder] {
+        self.descriptors.get_or_init(|| {
+            OpenFile::of_job(self.process)
+                .map(|file| file.holder())
+                .collect()
+        })
+    }
+
+    /// Returns a descriptor of the instance in each process that has it open.
+    fn instances(&self) -> &BTreeMap<Pid, i32> {
+        self.instances.get_or_init(|| {
+            self.descriptors()
+                .iter()
+                .filter(|holder| holder.shares_description(self.instance))
+                .map(|holder| (holder.pid, holder.number))
+                .collect()
+        })
     }
 }
 
@@ -102,18 +167,30 @@ struct Interest {
     event: abi::EpollEvent,
 }
 
-/// Parses a line such as `tfd: 5 events: 19 data: 5 pos:0`.
-fn parse(line: &str) -> Option<[u64; 3]> {
+/// Parses a line such as `tfd: 5 events: 19 data: 5 pos:0` into a descriptor and its event.
+fn parse(line: &str) -> Option<(u64, abi::EpollEvent)> {
     let mut values = line.strip_prefix("tfd:")?.split_whitespace().step_by(2);
     let mut next = |radix| u64::from_str_radix(values.next()?, radix).ok();
-    Some([next(10)?, next(16)?, next(16)?])
+    let added_as = next(10)?;
+    let event = abi::EpollEvent {
+        events: next(16)? as u32,
+        data: next(16)?.to_ne_bytes(),
+    };
+    Some((added_as, event))
 }
 
 impl Interest {
-    /// Adds the calls that make `epoll` watch the file. The descriptor `spare` is unused. The calls
+    /// Adds the calls that make the instance watch the file. Descriptor `spare` is unused. The calls
     /// may clear close-on-exec flags and release locks.
-    fn restore(&self, batch: &mut Batch, epoll: u64, spare: u64, table: &Descriptors) {
-        let (added_as, current) = (self.added_as, self.current);
+    fn restore(&self, batch: &mut Batch, spare: u64, table: &Descriptors) {
+        // The kernel identifies an entry by the file and the number. If the file has moved, it
+        // gets its old number for a moment, and whatever has that number now moves to `spare`.
+        let Self {
+            epoll,
+            added_as,
+            current,
+            ..
+        } = *self;
         let is_moved = added_as != current;
         let is_reused = is_moved && table.is_open(added_as);
         if is_reused {

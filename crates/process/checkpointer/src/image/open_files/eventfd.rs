@@ -53,13 +53,18 @@ fn create(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
 /// Finds the mode of an eventfd by reading it, because `/proc` shows it only since Linux 6.5. The
 /// eventfd has `count` before and afterwards.
 fn is_semaphore(mut event: &File, count: u64) -> io::Result<bool> {
-    let (raised, mut bytes) = (count.max(2), [0; 8]);
+    // From a count of at least 2, a read takes 1 in semaphore mode, and otherwise everything.
+    let raised = count.max(2);
+    let mut bytes = [0; 8];
     event.write_all(&(raised - count).to_ne_bytes())?;
     event.read_exact(&mut bytes)?;
     let rest = raised.saturating_sub(u64::from_ne_bytes(bytes));
-    match count.checked_sub(rest) {
-        Some(missing) => event.write_all(&missing.to_ne_bytes())?,
-        None => event.read_exact(&mut bytes)?,
+
+    if rest <= count {
+        event.write_all(&(count - rest).to_ne_bytes())?;
+    } else {
+        // The semaphore was at 0, and is at 1 now.
+        event.read_exact(&mut bytes)?;
     }
     Ok(rest > 0)
 }

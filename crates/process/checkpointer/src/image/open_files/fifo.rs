@@ -52,14 +52,16 @@ impl Kind for Fifo {
             let text = format!("shares the FIFO {path} with a process outside the job");
             return unsupported(text);
         }
-        let (root, mode) = (process.files.root(), file.metadata.mode());
-        let node = match is_unlinked(&file.path) {
-            true if process.files.has_name(&file.metadata) => return file.refuse(),
-            true => Node::Deleted(Deleted::new(root, &file.path, mode)),
-            false => Node::Named {
-                file: NamedFile::new(root.locate(&file.path)),
-                mode,
-            },
+        let root = process.files.root();
+        let mode = file.metadata.mode();
+        let node = if !is_unlinked(&file.path) {
+            let file = NamedFile::new(root.locate(&file.path));
+            Node::Named { file, mode }
+        } else if process.files.has_name(&file.metadata) {
+            // The FIFO still has a hard link at an unknown path.
+            return file.refuse();
+        } else {
+            Node::Deleted(Deleted::new(root, &file.path, mode))
         };
         let has_hung_up = readiness(&end).contains(PollFlags::HUP);
         Ok(Self {
@@ -70,8 +72,8 @@ impl Kind for Fifo {
     }
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
-        let mut both = match &self.node {
-            Node::Deleted(it) => it
+        let mut both_ends = match &self.node {
+            Node::Deleted(deleted) => deleted
                 .open(context.root)
                 .and_then(|it| reopen(&it, OFlags::RDWR | OFlags::NONBLOCK))
                 .context(RESTORE)?,
@@ -84,15 +86,18 @@ impl Kind for Fifo {
             }
         };
         // A process outside the job may have retained data from before the failure.
-        let _ = both.read_to_end(&mut Vec::new());
-        self.pipe.fill(&both)?;
-        Ok(reopen(&both, OFlags::NONBLOCK).context(RESTORE)?.into())
+        let _ = both_ends.read_to_end(&mut Vec::new());
+        self.pipe.fill(&both_ends)?;
+        Ok(reopen(&both_ends, OFlags::NONBLOCK)
+            .context(RESTORE)?
+            .into())
     }
 
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
         // Opening the write end fails without a reader.
         let _reader = reopen(file, OFlags::NONBLOCK)?;
         let end = reopen(file, flags | OFlags::NONBLOCK)?;
+        // A writer that comes and goes leaves a hang-up for the existing readers.
         if self.has_hung_up {
             reopen(file, OFlags::WRONLY)?;
         }
@@ -105,19 +110,24 @@ impl Kind for Fifo {
 
 /// Returns whether the opposite of `end` is open, but not in the job.
 fn has_outside_peer(file: &OpenFile, end: &File, process: &Target<'_>) -> io::Result<bool> {
-    let (has_peer, access) = match file.flags() & libc::O_ACCMODE {
-        _ if readiness(end).intersects(PollFlags::HUP | PollFlags::ERR) => return Ok(false),
-        libc::O_RDONLY => {
-            let ((_reader, sink), flags) = (io::pipe()?, rustix::pipe::SpliceFlags::NONBLOCK);
-            let has_writer = rustix::pipe::tee(end, sink, 1, flags) != Ok(0);
-            (has_writer, libc::S_IWUSR)
-        }
-        mode => (mode == libc::O_WRONLY, libc::S_IRUSR),
+    if readiness(end).intersects(PollFlags::HUP | PollFlags::ERR) {
+        return Ok(false);
+    }
+    let peer_access = match file.flags() & libc::O_ACCMODE {
+        libc::O_RDONLY if may_have_writer(end)? => libc::S_IWUSR,
+        libc::O_WRONLY => libc::S_IRUSR,
+        _ => return Ok(false),
     };
     // The mode of a link in `/proc` shows the access mode of the descriptor.
-    let is_peer = |it: OpenFile| {
-        FileId::of(&it.metadata) == FileId::of(&file.metadata)
-            && fs::symlink_metadata(it.link()).is_ok_and(|it| it.mode() & access != 0)
+    let is_peer = |other: OpenFile| {
+        FileId::of(&other.metadata) == FileId::of(&file.metadata)
+            && fs::symlink_metadata(other.link()).is_ok_and(|link| link.mode() & peer_access != 0)
     };
-    Ok(has_peer && !OpenFile::of_job(process).any(is_peer))
+    Ok(!OpenFile::of_job(process).any(is_peer))
+}
+
+/// Returns whether a read would get anything but the end of the data. It consumes nothing.
+fn may_have_writer(reader: &File) -> io::Result<bool> {
+    let (_sink_reader, sink) = io::pipe()?;
+    Ok(rustix::pipe::tee(reader, sink, 1, rustix::pipe::SpliceFlags::NONBLOCK) != Ok(0))
 }

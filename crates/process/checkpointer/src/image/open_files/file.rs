@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::Holder;
 use crate::error::{Context as _, Result, device_remedy, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
-use crate::tracer::{Target, Tracee};
+use crate::tracer::Target;
 
 /// The magic numbers of internal file systems whose objects look like regular files in `/`.
 const SPECIAL_FILES: [(i64, &str); 4] = [
@@ -71,8 +72,16 @@ impl OpenFile {
         format!("/proc/{}/fd/{}", self.pid, self.number)
     }
 
+    pub(super) fn holder(&self) -> Holder {
+        Holder {
+            pid: self.pid,
+            number: self.number,
+        }
+    }
+
+    /// Returns a descriptor of the companion for the same open file description.
     pub(super) fn duplicate(&self) -> io::Result<File> {
-        Tracee::main(self.pid).descriptor(self.number)
+        self.holder().duplicate()
     }
 
     /// Returns whether this is a regular file or a directory, and not an object that looks like
@@ -84,10 +93,16 @@ impl OpenFile {
             && self.special_name().is_none()
     }
 
+    /// Describes the file if it is one of the [`SPECIAL_FILES`].
     fn special_name(&self) -> Option<&'static str> {
-        self.path.parent().filter(|it| *it == "/")?;
-        let magic = rustix::fs::statfs(self.link()).ok()?.f_type;
-        Some(SPECIAL_FILES.iter().find(|it| it.0 == magic)?.1)
+        if self.path.parent()? != "/" {
+            return None;
+        }
+        let file_system = rustix::fs::statfs(self.link()).ok()?.f_type;
+        let (_, name) = SPECIAL_FILES
+            .iter()
+            .find(|(magic, _)| *magic == file_system)?;
+        Some(name)
     }
 
     /// Refuses a checkpoint because the file is of an unknown kind.

@@ -14,20 +14,29 @@ use crate::procfs;
 use crate::sys::Pid;
 use crate::tracer::Target;
 
+/// Returns the companion's own descriptor of `file` as a holder.
 fn holder(file: &OwnedFd) -> Holder {
-    (std::process::id() as Pid, file.as_raw_fd())
+    Holder {
+        pid: std::process::id() as Pid,
+        number: file.as_raw_fd(),
+    }
 }
 
 impl Collector {
     /// Captures the sockets, after the descriptors of all processes have been added.
-    pub(crate) fn add_sockets(&mut self, job: &mut Target<'_>) -> Result<()> {
-        self.files.sockets = Sockets::capture(self, job)?;
+    pub(crate) fn add_sockets(&mut self, process: &mut Target<'_>) -> Result<()> {
+        self.files.sockets = Sockets::capture(self, process)?;
         Ok(())
     }
 
     /// Returns the index of the open file description of a file that was `peeked` from a queue.
-    pub(super) fn add_in_flight(&mut self, peeked: OwnedFd, job: &mut Target<'_>) -> Result<usize> {
-        let ((pid, number), link) = (holder(&peeked), procfs::path_of(&peeked));
+    pub(super) fn add_in_flight(
+        &mut self,
+        peeked: OwnedFd,
+        process: &mut Target<'_>,
+    ) -> Result<usize> {
+        let Holder { pid, number } = holder(&peeked);
+        let link = procfs::path_of(&peeked);
         let file = OpenFile {
             pid,
             number,
@@ -35,19 +44,21 @@ impl Collector {
             metadata: fs::metadata(&link).context(CAPTURE)?,
             info: procfs::read_text(pid, &format!("fdinfo/{number}"))?,
         };
-        let (known, index) = (self.files.descriptions.len(), self.add(&file, job)?);
+        let known = self.files.descriptions.len();
+        let index = self.add(&file, process)?;
         if index < known {
             return Ok(index);
         }
-        // This state is restored through a descriptor of the program.
-        let it = &self.files.descriptions[index];
-        let is_late = matches!(
-            self.files.objects[it.object],
+
+        // No process has the file open, but the following state is restored through a descriptor.
+        let description = &self.files.descriptions[index];
+        let needs_descriptor = matches!(
+            self.files.objects[description.object],
             Object::Epoll(_) | Object::Inotify(_) | Object::Proc(_)
         );
-        if is_late
-            || it.owner.is_some()
-            || it.flags & libc::O_ASYNC != 0
+        if needs_descriptor
+            || description.owner.is_some()
+            || description.flags & libc::O_ASYNC != 0
             || file.info.contains("\nlock:")
         {
             let path = file.path.display();
@@ -60,20 +71,20 @@ impl Collector {
 
 impl Opener<'_> {
     /// Creates the sockets, before any descriptor is restored.
-    pub(crate) fn create_sockets(&mut self, job: &mut Target<'_>) -> Result<()> {
-        self.sockets.create(job)
+    pub(crate) fn create_sockets(&mut self, process: &mut Target<'_>) -> Result<()> {
+        self.sockets.create(process)
     }
 
     /// Fills the queues of the sockets, after the descriptors of all processes have been restored.
-    pub(crate) fn fill_sockets(&mut self, job: &mut Target<'_>) -> Result<()> {
+    pub(crate) fn fill_sockets(&mut self, process: &mut Target<'_>) -> Result<()> {
         let mut files = BTreeMap::new();
         for index in BTreeSet::from_iter(self.files.sockets.in_flight()) {
             // The holder's number must be known before the file is opened.
             let mut slot = File::open("/dev/null").context(RESTORE)?.into();
-            let file = self.open(index, job, holder(&slot))?;
+            let file = self.open(index, process, holder(&slot))?;
             dup3(file, &mut slot, DupFlags::CLOEXEC).context(RESTORE)?;
             files.insert(index, slot);
         }
-        self.sockets.fill(&files, job)
+        self.sockets.fill(&files, process)
     }
 }

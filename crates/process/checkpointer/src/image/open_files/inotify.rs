@@ -7,13 +7,13 @@
 use std::fs::{self, File, Metadata};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::Path;
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 
 use super::deleted::Deleted;
-use super::{CAPTURE, Creation, Kind, OpenFile, take};
+use super::{CAPTURE, Creation, Holder, Kind, OpenFile};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::files::{NamedFile, is_unlinked};
 use crate::procfs;
@@ -72,13 +72,23 @@ impl Inotify {
         let root = process.files.root();
         for Watch { id, mask, file } in &self.0 {
             let file = match file {
-                Watched::Named(it) => it.open(root, libc::O_PATH).ok(),
-                Watched::Open(pid, number) => take((restored(*pid), *number)).ok(),
+                Watched::Named(named) => named.open(root, libc::O_PATH).ok(),
+                &Watched::Open(pid, number) => Holder {
+                    pid: restored(pid),
+                    number,
+                }
+                .duplicate()
+                .ok(),
                 Watched::Deleted => None,
             };
             // Closing a substitute reports the deletion of a file that is gone.
-            let substitute = || Deleted::new(root, "".as_ref(), libc::S_IFREG | 0o600).open(root);
-            let file = file.map_or_else(substitute, Ok).context(ACTION)?;
+            let file = match file {
+                Some(file) => file,
+                None => {
+                    let substitute = Deleted::new(root, "".as_ref(), libc::S_IFREG | 0o600);
+                    substitute.open(root).context(ACTION)?
+                }
+            };
             // The kernel rejects an empty mask, and reports an unmount in any case.
             let mask = WatchFlags::from_bits_retain(mask | libc::IN_UNMOUNT);
             set_next_watch(instance, *id).context(ACTION)?;
@@ -93,33 +103,54 @@ impl Watch {
     /// Parses a line such as `inotify wd:1 ino:2a sdev:800001 mask:2`, and finds the file.
     fn parse(line: &str, process: &Target<'_>) -> Option<Self> {
         let fields = line.replace(' ', "\n");
-        let [id, inode, device, mask] =
-            ["wd", "ino", "sdev", "mask"].map(|it| procfs::field(&fields, it, 16));
-        let (inode, device) = (inode?, device? as u32);
+        let field = |name| procfs::field(&fields, name, 16);
+        // Inside the kernel, the minor number has 20 bits.
+        let device = field("sdev")? as u32;
         let device = libc::makedev(device >> 20, device & 0xf_ffff);
-        // On Btrfs and overlayfs, `stat` reports another device than `fdinfo`.
-        let devices = process.file_calls.watched.get(&inode)?;
-        let only = devices.first_key_value().filter(|_| devices.len() == 1);
-        let (device, path) = devices.get_key_value(&device).or(only)?;
-
-        let (files, root) = (&*process.files, process.files.root());
-        let is_watched = |it: &Metadata| (it.dev(), it.ino()) == (*device, inode);
-        let at = |path: PathBuf| match fs::symlink_metadata(&path).is_ok_and(|it| is_watched(&it)) {
-            false => None,
-            true if is_unlinked(&path) => Some(Watched::Deleted),
-            true => Some(Watched::Named(NamedFile::new(root.locate(&path)))),
-        };
-        let open = || OpenFile::of_job(process).find(|it| is_watched(&it.metadata));
-        let siblings = || fs::read_dir(path.parent()?).ok();
-        let file = at(path.clone())
-            .or_else(|| open().map(|it| Watched::Open(it.pid, it.number)))
-            .or_else(|| siblings()?.find_map(|it| at(it.ok()?.path())))
-            // If the directory has been deleted as well, the backup is inside another backup.
-            .or_else(|| files.has_backup(*device, inode).then_some(Watched::Deleted))?;
         Some(Self {
-            id: id?,
-            mask: mask? as u32,
-            file,
+            id: field("wd")?,
+            mask: field("mask")? as u32,
+            file: Watched::find(device, field("ino")?, process)?,
         })
+    }
+}
+
+impl Watched {
+    /// Finds a watched file: at the path with which it was added, among the job's descriptors,
+    /// under another name in the same directory, or among the backups of the undo log.
+    fn find(device: u64, inode: u64, process: &Target<'_>) -> Option<Self> {
+        // On Btrfs and overlayfs, `stat` reports another device than `fdinfo`.
+        let paths = process.file_calls.watched.get(&inode)?;
+        let only = paths.first_key_value().filter(|_| paths.len() == 1);
+        let (&device, path) = paths.get_key_value(&device).or(only)?;
+
+        let is_watched = |metadata: &Metadata| metadata.dev() == device && metadata.ino() == inode;
+        let at_path = |path: &Path| {
+            if !fs::symlink_metadata(path).is_ok_and(|it| is_watched(&it)) {
+                None
+            } else if is_unlinked(path) {
+                Some(Self::Deleted)
+            } else {
+                Some(Self::Named(NamedFile::new(
+                    process.files.root().locate(path),
+                )))
+            }
+        };
+        if let Some(found) = at_path(path) {
+            return Some(found);
+        }
+        if let Some(file) = OpenFile::of_job(process).find(|it| is_watched(&it.metadata)) {
+            return Some(Self::Open(file.pid, file.number));
+        }
+        if let Some(Ok(siblings)) = path.parent().map(fs::read_dir)
+            && let Some(found) = siblings.flatten().find_map(|entry| at_path(&entry.path()))
+        {
+            return Some(found);
+        }
+        // If the directory has been deleted as well, the backup is inside another backup.
+        process
+            .files
+            .has_backup(device, inode)
+            .then_some(Self::Deleted)
     }
 }

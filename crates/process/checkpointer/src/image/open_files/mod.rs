@@ -79,6 +79,7 @@ trait Kind: Sized {
     }
 }
 
+/// Creates another open file description of `file`, through `/proc`.
 fn reopen(file: &File, flags: OFlags) -> io::Result<File> {
     sys::open(procfs::path_of(file), flags)
 }
@@ -170,15 +171,45 @@ struct Description {
 }
 
 impl OpenFiles {
-    /// Fails if a process, which may be running, has a file open that cannot be restored.
-    pub(super) fn check(process: &Target<'_>) -> Result<()> {
-        let mut files = OpenFile::list(process.pid)?.into_iter();
-        files.try_for_each(|it| Object::classify(&it, process).map(drop))
+    /// Asserts invariants 4 and 5 of the [image](super) for the open files.
+    pub(super) fn assert_consistent(&self) {
+        for Description { object, .. } in &self.descriptions {
+            assert!(
+                *object < self.objects.len(),
+                "image invariant 4: object {object} is missing"
+            );
+        }
+        for index in self.sockets.in_flight() {
+            self.assert_has_description(index);
+        }
+        for object in &self.objects {
+            if let Object::Socket(socket) = object {
+                self.sockets.assert_has(socket.inode);
+            }
+        }
+        self.sockets.assert_has_peers();
     }
 
+    /// Asserts that `index` refers to an open file description.
+    pub(super) fn assert_has_description(&self, index: usize) {
+        assert!(
+            index < self.descriptions.len(),
+            "image invariant 4: open file description {index} is missing"
+        );
+    }
+
+    /// Fails if a process, which may be running, has a file open that cannot be restored.
+    pub(super) fn check(process: &Target<'_>) -> Result<()> {
+        for file in OpenFile::list(process.pid)? {
+            Object::classify(&file, process)?;
+        }
+        Ok(())
+    }
+
+    /// Iterates over the files that a restore opens by their names.
     pub(super) fn named(&self) -> impl Iterator<Item = &Location> {
         self.objects.iter().filter_map(|it| match it {
-            Object::Named(file) => Some(&file.0.location),
+            Object::Named(named::Named(file)) => Some(&file.location),
             _ => None,
         })
     }
@@ -200,11 +231,24 @@ impl OpenFiles {
     }
 }
 
-/// A process and the number of one of its descriptors.
-type Holder = (Pid, i32);
+/// A descriptor of a process, through which the companion can reach an open file description.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Holder {
+    pub(super) pid: Pid,
+    pub(super) number: i32,
+}
 
-fn take((pid, number): Holder) -> io::Result<File> {
-    Tracee::main(pid).descriptor(number)
+impl Holder {
+    /// Returns a descriptor of the companion for the same open file description.
+    pub(super) fn duplicate(self) -> io::Result<File> {
+        Tracee::main(self.pid).descriptor(self.number)
+    }
+
+    /// Returns whether `other` refers to the same open file description.
+    fn shares_description(self, other: Self) -> bool {
+        let numbers = [self.number as u64, other.number as u64];
+        is_shared([self.pid, other.pid], abi::KCMP_FILE, numbers).unwrap_or(false)
+    }
 }
 
 /// Captures each open file description and each object once.
@@ -224,23 +268,28 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    /// Returns the index of the open file description of `file`.
+    /// Returns the index of the open file description of `file`, which is captured if it is new.
     pub(super) fn add(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
-        let (id, index) = (FileId::of(&file.metadata), self.files.descriptions.len());
+        // Comparing descriptions takes a system call, so only those that look alike are compared.
         let offset = procfs::field(&file.info, "pos", 10).unwrap_or(0);
-        let candidates = self.descriptions.entry((id, offset)).or_default();
-        for &(index, (pid, number)) in &*candidates {
-            let numbers = [number as u64, file.number as u64];
-            if is_shared([pid, file.pid], abi::KCMP_FILE, numbers).unwrap_or(false) {
+        let key = (FileId::of(&file.metadata), offset);
+        let candidates = self.descriptions.entry(key).or_default();
+        for &(index, holder) in &*candidates {
+            if holder.shares_description(file.holder()) {
                 return Ok(index);
             }
         }
-        candidates.push((index, (file.pid, file.number)));
-        let (flags, object) = (file.flags(), self.add_object(file, process)?);
-        process.file_calls.uses_direct_io |= flags & O_DIRECT != 0;
+        let index = self.files.descriptions.len();
+        candidates.push((index, file.holder()));
+
+        let flags = file.flags();
+        let object = self.add_object(file, process)?;
+        if flags & O_DIRECT != 0 {
+            process.file_calls.uses_direct_io = true;
+        }
         let owner = sys::descriptors::owner(file.duplicate().context(CAPTURE)?).ok();
         self.files.descriptions.push(Description {
-            owner: owner.filter(|(it, signal)| it.id != 0 || *signal != 0),
+            owner: owner.filter(|(owner, signal)| owner.id != 0 || *signal != 0),
             flags,
             offset,
             object,
@@ -248,22 +297,26 @@ impl Collector {
         Ok(index)
     }
 
+    /// Returns the index of the object behind a new open file description.
     fn add_object(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
-        let (id, index) = (FileId::of(&file.metadata), self.files.objects.len());
+        let id = FileId::of(&file.metadata);
         let capture = Object::classify(file, process)?;
         if let Some(index) = self.inodes.get(&id) {
             return Ok(*index);
         }
+        let index = self.files.objects.len();
         let object = capture(file, process)?;
         if object.is_inode() {
             self.inodes.insert(id, index);
         }
-        if let Object::Unnamed(it) = &object {
-            let contents = File::open(file.link()).context(CAPTURE)?;
-            self.unnamed.push((it.index, contents));
-        }
-        if let Object::Socket(it) = &object {
-            self.sockets.push((it.0, (file.pid, file.number)));
+        // The contents of unnamed files and the state of sockets are captured later.
+        match &object {
+            Object::Unnamed(unnamed) => {
+                let contents = File::open(file.link()).context(CAPTURE)?;
+                self.unnamed.push((unnamed.index, contents));
+            }
+            Object::Socket(socket) => self.sockets.push((socket.inode, file.holder())),
+            _ => {}
         }
         self.files.objects.push(object);
         Ok(index)
@@ -281,7 +334,9 @@ pub(super) struct Opener<'a> {
     mapped: BTreeSet<FileId>,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
+    /// The first holder of each description that has been restored, by its index.
     descriptions: BTreeMap<usize, Holder>,
+    /// The latest holder of each object that has been created, by its index.
     objects: BTreeMap<usize, Holder>,
     sockets: socket::Restorer<'a>,
 }
@@ -313,35 +368,19 @@ impl<'a> Opener<'a> {
         process: &Target<'_>,
         holder: Holder,
     ) -> Result<File> {
-        let take = |holder| take(holder).context(RESTORE);
-        if let Some(holder) = self.descriptions.get(&index) {
-            return take(*holder);
+        if let Some(first) = self.descriptions.get(&index) {
+            return first.duplicate().context(RESTORE);
         }
-        let it = &self.files.descriptions[index];
-        let (object, flags) = (&self.files.objects[it.object], it.flags & STATUS_FLAGS);
         self.descriptions.insert(index, holder);
-        let originals = &Cell::default();
-        let mut file = match self.objects.insert(it.object, holder) {
-            Some(other) => take(other)?,
-            None => File::from(object.create(&Creation {
-                flags,
-                root: process.files.root(),
-                masters: &self.masters,
-                originals,
-                streams: self.streams,
-                unnamed: self.unnamed,
-                sockets: &self.sockets,
-            })?),
+        let description = &self.files.descriptions[index];
+        let object = &self.files.objects[description.object];
+        let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
+
+        let mut file = match self.objects.insert(description.object, holder) {
+            Some(previous) => previous.duplicate().context(RESTORE)?,
+            None => self.create_object(description, process)?,
         };
-        let flags = OFlags::from_bits_retain(flags as u32);
-        for (mode, file) in originals.take() {
-            let fits = |other: &Description| {
-                other.object == it.object
-                    && other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND) == mode
-            };
-            let user = self.files.descriptions.iter().position(fits);
-            self.originals.extend(user.map(|it| (it, file)));
-        }
+        // `file` is some description of the right object. Replace it with the right one.
         if let Some(original) = self.originals.remove(&index) {
             file = original;
         } else if object.is_inode() {
@@ -352,11 +391,15 @@ impl<'a> Opener<'a> {
         {
             file = mapped;
         }
+
         if let Object::Stream(stream) = object {
-            return stream.prepare(&file, flags).map(|()| file).context(RESTORE);
+            stream.prepare(&file, flags).context(RESTORE)?;
+            return Ok(file);
         }
-        if it.offset != 0 && !matches!(object, Object::Proc(_)) {
-            file.seek(SeekFrom::Start(it.offset)).context(RESTORE)?;
+        // The offset of a file in `/proc` is restored with the `Notifications`.
+        if description.offset != 0 && !matches!(object, Object::Proc(_)) {
+            file.seek(SeekFrom::Start(description.offset))
+                .context(RESTORE)?;
         }
         if flags.intersects(OFlags::NONBLOCK | OFlags::APPEND) {
             fcntl_setfl(&file, flags).context(RESTORE)?;
@@ -364,43 +407,82 @@ impl<'a> Opener<'a> {
         Ok(file)
     }
 
-    /// Returns the last step of the restore, which enables the signals and the inotify events that
-    /// the other steps would cause.
-    pub(super) fn finish(self) -> impl FnOnce(&OpenFiles, &mut Target<'_>) -> Result<()> + use<> {
-        let holders = self.descriptions;
-        move |files, process| {
-            for (index, holder) in holders {
-                let file = || take(holder).context(RESTORE);
-                let description = &files.descriptions[index];
-                if let Some((mut owner, signal)) = description.owner {
-                    owner.id = restored(owner.id);
-                    sys::descriptors::set_owner(file()?, (owner, signal)).context(RESTORE)?;
-                }
-                match &files.objects[description.object] {
-                    Object::Inotify(it) => it.watch(&file()?, process)?,
-                    // A seek generates the contents, and fails if the process has been reaped.
-                    Object::Proc(_) => _ = file()?.seek(SeekFrom::Start(description.offset)),
-                    _ => {}
-                }
+    /// Creates the object of `description`. Sets each of its [originals](Creation::originals)
+    /// aside for the first saved description with the same access mode.
+    fn create_object(&mut self, description: &Description, process: &Target<'_>) -> Result<File> {
+        let originals = &Cell::default();
+        let created = self.files.objects[description.object].create(&Creation {
+            flags: description.flags & STATUS_FLAGS,
+            root: process.files.root(),
+            masters: &self.masters,
+            originals,
+            streams: self.streams,
+            unnamed: self.unnamed,
+            sockets: &self.sockets,
+        })?;
+        for (mode, original) in originals.take() {
+            // `fcntl` can add these two flags later.
+            let fits = |other: &Description| {
+                other.object == description.object
+                    && other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND) == mode
+            };
+            if let Some(index) = self.files.descriptions.iter().position(fits) {
+                self.originals.insert(index, original);
             }
-            Ok(())
+        }
+        Ok(created.into())
+    }
+
+    /// Closes the companion's descriptors, and returns the last step of the restore.
+    pub(super) fn finish(self) -> Notifications {
+        Notifications {
+            holders: self.descriptions,
         }
     }
 
     /// Adds the calls that process `pid` makes once all descriptors in its `table` exist.
     pub(super) fn complete(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         for object in &self.files.objects {
-            if let Object::Epoll(it) = object {
-                it.watch(pid, table, batch);
+            if let Object::Epoll(epoll) = object {
+                epoll.watch(pid, table, batch);
             }
         }
-        for (index, (_, number)) in self.descriptions.iter().filter(|(_, it)| it.0 == pid) {
-            let (it, number) = (&self.files.descriptions[*index], *number as u64);
+        for (index, holder) in &self.descriptions {
+            let flags = self.files.descriptions[*index].flags;
             // A signal reports the number of the descriptor through which this flag was set.
-            if it.flags & O_ASYNC != 0 {
-                let arguments = [number, F_SETFL as u64, it.flags as u64];
+            if holder.pid == pid && flags & O_ASYNC != 0 {
+                let arguments = [holder.number as u64, F_SETFL as u64, flags as u64];
                 batch.call(RESTORE, SYS_fcntl, &arguments);
             }
         }
+    }
+}
+
+/// The state that is restored last, because the other steps of a restore would otherwise cause
+/// signals and inotify events, or change what a file in `/proc` shows.
+pub(super) struct Notifications {
+    /// A holder of each open file description, by its index.
+    holders: BTreeMap<usize, Holder>,
+}
+
+impl Notifications {
+    /// Restores the recipients of signal-driven I/O, the inotify watches, and the offsets in
+    /// `/proc`. `process` is any process of the job.
+    pub(super) fn enable(self, files: &OpenFiles, process: &mut Target<'_>) -> Result<()> {
+        for (index, holder) in self.holders {
+            let file = || holder.duplicate().context(RESTORE);
+            let description = &files.descriptions[index];
+            if let Some((mut owner, signal)) = description.owner {
+                owner.id = restored(owner.id);
+                sys::descriptors::set_owner(file()?, (owner, signal)).context(RESTORE)?;
+            }
+            match &files.objects[description.object] {
+                Object::Inotify(inotify) => inotify.watch(&file()?, process)?,
+                // A seek generates the contents, and fails if the process has been reaped.
+                Object::Proc(_) => _ = file()?.seek(SeekFrom::Start(description.offset)),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 }

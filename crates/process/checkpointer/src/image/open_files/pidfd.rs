@@ -47,8 +47,11 @@ impl Kind for Pidfd {
                 unsupported("has a pidfd for a process outside the job open")
             }
             Some(id) => Ok(Self::Existing(id, file.flags() & PIDFD_THREAD)),
+            // The field is -1 if the process has been reaped.
             None => {
-                let (file, mut info) = (file.duplicate().context(CAPTURE)?, [0; 16]);
+                let file = file.duplicate().context(CAPTURE)?;
+                // A `struct pidfd_info` starts with the requested fields, and ends with the status.
+                let mut info = [0; 16];
                 info[0] = PIDFD_INFO_EXIT;
                 let [.., status] = PIDFD_GET_INFO.call(&file, info).unwrap_or_default();
                 let has_inode =

@@ -68,7 +68,8 @@ fn peek(mut pipe: File) -> io::Result<Pipe> {
     {
         pipe = reopen(&pipe, OFlags::NONBLOCK)?;
     }
-    let (capacity, mut contents) = (fcntl_getpipe_size(&pipe)?, Vec::new());
+    let capacity = fcntl_getpipe_size(&pipe)?;
+    let mut contents = Vec::new();
     if rustix::io::ioctl_fionread(&pipe)? > 0 {
         let (mut reader, writer) = io::pipe()?;
         fcntl_setpipe_size(&writer, capacity)?;

@@ -28,9 +28,18 @@ pub(crate) enum Proc {
 
 /// Returns whether `id` is outside the job, or a further thread of the companion.
 pub(super) fn is_foreign(id: Pid) -> bool {
-    let own = std::process::id() as Pid;
-    let is_outside = |pid| pid == own || !is_isolated() && !procfs::processes().contains(&pid);
-    id == 0 || id != own && procfs::process_and_parent(id).is_some_and(|it| is_outside(it.0))
+    let companion = std::process::id() as Pid;
+    // `/proc` shows this id for a process in another PID namespace.
+    if id == 0 {
+        return true;
+    }
+    if id == companion {
+        return false;
+    }
+    let Some((pid, _)) = procfs::process_and_parent(id) else {
+        return false;
+    };
+    pid == companion || (!is_isolated() && !procfs::processes().contains(&pid))
 }
 
 /// If `file` is a namespace of the process, returns its link.
@@ -46,8 +55,10 @@ impl Kind for Proc {
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let path = namespace(file, process.pid).unwrap_or_else(|| file.path.clone());
-        let described = Self::describe(path, &file.metadata, file.flags() & STATUS_FLAGS);
-        described.map_or_else(|| file.refuse(), Ok)
+        match Self::describe(path, &file.metadata, file.flags() & STATUS_FLAGS) {
+            Some(entry) => Ok(entry),
+            None => file.refuse(),
+        }
     }
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
@@ -70,6 +81,7 @@ impl Proc {
         }
     }
 
+    /// Opens the entry of the restored process, or one of a temporary process that is then reaped.
     pub(crate) fn open(&self, flags: i32) -> io::Result<OwnedFd> {
         match self {
             Self::Existing(path) => open(&map_proc_path("".as_ref(), path, restored), flags),

@@ -18,7 +18,10 @@ impl Kind for Signalfd {
     }
 
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
-        procfs::field(&file.info, "sigmask", 16).map_or_else(|| file.refuse(), |it| Ok(Self(it)))
+        match procfs::field(&file.info, "sigmask", 16) {
+            Some(mask) => Ok(Self(mask)),
+            None => file.refuse(),
+        }
     }
 
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {

@@ -26,17 +26,23 @@ pub(super) struct Stream {
 /// Returns the index of the stream that `file` is.
 fn find(file: &OpenFile, process: &Target<'_>) -> Option<usize> {
     let id = FileId::of(&file.metadata);
-    let is_output = |index: &usize| {
-        let Some(own) = process.files.root().output_file(index - 1) else {
-            return false;
-        };
-        // The descriptor of a running process cannot always be taken, and need not be.
-        let is_shared = || share_signal([own.as_fd(), file.duplicate()?.as_fd()]);
-        plurix_undo::Stat::identify(own).is_ok_and(|it| it.id == id)
-            && (file.info.is_empty() || is_shared().unwrap_or(false))
-    };
     let served = process.streams.iter().position(|it| *it == Some(id));
-    served.or_else(|| (1..=2).find(is_output))
+    served.or_else(|| (1..=2).find(|index| is_output_file(file, process, *index)))
+}
+
+/// Returns whether `file` is the regular file that the caller has passed as stream `index`, which
+/// is standard output or standard error.
+fn is_output_file(file: &OpenFile, process: &Target<'_>, index: usize) -> bool {
+    let Some(output) = process.files.root().output_file(index - 1) else {
+        return false;
+    };
+    if !plurix_undo::Stat::identify(output).is_ok_and(|it| it.id == FileId::of(&file.metadata)) {
+        return false;
+    }
+    // The descriptor of a running process cannot always be taken, and need not be.
+    let is_running = file.info.is_empty();
+    let shares_description = || share_signal([output.as_fd(), file.duplicate()?.as_fd()]);
+    is_running || shares_description().unwrap_or(false)
 }
 
 impl Stream {
@@ -58,7 +64,9 @@ impl Kind for Stream {
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
-        let index = find(file, process).map_or_else(|| file.refuse(), Ok)?;
+        let Some(index) = find(file, process) else {
+            return file.refuse();
+        };
         let offset = procfs::field(&file.info, "pos", 10);
         let is_inside = |it: &u64| *it < file.metadata.len() && file.flags() & libc::O_APPEND == 0;
         Ok(Self {

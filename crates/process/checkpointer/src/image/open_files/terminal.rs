@@ -6,11 +6,11 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use libc::{major, minor};
 use serde::{Deserialize, Serialize};
 
-use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use super::{CAPTURE, Creation, Holder, Kind, OpenFile, RESTORE};
 use crate::error::{Context as _, Result};
 use crate::image::terminals::{SLAVE_MAJOR, open_slave};
+use crate::sys;
 use crate::sys::descriptors::TIOCGDEV;
-use crate::sys::{self, Pid};
 use crate::tracer::Target;
 
 const DEV_TTY: u64 = libc::makedev(5, 0);
@@ -19,8 +19,8 @@ const DEV_PTMX: u64 = libc::makedev(5, 2);
 /// A side of the terminal with some index in `/dev/pts`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Terminal {
-    /// The master, with a process and its descriptor.
-    Master(u32, #[serde(skip)] (Pid, i32)),
+    /// The master. Its holder is known only during the capture.
+    Master(u32, #[serde(skip)] Holder),
     Slave(u32),
     /// A slave whose master has been closed.
     HungUp,
@@ -31,20 +31,20 @@ impl Kind for Terminal {
         let device = file.metadata.rdev();
         let is_terminal = file.metadata.file_type().is_char_device()
             && (matches!(device, DEV_TTY | DEV_PTMX) || major(device) == SLAVE_MAJOR);
-        match is_terminal && file.is_path_only() {
-            true => file.refuse(),
-            false => Ok(is_terminal),
+        if is_terminal && file.is_path_only() {
+            return file.refuse();
         }
+        Ok(is_terminal)
     }
 
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         let side = file.duplicate().context(CAPTURE)?;
         // The request returns the slave's device for both sides.
         match TIOCGDEV.get(side).map(u64::from) {
-            Ok(it) if file.metadata.rdev() == DEV_PTMX => {
-                Ok(Self::Master(minor(it), (file.pid, file.number)))
+            Ok(device) if file.metadata.rdev() == DEV_PTMX => {
+                Ok(Self::Master(minor(device), file.holder()))
             }
-            Ok(it) if major(it) == SLAVE_MAJOR => Ok(Self::Slave(minor(it))),
+            Ok(device) if major(device) == SLAVE_MAJOR => Ok(Self::Slave(minor(device))),
             Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(Self::HungUp),
             _ => file.refuse(),
         }

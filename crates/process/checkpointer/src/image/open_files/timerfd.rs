@@ -41,7 +41,10 @@ impl Kind for Timerfd {
 
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         let id = procfs::field(&file.info, "clockid", 10);
-        let Some(clock) = CLOCKS.iter().position(|it| Some(it.0 as u64) == id) else {
+        let Some(clock) = CLOCKS
+            .iter()
+            .position(|(clock, _)| Some(*clock as u64) == id)
+        else {
             return unsupported("has a timerfd for an alarm clock open");
         };
         // This call counts the expirations of a periodic timer, which `fdinfo` does not.
@@ -52,6 +55,7 @@ impl Kind for Timerfd {
         let mut ticks = procfs::field(&info, "ticks", 10).unwrap_or(0);
         let [mut remaining, interval] = [setting.it_value, setting.it_interval].map(duration);
         if remaining.is_zero() && ticks > 0 {
+            // The kernel restarts a periodic timer only when its expirations are read.
             remaining = interval;
         } else if info.contains("it_value: (0, 0)") {
             // The timer has expired between the two queries, and will do so again after a restore.
@@ -69,20 +73,23 @@ impl Kind for Timerfd {
     }
 
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
-        let clock = CLOCKS[self.clock];
+        let (clock, timerfd_clock) = CLOCKS[self.clock];
         let flags = TimerfdTimerFlags::from_bits_retain(self.flags);
-        let (missed, value) = match flags.contains(TimerfdTimerFlags::ABSTIME) {
-            true if !self.remaining.is_zero() => self.next_deadline(clock.0),
-            _ => (0, self.remaining),
+        let has_deadline = flags.contains(TimerfdTimerFlags::ABSTIME) && !self.remaining.is_zero();
+        let (missed, value) = if has_deadline {
+            self.next_deadline(clock)
+        } else {
+            (0, self.remaining)
         };
         let convert = |it| Timespec::try_from(it).map_err(io::Error::other);
         let setting = Itimerspec {
             it_value: convert(value).context(RESTORE)?,
             it_interval: convert(self.interval).context(RESTORE)?,
         };
-        let timer = timerfd_create(clock.1, TimerfdFlags::CLOEXEC).context(RESTORE)?;
+        let timer = timerfd_create(timerfd_clock, TimerfdFlags::CLOEXEC).context(RESTORE)?;
         timerfd_settime(&timer, flags, &setting).context(RESTORE)?;
-        if let ticks @ 1.. = self.ticks + missed {
+        let ticks = self.ticks + missed;
+        if ticks > 0 {
             TFD_IOC_SET_TICKS.call(&timer, ticks).context(RESTORE)?;
         }
         Ok(timer)

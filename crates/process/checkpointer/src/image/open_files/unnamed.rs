@@ -27,7 +27,8 @@ pub(crate) struct Unnamed {
     size: u64,
     mode: u32,
     /// The times of the last access and modification, each in seconds and nanoseconds.
-    times: [[i64; 2]; 2],
+    accessed: [i64; 2],
+    modified: [i64; 2],
     origin: Origin,
 }
 
@@ -46,6 +47,13 @@ pub(crate) fn is_write_sealed(file: &File) -> bool {
     fcntl_get_seals(file).is_ok_and(|it| it.contains(SealFlags::WRITE))
 }
 
+/// Returns file `index` among the [`allocated`](Unnamed::allocate) files, which are sorted.
+pub(crate) fn find_allocated(allocated: &[(usize, File)], index: usize) -> &File {
+    let position = allocated.binary_search_by_key(&index, |(index, _)| *index);
+    let (_, file) = &allocated[position.expect("image invariant 6: the unnamed file exists")];
+    file
+}
+
 impl Kind for Unnamed {
     fn is_inode(&self) -> bool {
         true
@@ -53,17 +61,17 @@ impl Kind for Unnamed {
 
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
         if !file.is_ordinary() {
-            Ok(false)
-        } else if !file.path.to_string_lossy().contains("/.nfs")
-            && process.files.has_name(&file.metadata)
-        {
-            unsupported(format!(
-                "has {} open, which still has a hard link at an unknown path",
-                file.path.display()
-            ))
-        } else {
-            Ok(true)
+            return Ok(false);
         }
+        // NFS renames a deleted file while it is open, so its link count remains 1.
+        let is_renamed_by_nfs = file.path.to_string_lossy().contains("/.nfs");
+        if !is_renamed_by_nfs && process.files.has_name(&file.metadata) {
+            let path = file.path.display();
+            return unsupported(format!(
+                "has {path} open, which still has a hard link at an unknown path"
+            ));
+        }
+        Ok(true)
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
@@ -74,7 +82,7 @@ impl Kind for Unnamed {
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         // The file was allocated earlier, because mappings need it.
-        let (_, file) = &context.unnamed[context.unnamed.partition_point(|it| it.0 < self.index)];
+        let file = find_allocated(context.unnamed, self.index);
         if let Origin::Memfd { .. } = self.origin {
             let original = file.try_clone().context(RESTORE)?;
             context.originals.set(vec![(libc::O_RDWR, original)]);
@@ -99,15 +107,13 @@ impl Unnamed {
             index,
             size: metadata.len(),
             mode: metadata.mode(),
-            times: [
-                [metadata.atime(), metadata.atime_nsec()],
-                [metadata.mtime(), metadata.mtime_nsec()],
-            ],
+            accessed: [metadata.atime(), metadata.atime_nsec()],
+            modified: [metadata.mtime(), metadata.mtime_nsec()],
             origin,
         })
     }
 
-    /// Creates a file of the same size.
+    /// Creates a file of the same size: in its former directory if possible, or else in memory.
     pub(crate) fn allocate(&self, root: &Root) -> io::Result<File> {
         let in_memory = |name: &OsStr| {
             // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
@@ -120,8 +126,8 @@ impl Unnamed {
         options.custom_flags(libc::O_TMPFILE).mode(0o600);
         let file = match &self.origin {
             Origin::Memfd { name, .. } => in_memory(name)?,
-            Origin::Directory(it) => options
-                .open(root.resolve(it))
+            Origin::Directory(directory) => options
+                .open(root.resolve(directory))
                 .or_else(|_| in_memory("plurix-unnamed".as_ref()))?,
         };
         file.set_len(self.size)?;
@@ -132,8 +138,8 @@ impl Unnamed {
     pub(crate) fn protect(&self, file: &File) -> io::Result<()> {
         let time = |[tv_sec, tv_nsec]: [i64; 2]| Timespec { tv_sec, tv_nsec };
         let times = Timestamps {
-            last_access: time(self.times[0]),
-            last_modification: time(self.times[1]),
+            last_access: time(self.accessed),
+            last_modification: time(self.modified),
         };
         rustix::fs::futimens(file, &times)?;
         file.set_permissions(PermissionsExt::from_mode(self.mode))?;

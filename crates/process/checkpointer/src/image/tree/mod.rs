@@ -1,4 +1,7 @@
 //! The ids and relations of a job's processes, and those that are stopped or have exited.
+//!
+//! A capture makes a [`plan`] of the calls that construct the tree, and a restore executes it.
+//! [`Events::create`] gives each new process its former id.
 
 mod plan;
 
@@ -6,9 +9,11 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use libc::*;
+use procfs_core::process::Stat;
 use serde::{Deserialize, Serialize};
 
 use super::Terminals;
+use super::signals::SIGSET_BYTES;
 use crate::arch::stub;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::procfs;
@@ -24,11 +29,12 @@ const ACTION: &str = "restore the program's process tree";
 
 /// All processes of a job.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Tree {
+pub(super) struct Hierarchy {
     /// The job's first process, which may have exited.
     pub(super) root: Pid,
     /// The id of the companion. In the other fields, it is [`INIT`].
     companion: Pid,
+    /// The steps that construct the tree, each with the process that performs it.
     actions: Vec<(Pid, Action)>,
     nodes: BTreeMap<Pid, Node>,
 }
@@ -56,112 +62,162 @@ enum State {
     },
 }
 
-impl Tree {
+impl State {
+    /// Describes a paused process of the job.
+    fn of_traced(tree: &mut ProcessTree, stat: &Stat) -> Result<Self> {
+        // No process of the job would continue one that was stopped from outside.
+        if !tree.tasks.get(stat.pid).is_suspended
+            || tree.processes.get(stat.pid).is_stopped_externally
+        {
+            return Ok(Self::Running);
+        }
+        let unreported = wait(&mut tree.events, stat.ppid, stat.pid, WSTOPPED | WNOWAIT)?;
+        Ok(Self::Stopped { unreported })
+    }
+
+    /// Describes a process of the job that the companion does not trace. It must have exited.
+    fn of_untraced(stat: &Stat) -> Result<Self> {
+        if stat.state != 'Z' {
+            return unsupported(format!("has an untraced process ({})", stat.comm));
+        }
+        Ok(Self::Zombie {
+            status: stat.exit_code.unwrap_or(0),
+            name: stat.comm.clone(),
+        })
+    }
+}
+
+impl Hierarchy {
     /// Describes the processes of a paused job.
-    pub(super) fn capture(job: &mut ProcessTree) -> Result<Self> {
-        let (mut members, mut nodes) = (BTreeMap::new(), BTreeMap::new());
-        let own_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
-        let own = procfs::stat(std::process::id() as Pid)?;
+    pub(super) fn capture(tree: &mut ProcessTree) -> Result<Self> {
+        let job_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
+        let companion = procfs::stat(std::process::id() as Pid)?;
+        let mut members = BTreeMap::new();
+        let mut nodes = BTreeMap::new();
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
-            let is_top = stat.ppid == own.pid;
-            let parent = if is_top { INIT } else { stat.ppid };
-            let (group, session) = (stat.pgrp, stat.session);
-            let state = match job.processes.by_id.get(&pid) {
-                // The companion and its own children are in its session, or in one outside.
-                None if [0, own.session].contains(&session)
-                    || (parent == INIT && stat.state == 'Z') =>
-                {
-                    continue;
-                }
-                None if stat.state == 'Z' => State::Zombie {
-                    status: stat.exit_code.unwrap_or(0),
-                    name: stat.comm,
-                },
-                None => return unsupported(format!("has an untraced process ({})", stat.comm)),
-                Some(_) if namespaces(pid) != own_namespaces => {
+            let parent = if stat.ppid == companion.pid {
+                INIT
+            } else {
+                stat.ppid
+            };
+            let state = if tree.processes.by_id.contains_key(&pid) {
+                if namespaces(pid) != job_namespaces {
                     return unsupported(format!("has started {} in another namespace", stat.comm));
                 }
-                // No process of the job would continue one that was stopped from outside.
-                Some(it) if job.tasks.get(pid).is_suspended && !it.is_stopped_externally => {
-                    let unreported = wait(&mut job.events, stat.ppid, pid, WSTOPPED | WNOWAIT)?;
-                    State::Stopped { unreported }
+                State::of_traced(tree, &stat)?
+            } else {
+                // The companion and its own children are in its session, or in one outside.
+                let is_of_companion = [0, companion.session].contains(&stat.session);
+                // No process of the job can wait for an orphan.
+                let is_dead_orphan = parent == INIT && stat.state == 'Z';
+                if is_of_companion || is_dead_orphan {
+                    continue;
                 }
-                Some(_) => State::Running,
+                State::of_untraced(&stat)?
             };
             let member = Member {
                 parent,
-                group,
-                session,
+                group: stat.pgrp,
+                session: stat.session,
             };
             let node = Node {
                 parent,
                 exit_signal: stat.exit_signal.unwrap_or(SIGCHLD),
-                start_time: job.start_times.get(pid, stat.starttime),
+                start_time: tree.start_times.get(pid, stat.starttime),
                 state,
             };
             members.insert(pid, member);
             nodes.insert(pid, node);
         }
-        let root = job.id();
-        match plan::plan(root, &members) {
-            Some(actions) => Ok(Self {
-                root,
-                companion: own.pid,
-                actions,
-                nodes,
-            }),
-            None => unsupported("has sessions or process groups that cannot be constructed again"),
-        }
+
+        let root = tree.id();
+        let Some(actions) = plan::plan(root, &members) else {
+            return unsupported("has sessions or process groups that cannot be constructed again");
+        };
+        Ok(Self {
+            root,
+            companion: companion.pid,
+            actions,
+            nodes,
+        })
+    }
+
+    /// Iterates over the ids of the processes that are not zombies.
+    pub(super) fn living(&self) -> impl Iterator<Item = Pid> {
+        self.nodes
+            .iter()
+            .filter(|(_, node)| !matches!(node.state, State::Zombie { .. }))
+            .map(|(pid, _)| *pid)
     }
 
     /// Creates all processes as stopped copies of the job's only process.
     pub(super) fn restore(
         &self,
-        job: &mut ProcessTree,
+        tree: &mut ProcessTree,
         terminals: &Terminals,
         ids: &Permutation,
     ) -> Result<()> {
-        let own = std::process::id() as Pid;
-        let real = |saved| if saved == INIT { own } else { restored(saved) };
-        on_restored(self.root, job.id());
+        on_restored(self.root, tree.id());
         if !sys::namespaces::is_isolated() {
-            on_restored(self.companion, own);
+            on_restored(self.companion, std::process::id() as Pid);
         }
-        terminals.acquire(&mut job.events, self.root)?;
+        terminals.acquire(&mut tree.events, self.root)?;
         for &(saved, action) in &self.actions {
-            self.perform(&mut job.events, restored(saved), action, ids)?;
+            self.perform(&mut tree.events, restored(saved), action, ids)?;
             if let Action::StartSession = action {
-                terminals.acquire(&mut job.events, saved)?;
+                terminals.acquire(&mut tree.events, saved)?;
             }
         }
-        terminals.restore_job_control(&mut job.events)?;
-        let nodes =
-            BTreeMap::from_iter(self.nodes.iter().map(|(saved, it)| (restored(*saved), it)));
+        terminals.restore_job_control(&mut tree.events)?;
+        self.restore_states(tree)?;
+        for pid in tree.processes.ids() {
+            discard_signals(&mut tree.events, pid)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the new processes known to the tracer. Ends those that were zombies, and stops those
+    /// that were stopped.
+    fn restore_states(&self, tree: &mut ProcessTree) -> Result<()> {
+        let parent_of = |node: &Node| match node.parent {
+            INIT => std::process::id() as Pid,
+            saved => restored(saved),
+        };
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|(saved, node)| (restored(*saved), node));
+        let nodes = BTreeMap::from_iter(nodes);
         for (&pid, node) in &nodes {
-            job.start_times.restore(pid, node.start_time)?;
+            tree.start_times.restore(pid, node.start_time)?;
             if let State::Zombie { status, name } = &node.state {
-                terminate(&mut job.events, pid, *status, name)?;
+                terminate(&mut tree.events, pid, *status, name)?;
             } else {
-                job.processes.on_forked(restored(self.root), pid);
-                job.processes.get(pid).parent = real(node.parent);
+                tree.processes.on_forked(restored(self.root), pid);
+                tree.processes.get(pid).parent = parent_of(node);
             }
         }
-        job.processes.by_id.retain(|pid, _| nodes.contains_key(pid));
-        job.tasks.by_id.clear();
+        // The first process may have been only a helper.
+        tree.processes
+            .by_id
+            .retain(|pid, _| nodes.contains_key(pid));
+        tree.tasks.by_id.clear();
+
         // This follows all exits, which can make the kernel continue an orphaned process group.
         for (&pid, node) in &nodes {
             if let State::Stopped { unreported } = node.state {
-                stop(&mut job.events, pid, unreported)?;
-                job.tasks.get(pid).is_suspended = true;
+                stop(&mut tree.events, pid, unreported)?;
+                tree.tasks.get(pid).is_suspended = true;
                 if unreported.is_none() {
-                    wait(&mut job.events, real(node.parent), pid, WSTOPPED)?;
+                    wait(&mut tree.events, parent_of(node), pid, WSTOPPED)?;
                 }
             }
         }
-        (job.processes.ids().into_iter()).try_for_each(|it| discard_signals(&mut job.events, it))
+        Ok(())
     }
 
+    /// Makes the new process `pid` perform one step of the plan. `action` has the saved ids.
     fn perform(
         &self,
         events: &mut Events,
@@ -185,8 +241,8 @@ impl Tree {
             Action::JoinGroup(group) => {
                 batch.call(ACTION, SYS_setpgid, &[0, restored(group) as u64])
             }
-            Action::SetSubreaper(it) => {
-                let arguments = [PR_SET_CHILD_SUBREAPER as u64, it.into()];
+            Action::SetSubreaper(is_set) => {
+                let arguments = [PR_SET_CHILD_SUBREAPER as u64, is_set.into()];
                 batch.call(ACTION, SYS_prctl, &arguments)
             }
         };
@@ -194,6 +250,7 @@ impl Tree {
     }
 }
 
+/// Returns the identities of the namespaces of a process or thread.
 fn namespaces(pid: Pid) -> impl PartialEq {
     NAMESPACES.map(|it| fs::read_link(format!("/proc/{pid}/ns/{it}")).ok())
 }
@@ -204,6 +261,7 @@ fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<Op
     let flags = (flags | WNOHANG | __WALL) as u64;
     let arguments = [P_PID.into(), child as u64, 0, flags];
     let info = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
+    // For a child of the companion, the call is skipped, and its output remains zero.
     if parent as u32 != std::process::id() {
         events.run(Tracee::main(parent), &mut batch)?;
     }
@@ -221,12 +279,14 @@ fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result
     let limit = batch.put(&[1_u64; 2]);
     batch.try_call(SYS_setrlimit, &[RLIMIT_CORE.into(), limit]);
     events.run(Tracee::main(pid), &mut batch)?;
+
+    // If the status has a signal, that kills the process before it reaches the call.
     let mut registers = ptrace::registers(pid).context(ACTION)?;
     registers.jump_to_syscall(RESERVED.start + stub::CALL, SYS_exit_group);
     registers.set_argument(0, WEXITSTATUS(status) as u64);
     ptrace::set_registers(pid, registers).context(ACTION)?;
     let signal = WTERMSIG(status);
-    ptrace::set_signal_mask(pid, !(1_u128 << signal >> 1) as u64).context(ACTION)?;
+    ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
     ptrace::resume(pid, signal, false).context(ACTION)?;
     events.wait_for_exit(pid)
 }
@@ -234,13 +294,14 @@ fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result
 /// Puts a new process into a group stop. It can still make system calls for the companion.
 fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
     // Only SIGSTOP is certain to have an effect, because the process group may be orphaned.
-    let own = procfs::stat(pid)?;
-    let mut ancestors = std::iter::successors(Some(own.clone()), |it| procfs::stat(it.ppid).ok());
-    let controller = ancestors.find(|it| it.pgrp != own.pgrp);
-    let is_controlled = controller.is_some_and(|it| it.session == own.session);
+    let stat = procfs::stat(pid)?;
+    let mut ancestors = std::iter::successors(Some(stat.clone()), |it| procfs::stat(it.ppid).ok());
+    let controller = ancestors.find(|it| it.pgrp != stat.pgrp);
+    let is_controlled = controller.is_some_and(|it| it.session == stat.session);
     let signal = signal.filter(|_| is_controlled).unwrap_or(SIGSTOP);
-    ptrace::set_signal_mask(pid, !(1 << (signal - 1))).context(ACTION)?;
+    ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
     sys::kill(pid, SIGSTOP).context(ACTION)?;
+    // The SIGSTOP is reported first. The companion then delivers `signal` in its place.
     for (signal, expected) in [(0, Stop::Signal(SIGSTOP)), (signal, Stop::Suspended)] {
         ptrace::resume(pid, signal, false).context(ACTION)?;
         if events.wait_for(pid)? != expected {
@@ -255,10 +316,15 @@ fn discard_signals(events: &mut Events, pid: Pid) -> Result<()> {
     let mut batch = Batch::default();
     for info in ptrace::pending_signals(pid, true).context(ACTION)? {
         if !sys::stop_signals::is_external(&info) {
-            let set = batch.put(&(1_u64 << (info.signal - 1)));
+            let set = batch.put(&signal_bit(info.signal));
             let timeout = batch.put(&Time::default());
-            batch.try_call(SYS_rt_sigtimedwait, &[set, 0, timeout, 8]);
+            batch.try_call(SYS_rt_sigtimedwait, &[set, 0, timeout, SIGSET_BYTES]);
         }
     }
     events.run(Tracee::main(pid), &mut batch)
+}
+
+/// Returns the bit of `signal` in a signal mask. Signal 0 has none.
+fn signal_bit(signal: c_int) -> u64 {
+    ((1_u128 << signal) >> 1) as u64
 }

@@ -55,7 +55,9 @@ struct Planner<'a> {
 /// Returns `None` for a tree that this planner cannot construct.
 pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pid, Action)>> {
     let is_original = |it: &Member| (it.parent, it.session) == (INIT, root);
-    members.get(&root).is_none_or(is_original).then_some(())?;
+    if !members.get(&root).is_none_or(is_original) {
+        return None;
+    }
     let mut planner = Planner {
         root,
         members,
@@ -63,9 +65,12 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
         actions: Vec::new(),
     };
     planner.add(root, INIT);
-    for (&pid, member) in members.iter().filter(|it| *it.0 != root) {
-        planner.choose_creator(pid, member.parent)?;
+    for (&pid, member) in members {
+        if pid != root {
+            planner.choose_creator(pid, member.parent)?;
+        }
     }
+    // A helper founds each group whose leader has exited.
     for (&pid, member) in members {
         planner.add(member.group, pid);
     }
@@ -92,25 +97,34 @@ impl Planner<'_> {
     /// Returns the session in which member `pid` must be forked, if that matters. For a leader, it
     /// is that of the children which it has forked before `setsid`.
     fn first_session(&self, pid: Pid) -> Option<Pid> {
-        let own = self.members.get(&pid)?.session;
-        let is_below = |start: Pid| {
-            let parent = |it: &Pid| Some(self.members.get(it)?.parent);
-            std::iter::successors(Some(start), parent).any(|it| it == pid)
-        };
-        let is_older = |session: &Pid| {
-            let mut members = self.members.iter().filter(|it| it.1.session == *session);
-            *session == self.root || members.any(|it| !is_below(*it.0))
-        };
-        if own != pid || pid == self.root {
-            return Some(own);
+        let session = self.members.get(&pid)?.session;
+        if session != pid || pid == self.root {
+            return Some(session);
         }
-        let children = self.members.iter().filter(|it| it.1.parent == pid);
-        let mut sessions = children.filter_map(|it| self.first_session(*it.0));
-        sessions.find(|it| !is_below(*it) && is_older(it))
+        // A session is older than `pid` if it extends beyond the subtree of `pid`.
+        let is_older = |session: Pid| {
+            let is_outside = |(id, member): (&Pid, &Member)| {
+                member.session == session && !self.is_in_subtree(*id, pid)
+            };
+            session == self.root || self.members.iter().any(is_outside)
+        };
+        self.members
+            .iter()
+            .filter(|(_, member)| member.parent == pid)
+            .filter_map(|(child, _)| self.first_session(*child))
+            .find(|&leader| !self.is_in_subtree(leader, pid) && is_older(leader))
     }
 
+    /// Returns whether `pid` is `ancestor` or one of its descendants.
+    fn is_in_subtree(&self, pid: Pid, ancestor: Pid) -> bool {
+        let parent = |child: &Pid| Some(self.members.get(child)?.parent);
+        std::iter::successors(Some(pid), parent).any(|it| it == ancestor)
+    }
+
+    /// Decides which process forks `pid`, so that it gets its session and ends up below `parent`.
     fn choose_creator(&mut self, pid: Pid, parent: Pid) -> Option<()> {
         let session = self.first_session(pid);
+        // The parent will do if it is in that session, or was before its own `setsid`.
         if let Some(member) = self.members.get(&parent) {
             let is_early = session.is_some_and(|it| it != member.session);
             if !is_early || session == self.first_session(parent) {
@@ -118,67 +132,99 @@ impl Planner<'_> {
                 return Some(());
             }
         }
+
+        // Otherwise the session's leader forks a helper, which forks `pid` and leaves an orphan.
         let leader = session.unwrap_or(self.root);
         let adopter = (parent != INIT).then_some(parent);
         if !self.members.contains_key(&leader) {
             self.add(leader, adopter.unwrap_or(self.root));
         }
-        let used = (self.members.iter()).flat_map(|(pid, it)| [*pid, it.group, it.session]);
-        let used = BTreeSet::from_iter(used.chain(self.origins.keys().copied()));
-        let helper = (FIRST_PID as Pid..Pid::MAX).find(|it| !used.contains(it))?;
+        let helper = self.unused_id()?;
         self.add(helper, leader).adopter = adopter;
         self.add(pid, helper);
         Some(())
+    }
+
+    /// Returns an id that no process, group, session or helper has.
+    fn unused_id(&self) -> Option<Pid> {
+        let mut used = BTreeSet::from_iter(self.origins.keys().copied());
+        for (pid, member) in self.members {
+            used.extend([*pid, member.group, member.session]);
+        }
+        (FIRST_PID as Pid..Pid::MAX).find(|id| !used.contains(id))
     }
 
     /// Creates all processes and sessions. Returns the processes in the order of their creation.
     fn fork_all(&mut self) -> Option<Vec<Pid>> {
         let mut order = vec![self.root];
         for index in 0..self.origins.len() {
+            // The order ends early if some creators form a cycle.
             let pid = *order.get(index)?;
-            for is_early in [true, false] {
-                for (&child, it) in &self.origins {
-                    if (it.creator, it.is_early) == (pid, is_early) {
-                        self.actions.push((pid, Action::Fork(child)));
-                        order.push(child);
-                    }
-                }
-                if is_early && pid != self.root && self.members.values().any(|it| it.session == pid)
-                {
-                    self.actions.push((pid, Action::StartSession));
-                }
+            let (early, late): (Vec<Pid>, Vec<Pid>) = self
+                .origins
+                .keys()
+                .filter(|child| self.origins[child].creator == pid)
+                .partition(|child| self.origins[child].is_early);
+            let fork = |child: &Pid| (pid, Action::Fork(*child));
+
+            self.actions.extend(early.iter().map(fork));
+            if pid != self.root && self.members.values().any(|it| it.session == pid) {
+                self.actions.push((pid, Action::StartSession));
             }
+            self.actions.extend(late.iter().map(fork));
+            order.extend(early.into_iter().chain(late));
         }
         Some(order)
     }
 
+    /// Creates the process groups, and moves the members into them. Returns `None` if founders
+    /// would have to join each other's groups.
     fn join_groups(&mut self) -> Option<()> {
+        // A new process is already in the group of its session's leader.
         let mut waiting = self.members.clone();
-        waiting.retain(|_, it| it.group != it.session);
-        let mut founded = BTreeSet::from_iter(waiting.values().map(|it| it.group));
-        (self.actions).extend(founded.iter().map(|it| (*it, Action::JoinGroup(*it))));
-        let member = |pid: &Pid| Some((*pid, *self.members.get(pid)?));
-        waiting.extend(founded.iter().filter_map(member));
+        waiting.retain(|_, member| member.group != member.session);
+
+        // The id of a group is that of its founder, which may belong in another group.
+        let mut unjoined = BTreeSet::from_iter(waiting.values().map(|member| member.group));
+        for &founder in &unjoined {
+            self.actions.push((founder, Action::JoinGroup(founder)));
+            if let Some(member) = self.members.get(&founder) {
+                waiting.insert(founder, *member);
+            }
+        }
+
         while !waiting.is_empty() {
             // The founder of a group may leave only after a member has joined.
             let can_move =
-                |(pid, it): &(&Pid, &Member)| it.group == **pid || !founded.contains(pid);
-            let pid = *waiting.iter().find(can_move)?.0;
-            let group = waiting.remove(&pid)?.group;
-            founded.remove(&group);
+                |(pid, member): &(&Pid, &Member)| member.group == **pid || !unjoined.contains(pid);
+            let (&pid, &Member { group, .. }) = waiting.iter().find(can_move)?;
+            waiting.remove(&pid);
+            unjoined.remove(&group);
             self.actions.push((pid, Action::JoinGroup(group)));
         }
         Some(())
     }
 
+    /// Lets helper `pid` exit, so that its adopter, or else the companion, gets its children.
+    /// Returns `None` if the adopter is not an ancestor of the helper.
     fn remove_helper(&mut self, pid: Pid) -> Option<()> {
-        let (creator, adopter) = (self.origins[&pid].creator, self.origins[&pid].adopter);
-        let mut ancestors =
-            std::iter::successors(Some(pid), |it| Some(self.origins.get(it)?.creator));
-        ancestors.find(|it| *it == adopter.unwrap_or(INIT))?;
-        let set = |is_set| adopter.map(|it| (it, Action::SetSubreaper(is_set)));
-        let actions = [set(true), Some((pid, Action::Exit(creator))), set(false)];
-        self.actions.extend(actions.into_iter().flatten());
+        let Origin {
+            creator, adopter, ..
+        } = self.origins[&pid];
+        let creator_of = |child: &Pid| Some(self.origins.get(child)?.creator);
+        let mut ancestors = std::iter::successors(Some(pid), creator_of);
+        if !ancestors.any(|ancestor| ancestor == adopter.unwrap_or(INIT)) {
+            return None;
+        }
+        let exit = (pid, Action::Exit(creator));
+        match adopter {
+            Some(adopter) => self.actions.extend([
+                (adopter, Action::SetSubreaper(true)),
+                exit,
+                (adopter, Action::SetSubreaper(false)),
+            ]),
+            None => self.actions.push(exit),
+        }
         Some(())
     }
 }
@@ -192,7 +238,10 @@ mod tests {
     const ROOT: Pid = 5;
 
     /// The kernel's rules for processes and subreapers.
-    struct Kernel(BTreeMap<Pid, Member>, BTreeSet<Pid>);
+    struct Kernel {
+        members: BTreeMap<Pid, Member>,
+        subreapers: BTreeSet<Pid>,
+    }
 
     impl Kernel {
         fn new() -> Self {
@@ -201,36 +250,49 @@ mod tests {
                 group: ROOT,
                 session: ROOT,
             };
-            Self([(ROOT, root)].into(), BTreeSet::new())
+            Self {
+                members: [(ROOT, root)].into(),
+                subreapers: BTreeSet::new(),
+            }
         }
 
         /// Returns `None` if the action is not permitted.
         fn apply(&mut self, pid: Pid, action: Action) -> Option<()> {
-            let mut own = *self.0.get(&pid)?;
-            let session_of = |group| Some(self.0.values().find(|it| it.group == group)?.session);
+            let mut member = *self.members.get(&pid)?;
+            let session_of =
+                |group| Some(self.members.values().find(|it| it.group == group)?.session);
             match action {
-                Action::Fork(child) => _ = self.0.insert(child, Member { parent: pid, ..own }),
+                Action::Fork(child) => {
+                    _ = self.members.insert(
+                        child,
+                        Member {
+                            parent: pid,
+                            ..member
+                        },
+                    )
+                }
                 Action::StartSession if session_of(pid).is_none() => {
-                    (own.group, own.session) = (pid, pid);
+                    (member.group, member.session) = (pid, pid);
                 }
                 Action::JoinGroup(it)
-                    if own.session != pid && (it == pid || session_of(it) == Some(own.session)) =>
+                    if member.session != pid
+                        && (it == pid || session_of(it) == Some(member.session)) =>
                 {
-                    own.group = it;
+                    member.group = it;
                 }
-                Action::SetSubreaper(true) => _ = self.1.insert(pid),
-                Action::SetSubreaper(false) => _ = self.1.remove(&pid),
-                Action::Exit(mut adopter) if adopter == own.parent => {
-                    while adopter != INIT && !self.1.contains(&adopter) {
-                        adopter = self.0[&adopter].parent;
+                Action::SetSubreaper(true) => _ = self.subreapers.insert(pid),
+                Action::SetSubreaper(false) => _ = self.subreapers.remove(&pid),
+                Action::Exit(mut adopter) if adopter == member.parent => {
+                    while adopter != INIT && !self.subreapers.contains(&adopter) {
+                        adopter = self.members[&adopter].parent;
                     }
-                    let children = self.0.values_mut().filter(|it| it.parent == pid);
+                    let children = self.members.values_mut().filter(|it| it.parent == pid);
                     children.for_each(|it| it.parent = adopter);
-                    return self.0.remove(&pid).map(drop);
+                    return self.members.remove(&pid).map(drop);
                 }
                 _ => return None,
             }
-            self.0.insert(pid, own).map(drop)
+            self.members.insert(pid, member).map(drop)
         }
     }
 
@@ -242,26 +304,26 @@ mod tests {
         ) {
             let (mut original, mut restored) = (Kernel::new(), Kernel::new());
             for (next, (actor, kind, other)) in (ROOT + 1..).zip(history) {
-                let choose = |index| original.0.keys().cycle().nth(index).copied();
+                let choose = |index| original.members.keys().cycle().nth(index).copied();
                 let Some((pid, other)) = choose(actor).zip(choose(other)) else { break };
                 let action = match kind {
                     0 => Action::StartSession,
                     1 => Action::JoinGroup(pid),
                     2 if is_exotic => Action::JoinGroup(other),
                     3 if is_exotic => Action::SetSubreaper(true),
-                    4 | 5 => Action::Exit(original.0[&pid].parent),
+                    4 | 5 => Action::Exit(original.members[&pid].parent),
                     _ => Action::Fork(next),
                 };
                 original.apply(pid, action);
             }
-            let Some(actions) = plan(ROOT, &original.0) else {
-                prop_assert!(is_exotic, "{:?}", original.0);
+            let Some(actions) = plan(ROOT, &original.members) else {
+                prop_assert!(is_exotic, "{:?}", original.members);
                 return Ok(());
             };
             for (pid, action) in actions {
                 prop_assert!(restored.apply(pid, action).is_some(), "{pid}: {action:?}");
             }
-            prop_assert_eq!(restored.0, original.0);
+            prop_assert_eq!(restored.members, original.members);
         }
     }
 }

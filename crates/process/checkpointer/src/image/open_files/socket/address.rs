@@ -27,13 +27,20 @@ pub(super) enum Address {
 }
 
 impl Address {
-    /// Returns the addresses of a socket and of its peer.
-    pub(super) fn of(socket: &OwnedFd) -> io::Result<[Self; 2]> {
-        let own = address(socket, false)?;
-        // The option also works while TCP is connecting.
-        let peer = address(socket, true)
-            .or_else(|_| option(socket, (SOL_SOCKET, SO_PEERNAME), own.len() as u32));
-        Ok([own, peer.unwrap_or_default()].map(|it| Self::parse(&it)))
+    /// Returns the address of a socket.
+    pub(super) fn of(socket: &OwnedFd) -> io::Result<Self> {
+        Ok(Self::parse(&address(socket, false)?))
+    }
+
+    /// Returns the address of a socket's peer, which is unnamed if there is no peer.
+    pub(super) fn of_peer(socket: &OwnedFd) -> io::Result<Self> {
+        if let Ok(peer) = address(socket, true) {
+            return Ok(Self::parse(&peer));
+        }
+        // The option also works while TCP is connecting. It needs the exact size of an address.
+        let size = address(socket, false)?.len() as u32;
+        let peer = option(socket, (SOL_SOCKET, SO_PEERNAME), size);
+        Ok(Self::parse(&peer.unwrap_or_default()))
     }
 
     /// Parses a `sockaddr`.
@@ -44,6 +51,7 @@ impl Address {
         match (u16::from_ne_bytes(*family).into(), rest) {
             (AF_UNIX, [0, name @ ..]) => Self::Abstract(name.to_vec()),
             (AF_UNIX, [path @ .., 0]) => Self::Path(OsString::from_vec(path.to_vec())),
+            // The port follows the family. In IPv6, a flow label precedes the IP address.
             (AF_INET, _) => Self::Inet(parse_inet(AF_INET, &bytes[4..], rest)),
             (AF_INET6, _) => Self::Inet(parse_inet(AF_INET6, &bytes[8..], rest)),
             (AF_NETLINK, _) => Self::Netlink {

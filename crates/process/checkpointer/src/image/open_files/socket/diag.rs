@@ -38,21 +38,30 @@ pub(super) struct UnixStatus {
     pub(super) backlog: u32,
 }
 
+/// Returns the status of the Unix socket with the number `inode`.
 pub(super) fn unix(inode: Inode) -> Result<UnixStatus> {
-    let [vfs, peer, icons, rqlen, shutdown] = [1, 2, 3, 4, 6];
-    let shown = 1 << vfs | 1 << peer | 1 << icons | 1 << rqlen;
-    // These are a `unix_diag_req` and a `unix_diag_msg`.
-    let reply = query(0, &[AF_UNIX as u32, !0, inode, shown, !0, !0]);
-    let reply = &reply.or_else(|error| unavailable("unix_diag", &error))?[0];
-    let values = attributes(&reply[16..]);
-    let clients = values.get(&icons).into_iter().flat_map(|it| it.chunks(4));
+    // These are the types of attributes. The kernel always sends the last one.
+    const VFS: u32 = 1;
+    const PEER: u32 = 2;
+    const ICONS: u32 = 3;
+    const RQLEN: u32 = 4;
+    const SHUTDOWN: u32 = 6;
+    const MESSAGE_BYTES: usize = 16;
+
+    // This is a `unix_diag_req`: the family, any state, the inode, the attributes, and no cookie.
+    let shown = 1 << VFS | 1 << PEER | 1 << ICONS | 1 << RQLEN;
+    let replies = query(0, &[AF_UNIX as u32, !0, inode, shown, !0, !0]);
+    // The reply is a `unix_diag_msg`, followed by attributes.
+    let reply = &replies.or_else(|error| unavailable("unix_diag", &error))?[0];
+    let values = attributes(&reply[MESSAGE_BYTES..]);
+    let clients = values.get(&ICONS).into_iter().flat_map(|it| it.chunks(4));
     Ok(UnixStatus {
         state: reply[2],
-        shutdown: values[&shutdown][0],
-        file: values.get(&vfs).map(|it| word(it, 0)),
-        peer: values.get(&peer).map(|it| word(it, 0)),
+        shutdown: values[&SHUTDOWN][0],
+        file: values.get(&VFS).map(|it| word(it, 0)),
+        peer: values.get(&PEER).map(|it| word(it, 0)),
         clients: clients.map(|it| word(it, 0)).collect(),
-        backlog: word(values[&rqlen], 1),
+        backlog: word(values[&RQLEN], 1),
     })
 }
 
@@ -67,30 +76,50 @@ pub(super) struct InetStatus {
     pub(super) inode: Inode,
 }
 
+impl InetStatus {
+    /// Parses an `inet_diag_msg` and the attributes that follow it.
+    fn parse(family: c_int, message: &[u8]) -> Self {
+        // These are the offsets of its fields in bytes, and its size.
+        const STATE: usize = 1;
+        const SOURCE_PORT: usize = 4;
+        const DESTINATION_PORT: usize = 6;
+        const SOURCE: usize = 8;
+        const DESTINATION: usize = 24;
+        const RECEIVE_QUEUE: usize = 56;
+        const INODE: usize = 68;
+        const MESSAGE_BYTES: usize = 72;
+        const INET_DIAG_SHUTDOWN: u32 = 8;
+
+        let values = attributes(&message[MESSAGE_BYTES..]);
+        let has_fin = message[STATE] == state::CLOSE_WAIT;
+        Self {
+            state: message[STATE],
+            shutdown: values.get(&INET_DIAG_SHUTDOWN).map_or(0, |it| it[0]),
+            name: parse_inet(family, &message[SOURCE..], &message[SOURCE_PORT..]),
+            peer_name: parse_inet(
+                family,
+                &message[DESTINATION..],
+                &message[DESTINATION_PORT..],
+            ),
+            unread: word(&message[RECEIVE_QUEUE..], 0).saturating_sub(has_fin.into()),
+            inode: word(&message[INODE..], 0),
+        }
+    }
+}
+
 /// Lists this host's sockets of `protocol` that have the local `port`.
 pub(super) fn inet(protocol: c_int, port: u16) -> Result<Vec<InetStatus>> {
-    const INET_DIAG_SHUTDOWN: u32 = 8;
-    let mut all = Vec::new();
+    let mut sockets = Vec::new();
     for family in [AF_INET, AF_INET6] {
-        // These are an `inet_diag_req_v2` and `inet_diag_msg`s.
+        // This is an `inet_diag_req_v2`: the family and protocol, any state, and the local port.
         let mut request = [0; 14];
         request[..3].copy_from_slice(&[(family | protocol << 8) as u32, !0, port.to_be().into()]);
         let replies = query(NLM_F_DUMP, &request);
         let replies = replies.or_else(|error| unavailable("tcp_diag or udp_diag", &error))?;
-        for it in replies {
-            let values = attributes(&it[72..]);
-            all.push(InetStatus {
-                state: it[1],
-                shutdown: values.get(&INET_DIAG_SHUTDOWN).map_or(0, |it| it[0]),
-                name: parse_inet(family, &it[8..], &it[4..]),
-                peer_name: parse_inet(family, &it[24..], &it[6..]),
-                unread: word(&it, 14).saturating_sub((it[1] == state::CLOSE_WAIT).into()),
-                inode: word(&it, 17),
-            });
-        }
+        sockets.extend(replies.iter().map(|reply| InetStatus::parse(family, reply)));
     }
-    all.retain(|it| it.name.port() == port);
-    Ok(all)
+    sockets.retain(|socket| socket.name.port() == port);
+    Ok(sockets)
 }
 
 fn unavailable<T>(module: &str, error: &io::Error) -> Result<T> {
@@ -108,20 +137,25 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
         kind: SOCK_RAW,
         protocol: NETLINK_SOCK_DIAG,
     };
-    let (mut socket, length) = (File::from(class.open()?), HEADER + size_of_val(request));
+    let mut socket = File::from(class.open()?);
+    // This is an `nlmsghdr`: the length, the type and the flags, a sequence number, and a port.
+    let length = HEADER + size_of_val(request);
     let kind_and_flags = SOCK_DIAG_BY_FAMILY | (NLM_F_REQUEST | flags) << 16;
     let header = [length as c_int, kind_and_flags, 0, 0];
     socket.write_all(&[header.as_bytes(), request.as_bytes()].concat())?;
-    let (mut buffer, mut replies) = (vec![0; 32 << 10], Vec::new());
+
+    // A dump ends with `NLMSG_DONE`. Any other request has one reply.
+    let mut buffer = vec![0; 32 << 10];
+    let mut replies = Vec::new();
     while flags == NLM_F_DUMP || replies.is_empty() {
-        let length = socket.read(&mut buffer)?;
-        let mut rest = &buffer[..length];
+        let received = socket.read(&mut buffer)?;
+        let mut rest = &buffer[..received];
         while let length @ HEADER.. = word(rest, 0) as usize {
-            match (word(rest, 1) as c_int & 0xffff, word(rest, 4) as c_int) {
-                (NLMSG_DONE, 0) => return Ok(replies),
-                (NLMSG_DONE | NLMSG_ERROR, code) => {
-                    return Err(io::Error::from_raw_os_error(-code));
-                }
+            let kind = word(rest, 1) as c_int & 0xffff;
+            let error = word(&rest[HEADER..], 0) as c_int;
+            match kind {
+                NLMSG_DONE if error == 0 => return Ok(replies),
+                NLMSG_DONE | NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-error)),
                 _ => replies.push(rest[HEADER..length].to_vec()),
             }
             rest = &rest[length.next_multiple_of(4)..];
@@ -133,6 +167,7 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
 /// Returns the values of netlink attributes by type.
 fn attributes(mut bytes: &[u8]) -> BTreeMap<u32, &[u8]> {
     let mut values = BTreeMap::new();
+    // Each attribute starts with its length and its type, in 16 bits each.
     while let length @ 4.. = word(bytes, 0) as usize & 0xffff {
         values.insert(word(bytes, 0) >> 16, &bytes[4..length]);
         bytes = &bytes[length.next_multiple_of(4)..];

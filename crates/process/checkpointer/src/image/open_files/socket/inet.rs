@@ -47,23 +47,30 @@ impl Class {
 
 impl Restorer<'_> {
     /// Creates a socket that others find by its address, which therefore must not change.
-    pub(super) fn bind_exactly(&mut self, it: &Endpoint) -> io::Result<OwnedFd> {
-        let (socket, name) = (self.open_inet(it)?, it.name.inet());
-        if name.port() == 0 && name.ip().is_unspecified() {
+    pub(super) fn bind_exactly(&mut self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
+        let socket = self.open_inet(endpoint)?;
+        let name = endpoint.name.inet();
+        let was_bound = name.port() != 0 || !name.ip().is_unspecified();
+        if !was_bound {
             return Ok(socket);
-        } else if !is_local(name.ip()) {
+        }
+        if !is_local(name.ip()) {
             self.warnings.insert(format!(
                 "the program's socket at {name} is unreachable, because this host has other \
                  addresses"
             ));
         }
-        let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|it| ((SOL_IP, it), 1));
+
+        // These options permit an address that this host lacks, and leave port 0 unassigned.
+        let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|name| ((SOL_IP, name), 1));
         let options = Override::new(&socket, &enabled);
         let start = Instant::now();
-        while let Err(error) = net::bind(&socket, &it.class.address(name)) {
-            let timeout = match end_time_wait(it.class, name.port()) {
-                true => LINGER_TIMEOUT,
-                false => EXIT_TIMEOUT,
+        while let Err(error) = net::bind(&socket, &endpoint.class.address(name)) {
+            let is_lingering = end_time_wait(endpoint.class, name.port());
+            let timeout = if is_lingering {
+                LINGER_TIMEOUT
+            } else {
+                EXIT_TIMEOUT
             };
             if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
                 return Err(error.into());
@@ -75,17 +82,18 @@ impl Restorer<'_> {
     }
 
     /// Creates an unbound socket that can share its port with the same sockets as before.
-    pub(super) fn open_inet(&self, it: &Endpoint) -> io::Result<OwnedFd> {
-        let socket = it.class.open()?;
-        it.options.restore_before_bind(&socket)?;
-        for id in [(SOL_SOCKET, SO_REUSEADDR), (SOL_SOCKET, SO_REUSEPORT)] {
-            let shares = |(_, other): (_, &Endpoint)| {
-                other.name.inet().port() == it.name.inet().port()
+    pub(super) fn open_inet(&self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
+        let socket = endpoint.class.open()?;
+        endpoint.options.restore_before_bind(&socket)?;
+        for name in [SO_REUSEADDR, SO_REUSEPORT] {
+            let id = (SOL_SOCKET, name);
+            // The restored connections of a TCP listener are bound to its port.
+            let is_needed = endpoint.transport == Transport::Tcp && name == SO_REUSEADDR;
+            let had_option = |(_, other): (_, &Endpoint)| {
+                other.name.inet().port() == endpoint.name.inet().port()
                     && other.options.changed.contains_key(&id)
             };
-            if (it.transport, id.1) == (Transport::Tcp, SO_REUSEADDR)
-                || self.saved.of(it.transport).any(shares)
-            {
+            if is_needed || self.saved.of(endpoint.transport).any(had_option) {
                 options::set(&socket, id, 1)?;
             }
         }
@@ -93,12 +101,15 @@ impl Restorer<'_> {
     }
 
     /// Warns if `socket` has not got the address of the socket that it replaces.
-    pub(super) fn check_name(&mut self, socket: &OwnedFd, it: &Endpoint) -> io::Result<()> {
-        if Address::of(socket)?[0] != it.name {
-            let kind = ["socket", "connection"][usize::from(it.transport == Transport::Tcp)];
+    pub(super) fn check_name(&mut self, socket: &OwnedFd, endpoint: &Endpoint) -> io::Result<()> {
+        if Address::of(socket)? != endpoint.name {
+            let kind = match endpoint.transport {
+                Transport::Tcp => "connection",
+                _ => "socket",
+            };
             self.warnings.insert(format!(
                 "the program's {kind} at {} has a new address, because the old one is unavailable",
-                it.name
+                endpoint.name
             ));
         }
         Ok(())
@@ -110,21 +121,25 @@ impl Restorer<'_> {
 ///
 /// Such a socket answers a new SYN with an old ACK, which provokes a reset (RFC 1337).
 pub(super) fn end_time_wait(class: Class, port: u16) -> bool {
-    let all = diag::inet(class.protocol, port).unwrap_or_default();
-    if all.iter().any(|it| it.state == state::LISTEN) {
+    let sockets = diag::inet(class.protocol, port).unwrap_or_default();
+    if sockets.iter().any(|status| status.state == state::LISTEN) {
         return false;
     }
-    let send_syn = |it: &InetStatus| -> io::Result<()> {
-        let socket = class.open_at(it.peer_name)?;
+    let send_syn = |status: &InetStatus| -> io::Result<()> {
+        let socket = class.open_at(status.peer_name)?;
         rustix::io::ioctl_fionbio(&socket, true)?;
-        Ok(net::connect(&socket, &class.address(it.name))?)
+        Ok(net::connect(&socket, &class.address(status.name))?)
     };
-    for it in all.iter().filter(|it| it.state == state::TIME_WAIT) {
-        let _ = send_syn(it);
+    for status in sockets
+        .iter()
+        .filter(|status| status.state == state::TIME_WAIT)
+    {
+        let _ = send_syn(status);
     }
-    all.iter().any(|it| it.inode == 0)
+    sockets.iter().any(|status| status.inode == 0)
 }
 
+/// Returns whether this host has the address `ip`.
 pub(super) fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }

@@ -50,7 +50,9 @@ type Handles = BTreeMap<Inode, OwnedFd>;
 
 /// A reference to one of the job's [`Sockets`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Socket(pub(super) Inode);
+pub(super) struct Socket {
+    pub(super) inode: Inode,
+}
 
 impl Kind for Socket {
     fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
@@ -63,11 +65,13 @@ impl Kind for Socket {
     }
 
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
-        Ok(Self(file.metadata.ino() as Inode))
+        Ok(Self {
+            inode: file.metadata.ino() as Inode,
+        })
     }
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
-        let socket = &context.sockets.handles[&self.0];
+        let socket = &context.sockets.handles[&self.inode];
         socket.try_clone().context(RESTORE)
     }
 }
@@ -97,6 +101,7 @@ impl Class {
         })
     }
 
+    /// Returns the transport of such a socket, or refuses the checkpoint if there is none.
     fn transport(self) -> Result<Transport> {
         match (self.family, self.kind, self.protocol) {
             (AF_UNIX, ..) => Ok(Transport::Unix),
@@ -160,18 +165,24 @@ impl Endpoint {
         if is_ready(socket, PollFlags::PRI) {
             return unsupported("has unread out-of-band data in a socket");
         }
-        let [name, peer_name] = Address::of(socket).context(CAPTURE)?;
+        // The code for each transport refines these two values.
+        let state = match options::get(socket, (SOL_SOCKET, SO_ACCEPTCONN)) {
+            Ok(1) => State::Listening { backlog: 0 },
+            _ => State::Unconnected,
+        };
+        let shutdown = if is_ready(socket, PollFlags::RDHUP) {
+            RCV_SHUTDOWN
+        } else {
+            0
+        };
         Ok(Self {
             class,
+            name: Address::of(socket).context(CAPTURE)?,
+            peer_name: Address::of_peer(socket).context(CAPTURE)?,
             transport: class.transport()?,
-            state: match options::get(socket, (SOL_SOCKET, SO_ACCEPTCONN)) {
-                Ok(1) => State::Listening { backlog: 0 },
-                _ => State::Unconnected,
-            },
-            name,
-            peer_name,
+            state,
             file: None,
-            shutdown: u8::from(is_ready(socket, PollFlags::RDHUP)) * RCV_SHUTDOWN,
+            shutdown,
             options: Options::capture(socket, class)?,
             queue: Vec::new(),
         })
@@ -212,8 +223,9 @@ pub(super) struct Sockets {
 
 impl Sockets {
     /// Captures the sockets that `collector` has found, and adds the files in their queues to it.
-    pub(super) fn capture(collector: &mut Collector, job: &mut Target<'_>) -> Result<Self> {
-        let (mut all, mut handles) = (Self::default(), Handles::new());
+    pub(super) fn capture(collector: &mut Collector, process: &mut Target<'_>) -> Result<Self> {
+        let mut sockets = Self::default();
+        let mut handles = Handles::new();
         let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(CAPTURE)?.soft;
         // A queue can contain further sockets.
         while let Some((inode, holder)) = collector.sockets.pop() {
@@ -222,29 +234,52 @@ impl Sockets {
                 let text = "has too many sockets for the limit on open files (ulimit -Hn)";
                 return unsupported(text);
             }
-            let socket = super::take(holder).context(CAPTURE)?.into();
+            let socket = holder.duplicate().context(CAPTURE)?.into();
             let mut endpoint = Endpoint::new(&socket)?;
             if matches!(endpoint.transport, Transport::Unix | Transport::Udp)
                 && !endpoint.is_listening()
             {
-                endpoint.queue = queue::capture(&socket, inode, endpoint.class, collector, job)?;
+                endpoint.queue =
+                    queue::capture(&socket, inode, endpoint.class, collector, process)?;
             }
-            all.endpoints.insert(inode, endpoint);
+            sockets.endpoints.insert(inode, endpoint);
             handles.insert(inode, socket);
         }
-        all.capture_unix(&handles, job)?;
-        all.capture_udp(&handles)?;
-        all.capture_netlink(&handles)?;
-        all.capture_tcp(&handles)?;
-        let endpoints = all.endpoints.values();
+        sockets.capture_unix(&handles, process)?;
+        sockets.capture_udp(&handles)?;
+        sockets.capture_netlink(&handles)?;
+        sockets.capture_tcp(&handles)?;
+        let endpoints = sockets.endpoints.values();
         let outside = endpoints.filter(|it| it.state == State::Outside);
-        all.warnings.extend(outside.map(outside_warning));
-        Ok(all)
+        sockets.warnings.extend(outside.map(outside_warning));
+        Ok(sockets)
     }
 
+    /// Iterates over the sockets of one transport.
     fn of(&self, transport: Transport) -> impl Iterator<Item = (Inode, &Endpoint)> {
-        let all = self.endpoints.iter().map(|(inode, it)| (*inode, it));
-        all.filter(move |it| it.1.transport == transport)
+        self.endpoints
+            .iter()
+            .filter(move |(_, endpoint)| endpoint.transport == transport)
+            .map(|(inode, endpoint)| (*inode, endpoint))
+    }
+
+    /// Asserts invariant 5 of the [image](crate::image) for one reference to a socket.
+    pub(super) fn assert_has(&self, inode: Inode) {
+        assert!(
+            self.endpoints.contains_key(&inode),
+            "image invariant 5: socket {inode} is missing"
+        );
+    }
+
+    /// Asserts invariant 5 of the [image](crate::image) for the references between sockets.
+    pub(super) fn assert_has_peers(&self) {
+        for endpoint in self.endpoints.values() {
+            match endpoint.state {
+                State::Connected(peer) => self.assert_has(peer),
+                State::Unaccepted { listener, .. } => self.assert_has(listener),
+                _ => {}
+            }
+        }
     }
 
     /// Returns whether a socket is created together with its peer, or with a stand-in for it.
@@ -264,15 +299,15 @@ impl Sockets {
     }
 }
 
-fn outside_warning(it: &Endpoint) -> String {
-    let fate = match it.class.kind {
+fn outside_warning(endpoint: &Endpoint) -> String {
+    let fate = match endpoint.class.kind {
         SOCK_DGRAM => "interrupted",
         _ => "reset",
     };
     format!(
         "the program's connection to {} was {fate}, because the peer is not part of the job; \
          requests since the checkpoint may be repeated",
-        it.peer_name
+        endpoint.peer_name
     )
 }
 
@@ -310,8 +345,8 @@ impl<'a> Restorer<'a> {
     }
 
     /// Creates, binds and connects all sockets.
-    pub(super) fn create(&mut self, job: &mut Target<'_>) -> Result<()> {
-        self.restore_unix(job)?;
+    pub(super) fn create(&mut self, process: &mut Target<'_>) -> Result<()> {
+        self.restore_unix(process)?;
         self.restore_tcp()?;
         self.restore_udp()?;
         self.restore_netlink().context(RESTORE)
@@ -322,20 +357,23 @@ impl<'a> Restorer<'a> {
     pub(super) fn fill(
         &mut self,
         files: &BTreeMap<usize, OwnedFd>,
-        job: &mut Target<'_>,
+        process: &mut Target<'_>,
     ) -> Result<()> {
-        for (inode, it) in self.saved.of(Transport::Unix) {
-            self.fill_unix(inode, it, files).context(RESTORE)?;
+        for (inode, endpoint) in self.saved.of(Transport::Unix) {
+            self.fill_unix(inode, endpoint, files).context(RESTORE)?;
         }
-        for (inode, it) in &self.saved.endpoints {
+        for (inode, endpoint) in &self.saved.endpoints {
             let socket = &self.handles[inode];
-            self.warnings
-                .extend(it.options.restore(socket, it.class).context(RESTORE)?);
+            let warnings = endpoint
+                .options
+                .restore(socket, endpoint.class)
+                .context(RESTORE)?;
+            self.warnings.extend(warnings);
             for (bit, direction) in [
                 (RCV_SHUTDOWN, Shutdown::Read),
                 (SEND_SHUTDOWN, Shutdown::Write),
             ] {
-                if it.shutdown & bit != 0 {
+                if endpoint.shutdown & bit != 0 {
                     // An unconnected socket reports an error, but is shut down nevertheless.
                     let _ = net::shutdown(socket, direction);
                 }
@@ -343,7 +381,11 @@ impl<'a> Restorer<'a> {
         }
         self.handles.clear();
         self.routes.clear();
-        job.file_calls.sockets.warnings.append(&mut self.warnings);
+        process
+            .file_calls
+            .sockets
+            .warnings
+            .append(&mut self.warnings);
         Ok(())
     }
 }

@@ -15,8 +15,11 @@ use crate::sys::socket::{OptionId, option, set_option};
 
 pub(super) const SEND_BUFFER: OptionId = (SOL_SOCKET, SO_SNDBUF);
 pub(super) const RECEIVE_BUFFER: OptionId = (SOL_SOCKET, SO_RCVBUF);
-/// Since Linux 5.15. Bits 0 and 1 turn off the autotuning of the send and receive buffers.
+/// Since Linux 5.15. Its two bits turn off the autotuning of the send and receive buffers.
 pub(super) const BUFFER_LOCK: OptionId = (SOL_SOCKET, SO_BUF_LOCK);
+pub(super) const SEND_LOCK: c_int = 1;
+const RECEIVE_LOCK: c_int = 2;
+pub(super) const BOTH_LOCKS: c_int = SEND_LOCK | RECEIVE_LOCK;
 pub(super) const PEEK_OFFSET: OptionId = (SOL_SOCKET, SO_PEEK_OFF);
 const VALUE_BYTES_MAX: u32 = 64;
 
@@ -64,32 +67,38 @@ pub(super) struct Options {
 }
 
 impl Options {
+    /// Reads the filter of `socket`, and the options that the program has changed.
     pub(super) fn capture(socket: &OwnedFd, class: Class) -> Result<Self> {
         let Ok(filter) = option(socket, (SOL_SOCKET, SO_GET_FILTER), BPF_MAXINSNS as u32) else {
             return unsupported("has a socket with an eBPF filter");
         };
-        let new = class.open().context(CAPTURE)?;
+        let fresh = class.open().context(CAPTURE)?;
         let locks = get(socket, BUFFER_LOCK).unwrap_or(0);
         let is_chosen = |id, value: &Vec<u8>| match id {
-            SEND_BUFFER if is_tcp(class) => locks & 1 != 0,
-            RECEIVE_BUFFER if is_tcp(class) => locks & 2 != 0,
+            // TCP tunes these sizes itself, unless the program has set them.
+            SEND_BUFFER if is_tcp(class) => locks & SEND_LOCK != 0,
+            RECEIVE_BUFFER if is_tcp(class) => locks & RECEIVE_LOCK != 0,
             // An accepted socket reports properties of the SYN here.
             (SOL_IP, IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_IF | IPV6_MULTICAST_HOPS)
                 if is_tcp(class) =>
             {
                 false
             }
-            _ => read(&new, id).as_ref() != Some(value),
+            _ => read(&fresh, id).as_ref() != Some(value),
         };
         let ids = after_bind().chain(BEFORE_BIND);
-        let all = ids.filter_map(|id| Some((id, read(socket, id)?)));
-        let changed = all.filter(|(id, value)| is_chosen(*id, value)).collect();
+        let values = ids.filter_map(|id| Some((id, read(socket, id)?)));
+        let changed = values.filter(|(id, value)| is_chosen(*id, value)).collect();
         Ok(Self { changed, filter })
     }
 
     pub(super) fn restore_before_bind(&self, socket: &OwnedFd) -> io::Result<()> {
-        let mut early = self.changed.iter().filter(|it| BEFORE_BIND.contains(it.0));
-        early.try_for_each(|(id, value)| write(socket, *id, value))
+        for (id, value) in &self.changed {
+            if BEFORE_BIND.contains(id) {
+                write(socket, *id, value)?;
+            }
+        }
+        Ok(())
     }
 
     /// Sets the options, and resets those that the restore has used. Returns a warning for each
@@ -150,27 +159,34 @@ pub(super) fn set(socket: &OwnedFd, id: OptionId, value: c_int) -> io::Result<()
 }
 
 /// Changes integer options until it is dropped. Options that the socket lacks are ignored.
-pub(super) struct Override<'a>(&'a OwnedFd, Vec<(OptionId, c_int)>);
+pub(super) struct Override<'a> {
+    socket: &'a OwnedFd,
+    former: Vec<(OptionId, c_int)>,
+}
 
 impl<'a> Override<'a> {
     pub(super) fn new(socket: &'a OwnedFd, values: &[(OptionId, c_int)]) -> Self {
-        let replace = |&(id, value)| {
-            let old = get(socket, id).ok()?;
-            set(socket, id, value).ok().map(|()| (id, old))
-        };
-        Self(socket, values.iter().filter_map(replace).collect())
+        let mut former = Vec::new();
+        for &(id, value) in values {
+            if let Ok(old) = get(socket, id)
+                && set(socket, id, value).is_ok()
+            {
+                former.push((id, old));
+            }
+        }
+        Self { socket, former }
     }
 
     /// Gives a buffer the largest size that a program can request.
     pub(super) fn enlarge(socket: &'a OwnedFd, buffer: OptionId) -> Self {
-        Self::new(socket, &[(BUFFER_LOCK, 3), (buffer, c_int::MAX)])
+        Self::new(socket, &[(BUFFER_LOCK, BOTH_LOCKS), (buffer, c_int::MAX)])
     }
 }
 
 impl Drop for Override<'_> {
     fn drop(&mut self) {
-        for (id, value) in self.1.iter().rev() {
-            let _ = set(self.0, *id, *value);
+        for (id, value) in self.former.iter().rev() {
+            let _ = set(self.socket, *id, *value);
         }
     }
 }

@@ -44,57 +44,88 @@ impl Info {
 }
 
 impl Sockets {
+    /// Determines the state of each TCP socket, and captures the data on its way to it.
     pub(super) fn capture_tcp(&mut self, handles: &Handles) -> Result<()> {
-        let (mut connections, mut states) = (BTreeMap::new(), BTreeMap::new());
-        for (inode, it) in self.of(Transport::Tcp) {
-            if !matches!(Info::of(&handles[&inode])?.state, LISTEN | CLOSE | SYN_SENT) {
-                connections.insert((&it.name, &it.peer_name), inode);
-            }
-        }
-        for (names, inode) in &connections {
-            let peer = connections.get(&(names.1, names.0));
-            states.extend(peer.map(|it| (*inode, State::Connected(*it))));
-        }
-        let all = self.of(Transport::Tcp);
-        let others = Vec::from_iter(all.filter(|it| !states.contains_key(&it.0)));
+        let mut states = self.find_tcp_pairs(handles)?;
         let mut warnings = Vec::new();
-        for (inode, it) in others {
-            let (socket, info) = (&handles[&inode], Info::of(&handles[&inode])?);
-            if info.state == LISTEN && info.unaccepted > 0 && self.has_outside_clients(it)? {
-                warnings.push(super::unaccepted_warning(it));
+        for (inode, endpoint) in self.of(Transport::Tcp) {
+            if states.contains_key(&inode) {
+                continue;
             }
-            states.insert(inode, self.classify_tcp(it, socket, &info)?);
+            let socket = &handles[&inode];
+            let info = Info::of(socket)?;
+            if info.state == LISTEN && info.unaccepted > 0 && self.has_outside_clients(endpoint)? {
+                warnings.push(super::unaccepted_warning(endpoint));
+            }
+            states.insert(inode, self.classify_tcp(endpoint, socket, &info)?);
         }
         self.warnings.extend(warnings);
-        let endpoints = self.endpoints.iter_mut();
-        for (inode, it) in endpoints.filter(|it| states.contains_key(it.0)) {
-            it.state = states[inode];
-            capture_stream(it, &handles[inode], handles)?;
+
+        for (inode, endpoint) in &mut self.endpoints {
+            if let Some(state) = states.get(inode) {
+                endpoint.state = *state;
+                capture_stream(endpoint, &handles[inode], handles)?;
+            }
         }
         Ok(())
     }
 
-    /// Returns the state of a socket whose peer, if any, the job has no descriptor for.
-    fn classify_tcp(&self, it: &Endpoint, socket: &OwnedFd, info: &Info) -> Result<State> {
-        let (name, peer_name, backlog) = (it.name.inet(), it.peer_name.inet(), info.backlog);
-        match info.state {
-            LISTEN => return Ok(State::Listening { backlog }),
-            CLOSE if is_ready(socket, PollFlags::ERR) => return Ok(State::Reset),
-            CLOSE if is_ready(socket, PollFlags::RDHUP) => return Ok(State::Closed),
-            CLOSE => return Ok(State::Unconnected),
-            _ if !is_local(peer_name.ip()) => return Ok(State::Outside),
-            _ => {}
+    /// Returns the states of the TCP sockets whose peers the job has open as well.
+    fn find_tcp_pairs(&self, handles: &Handles) -> Result<BTreeMap<Inode, State>> {
+        let mut connections = BTreeMap::new();
+        for (inode, endpoint) in self.of(Transport::Tcp) {
+            if !matches!(Info::of(&handles[&inode])?.state, LISTEN | CLOSE | SYN_SENT) {
+                connections.insert((&endpoint.name, &endpoint.peer_name), inode);
+            }
         }
-        let mut peers = diag::inet(IPPROTO_TCP, peer_name.port())?.into_iter();
-        let peer = peers.find(|it| (it.name, it.peer_name) == (peer_name, name));
-        let mut listeners = self.of(Transport::Tcp).filter(|it| it.1.is_listening());
-        let listener = listeners.find(|it| serves(&it.1.name, peer_name));
+        let mut states = BTreeMap::new();
+        for (&(name, peer_name), inode) in &connections {
+            if let Some(peer) = connections.get(&(peer_name, name)) {
+                states.insert(*inode, State::Connected(*peer));
+            }
+        }
+        Ok(states)
+    }
+
+    /// Returns the state of a socket whose peer, if any, the job has no descriptor for.
+    fn classify_tcp(&self, endpoint: &Endpoint, socket: &OwnedFd, info: &Info) -> Result<State> {
+        match info.state {
+            LISTEN => Ok(State::Listening {
+                backlog: info.backlog,
+            }),
+            CLOSE if is_ready(socket, PollFlags::ERR) => Ok(State::Reset),
+            CLOSE if is_ready(socket, PollFlags::RDHUP) => Ok(State::Closed),
+            CLOSE => Ok(State::Unconnected),
+            _ if !is_local(endpoint.peer_name.inet().ip()) => Ok(State::Outside),
+            _ => self.classify_local_connection(endpoint, socket, info),
+        }
+    }
+
+    /// Returns the state of a connection whose peer is on this host. That peer is open in a process
+    /// outside the job, has been closed, or waits in an accept queue.
+    fn classify_local_connection(
+        &self,
+        endpoint: &Endpoint,
+        socket: &OwnedFd,
+        info: &Info,
+    ) -> Result<State> {
+        let name = endpoint.name.inet();
+        let peer_name = endpoint.peer_name.inet();
+        let peer = diag::inet(IPPROTO_TCP, peer_name.port())?
+            .into_iter()
+            .find(|other| other.name == peer_name && other.peer_name == name);
+        let listener = self
+            .of(Transport::Tcp)
+            .find(|(_, other)| other.is_listening() && serves(&other.name, peer_name));
         match (peer, listener) {
+            // Some process has a descriptor for the peer.
             (Some(peer), _) if peer.inode != 0 => Ok(State::Outside),
+            // The peer's FIN has arrived.
             _ if matches!(info.state, CLOSE_WAIT | CLOSING | LAST_ACK) => Ok(State::Closed),
+            // The peer is closed, but its FIN waits behind data that does not fit yet.
             (Some(peer), _) if peer.shutdown == FULL_SHUTDOWN => {
-                let has_ended = || is_ready(socket, PollFlags::RDHUP);
-                tcp_queue::pull(socket, has_ended).map(|()| State::Closed)
+                tcp_queue::pull(socket, || is_ready(socket, PollFlags::RDHUP))?;
+                Ok(State::Closed)
             }
             (Some(peer), Some((listener, _)))
                 if is_unaccepted(&peer)
@@ -106,38 +137,50 @@ impl Sockets {
                     position: 0,
                 })
             }
-            (_, Some(_)) => refuse_unaccepted(&it.peer_name),
+            (_, Some(_)) => refuse_unaccepted(&endpoint.peer_name),
             (_, None) => Ok(State::Outside),
         }
     }
 
     /// Returns whether the accept queue of `listener` has connections that cannot be restored.
     fn has_outside_clients(&self, listener: &Endpoint) -> Result<bool> {
+        let is_of_job = |client: SocketAddr| {
+            self.of(Transport::Tcp)
+                .any(|(_, endpoint)| endpoint.name.inet() == client)
+        };
         let mut queue = diag::inet(IPPROTO_TCP, listener.name.inet().port())?;
-        queue.retain(|it| is_unaccepted(it) && serves(&listener.name, it.name));
-        let own = || self.of(Transport::Tcp).map(|it| it.1.name.inet());
-        queue.retain(|it| own().all(|name| name != it.peer_name));
+        queue.retain(|server| {
+            is_unaccepted(server)
+                && serves(&listener.name, server.name)
+                && !is_of_job(server.peer_name)
+        });
         // A closed client on this host may have been part of the job.
-        let mut closed = queue.iter().filter(|it| it.state == CLOSE_WAIT);
-        match closed.any(|it| it.unread > 0 && is_local(it.peer_name.ip())) {
-            true => refuse_unaccepted(&listener.name),
-            false => Ok(!queue.is_empty()),
+        let may_have_data_of_job = |server: &InetStatus| {
+            server.state == CLOSE_WAIT && server.unread > 0 && is_local(server.peer_name.ip())
+        };
+        if queue.iter().any(may_have_data_of_job) {
+            return refuse_unaccepted(&listener.name);
         }
+        Ok(!queue.is_empty())
     }
 }
 
-fn is_unaccepted(it: &InetStatus) -> bool {
-    it.inode == 0 && matches!(it.state, ESTABLISHED | CLOSE_WAIT)
+fn is_unaccepted(status: &InetStatus) -> bool {
+    status.inode == 0 && matches!(status.state, ESTABLISHED | CLOSE_WAIT)
 }
 
 /// Adds the data that is on its way to `socket`, and whether the socket can still send.
-fn capture_stream(it: &mut Endpoint, socket: &OwnedFd, handles: &Handles) -> Result<()> {
-    let has_upper_layer = it.options.changed.remove(&(SOL_TCP, TCP_ULP)).is_some();
-    let data = match it.state {
+fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) -> Result<()> {
+    let has_upper_layer = endpoint
+        .options
+        .changed
+        .remove(&(SOL_TCP, TCP_ULP))
+        .is_some();
+    let data = match endpoint.state {
         State::Unconnected | State::Listening { .. } => return Ok(()),
         State::Outside | State::Reset if has_upper_layer => return Ok(()),
         _ if has_upper_layer => return unsupported("uses kernel TLS on a socket"),
-        State::Connected(_) if it.name == it.peer_name => {
+        State::Connected(_) if endpoint.name == endpoint.peer_name => {
             return unsupported("has a TCP socket that is connected to itself");
         }
         State::Connected(peer) => {
@@ -147,89 +190,102 @@ fn capture_stream(it: &mut Endpoint, socket: &OwnedFd, handles: &Handles) -> Res
         State::Closed => tcp_queue::peek_all(socket)?,
         _ => tcp_queue::peek(socket).context(CAPTURE)?,
     };
-    it.queue.push(Message {
+    endpoint.queue.push(Message {
         data: data.into(),
         ..Message::default()
     });
     let info = Info::of(socket)?;
     // The restored peer sends its FIN again, after the data. A shutdown would overtake the data.
-    if !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2) || it.state == State::Outside {
-        it.shutdown = 0;
+    if !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2)
+        || endpoint.state == State::Outside
+    {
+        endpoint.shutdown = 0;
     }
-    it.shutdown |= u8::from(info.has_sent_fin()) * SEND_SHUTDOWN;
+    if info.has_sent_fin() {
+        endpoint.shutdown |= SEND_SHUTDOWN;
+    }
     Ok(())
 }
 
 impl Restorer<'_> {
+    /// Creates the TCP sockets: binds all of them, restores the connections, starts to listen, and
+    /// then puts the unaccepted connections back into their queues.
     pub(super) fn restore_tcp(&mut self) -> Result<()> {
-        let all = self.saved.of(Transport::Tcp);
-        let (paired, single): (Vec<_>, Vec<_>) = all.partition(|it| self.saved.is_paired(it.0));
+        let sockets = self.saved.of(Transport::Tcp);
+        let (paired, single): (Vec<_>, Vec<_>) =
+            sockets.partition(|(inode, _)| self.saved.is_paired(*inode));
         // No other socket can be bound to a port once a socket listens on it.
-        for &(inode, it) in &single {
-            let socket = match it.state {
-                State::Unaccepted { .. } => bind_preferably(it.class, it.name.inet()),
-                _ => self.bind_exactly(it),
+        for &(inode, endpoint) in &single {
+            let socket = match endpoint.state {
+                State::Unaccepted { .. } => bind_preferably(endpoint.class, endpoint.name.inet()),
+                _ => self.bind_exactly(endpoint),
             };
             self.handles
-                .insert(inode, socket.map_err(|error| it.cannot_bind(error))?);
+                .insert(inode, socket.map_err(|error| endpoint.cannot_bind(error))?);
         }
-        for (inode, it) in paired {
+        for (inode, endpoint) in paired {
             if !self.handles.contains_key(&inode) {
-                self.restore_connection(inode, it).context(RESTORE)?;
+                self.restore_connection(inode, endpoint).context(RESTORE)?;
             }
         }
-        for (inode, it) in &single {
-            if let State::Listening { backlog } = it.state {
+        for (inode, endpoint) in &single {
+            if let State::Listening { backlog } = endpoint.state {
                 net::listen(&self.handles[inode], backlog as i32)
-                    .map_err(|error| it.cannot_bind(error.into()))?;
+                    .map_err(|error| endpoint.cannot_bind(error.into()))?;
             }
         }
-        for (inode, it) in &single {
-            if let State::Unaccepted { .. } = it.state {
-                let server = it.class.address(localize(it.peer_name.inet()));
+        for (inode, endpoint) in &single {
+            if let State::Unaccepted { .. } = endpoint.state {
+                let server = endpoint.class.address(localize(endpoint.peer_name.inet()));
                 // The listener may have an address that this host lacks.
                 if net::connect(&self.handles[inode], &server).is_err() {
-                    let text = format!("the program's connection to {} was reset", it.peer_name);
+                    let text = format!(
+                        "the program's connection to {} was reset",
+                        endpoint.peer_name
+                    );
                     self.warnings.insert(text);
-                    self.restore_connection(*inode, it).context(RESTORE)?;
+                    self.restore_connection(*inode, endpoint).context(RESTORE)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn restore_connection(&mut self, inode: Inode, it: &Endpoint) -> io::Result<()> {
-        let (name, peer_name) = (it.name.inet(), it.peer_name.inet());
+    /// Creates socket `inode` with a peer, and fills their queues. If the peer is not part of the
+    /// job, it is closed afterwards, which ends or resets the connection.
+    fn restore_connection(&mut self, inode: Inode, endpoint: &Endpoint) -> io::Result<()> {
+        let name = endpoint.name.inet();
+        let peer_name = endpoint.peer_name.inet();
         let any_port = SocketAddr::new(name.ip(), 0);
-        let (peer_class, peer_name) = match it.state {
+        let (peer_class, peer_name) = match endpoint.state {
             State::Connected(peer) => (self.saved.endpoints[&peer].class, peer_name),
-            State::Closed if peer_name.port() != 0 => (it.class, peer_name),
-            _ => (it.class, any_port),
+            State::Closed if peer_name.port() != 0 => (endpoint.class, peer_name),
+            _ => (endpoint.class, any_port),
         };
-        let classes = [it.class, peer_class];
-        let [own, other] =
-            pair(classes, [name, peer_name]).or_else(|_| pair(classes, [any_port; 2]))?;
-        let fill = |sender, receiver, it: &Endpoint| {
-            let mut queue = it.queue.iter();
-            queue.try_for_each(|it| tcp_queue::fill(sender, receiver, &it.data))
+        let (socket, peer_socket) = connect_pair(endpoint.class, name, peer_class, peer_name)
+            .or_else(|_| connect_pair(endpoint.class, any_port, peer_class, any_port))?;
+
+        let fill = |sender, receiver, saved: &Endpoint| {
+            let mut queue = saved.queue.iter();
+            queue.try_for_each(|message| tcp_queue::fill(sender, receiver, &message.data))
         };
-        fill(&other, &own, it)?;
-        match it.state {
+        fill(&peer_socket, &socket, endpoint)?;
+        match endpoint.state {
             State::Connected(peer) => {
                 let saved = &self.saved.endpoints[&peer];
-                fill(&own, &other, saved)?;
-                self.check_name(&own, it)?;
-                self.check_name(&other, saved)?;
-                self.handles.insert(peer, other);
+                fill(&socket, &peer_socket, saved)?;
+                self.check_name(&socket, endpoint)?;
+                self.check_name(&peer_socket, saved)?;
+                self.handles.insert(peer, peer_socket);
             }
             state => {
                 // A reset may discard the data that does not fit. A FIN follows that data.
-                let _ = tcp_queue::flush(&other, &own);
+                let _ = tcp_queue::flush(&peer_socket, &socket);
                 let linger = (state != State::Closed).then_some(Duration::ZERO);
-                sockopt::set_socket_linger(&other, linger)?;
+                sockopt::set_socket_linger(&peer_socket, linger)?;
             }
         }
-        self.handles.insert(inode, own);
+        self.handles.insert(inode, socket);
         Ok(())
     }
 }
@@ -244,18 +300,24 @@ fn bind_preferably(class: Class, address: SocketAddr) -> io::Result<OwnedFd> {
     })
 }
 
-/// Creates both ends of a connection.
-fn pair(classes: [Class; 2], names: [SocketAddr; 2]) -> io::Result<[OwnedFd; 2]> {
-    let listener = bind_preferably(classes[0], names[0])?;
-    let client = bind_preferably(classes[1], names[1])?;
+/// Creates both ends of a connection, at the given addresses if they are available. Returns the
+/// server's end and the client's end.
+fn connect_pair(
+    server_class: Class,
+    server_name: SocketAddr,
+    client_class: Class,
+    client_name: SocketAddr,
+) -> io::Result<(OwnedFd, OwnedFd)> {
+    let listener = bind_preferably(server_class, server_name)?;
+    let client = bind_preferably(client_class, client_name)?;
     net::listen(&listener, SOMAXCONN)?;
-    let name = Address::of(&listener)?[0].inet();
-    net::connect(&client, &classes[1].address(name))?;
+    let name = Address::of(&listener)?.inet();
+    net::connect(&client, &client_class.address(name))?;
     loop {
-        // Any other process can connect to the listener as well.
+        // Any other process can connect to the listener as well. Its connection is reset.
         let server = net::accept_with(&listener, SocketFlags::CLOEXEC)?;
-        if Address::of(&server)?[1] == Address::of(&client)?[0] {
-            return Ok([server, client]);
+        if Address::of_peer(&server)? == Address::of(&client)? {
+            return Ok((server, client));
         }
         sockopt::set_socket_linger(&server, Some(Duration::ZERO))?;
     }

@@ -14,7 +14,9 @@ use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::{self, RecvFlags, SendFlags};
 
-use super::options::{self, BUFFER_LOCK, Override, PEEK_OFFSET, RECEIVE_BUFFER, SEND_BUFFER};
+use super::options::{
+    self, BOTH_LOCKS, BUFFER_LOCK, Override, PEEK_OFFSET, RECEIVE_BUFFER, SEND_BUFFER, SEND_LOCK,
+};
 use super::{CAPTURE, unread};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::sys::socket::{OptionId, unsent};
@@ -33,16 +35,18 @@ const PULL_TIMEOUT: Duration = Duration::from_millis(50);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Half of the maximum sizes of the receive buffer and the send buffer, which data can always fill.
-static CAPACITY: LazyLock<[usize; 2]> = LazyLock::new(|| {
-    ["tcp_rmem", "tcp_wmem"].map(|name| {
-        let text =
-            std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap_or_default();
-        let maximum = text.split_whitespace().nth(2);
-        maximum.and_then(|it| it.parse().ok()).unwrap_or(4 << 20) / 2
-    })
-});
+static RECEIVE_CAPACITY: LazyLock<usize> = LazyLock::new(|| maximum_size("tcp_rmem") / 2);
+static SEND_CAPACITY: LazyLock<usize> = LazyLock::new(|| maximum_size("tcp_wmem") / 2);
 
-/// Returns the data that `sender` has written and `receiver` has not read.
+/// Reads the last of the three buffer sizes in the sysctl setting `net.ipv4.NAME`.
+fn maximum_size(name: &str) -> usize {
+    let text = std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap_or_default();
+    let maximum = text.split_whitespace().nth(2);
+    maximum.and_then(|it| it.parse().ok()).unwrap_or(4 << 20)
+}
+
+/// Returns the data that `sender` has written and `receiver` has not read. A sender that
+/// `is_shut_down` cannot write the data again.
 pub(super) fn capture(sender: &OwnedFd, receiver: &OwnedFd, is_shut_down: bool) -> Result<Vec<u8>> {
     if is_flushed(sender) {
         return peek_all(receiver);
@@ -54,9 +58,9 @@ pub(super) fn capture(sender: &OwnedFd, receiver: &OwnedFd, is_shut_down: bool) 
     }
     let send_buffer = options::get(sender, SEND_BUFFER).context(CAPTURE)? as usize;
     let bytes = unread(receiver) + unsent(sender).context(CAPTURE)?;
-    if bytes > CAPACITY[0] + CAPACITY[1].min(send_buffer / 2) {
+    if bytes > *RECEIVE_CAPACITY + usize::min(*SEND_CAPACITY, send_buffer / 2) {
         // Smaller buffers permit a checkpoint as soon as the receiver has read some of the data.
-        options::set(receiver, RECEIVE_BUFFER, CAPACITY[0] as c_int / 2).context(CAPTURE)?;
+        options::set(receiver, RECEIVE_BUFFER, *RECEIVE_CAPACITY as c_int / 2).context(CAPTURE)?;
         limit_unsent(sender).context(CAPTURE)?;
         return refuse();
     }
@@ -76,7 +80,7 @@ fn refuse<T>() -> Result<T> {
 
 /// Copies as much of the receive queue as a new connection can hold.
 pub(super) fn peek(socket: &OwnedFd) -> io::Result<Vec<u8>> {
-    let mut data = vec![0; unread(socket).min(CAPACITY.iter().sum())];
+    let mut data = vec![0; unread(socket).min(*RECEIVE_CAPACITY + *SEND_CAPACITY)];
     // Reading an empty queue would consume a pending error.
     if !data.is_empty() {
         let _offset = Override::new(socket, &[(PEEK_OFFSET, -1)]);
@@ -89,10 +93,10 @@ pub(super) fn peek(socket: &OwnedFd) -> io::Result<Vec<u8>> {
 /// Copies the whole receive queue, or refuses the checkpoint.
 pub(super) fn peek_all(socket: &OwnedFd) -> Result<Vec<u8>> {
     let data = peek(socket).context(CAPTURE)?;
-    match data.len() < unread(socket) {
-        true => refuse(),
-        false => Ok(data),
+    if data.len() < unread(socket) {
+        return refuse();
     }
+    Ok(data)
 }
 
 /// Moves the contents of the send queue to the receive queue.
@@ -105,7 +109,7 @@ pub(super) fn flush(sender: &OwnedFd, receiver: &OwnedFd) -> Result<()> {
 pub(super) fn pull(receiver: &OwnedFd, is_done: impl Fn() -> bool) -> Result<()> {
     acknowledge(receiver);
     if !is_done() {
-        grow(receiver, CAPACITY[0]);
+        grow(receiver, *RECEIVE_CAPACITY);
     }
     transfer(receiver, PULL_TIMEOUT, || Ok(is_done())).or_else(|_| refuse())
 }
@@ -114,7 +118,7 @@ pub(super) fn pull(receiver: &OwnedFd, is_done: impl Fn() -> bool) -> Result<()>
 fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u8>> {
     let _sender = Override::new(sender, &NO_DELAY);
     // Autotuning would take this for a fast reader, and enlarge the buffer at every checkpoint.
-    let _receiver = Override::new(receiver, &[(BUFFER_LOCK, 3), (PEEK_OFFSET, -1)]);
+    let _receiver = Override::new(receiver, &[(BUFFER_LOCK, BOTH_LOCKS), (PEEK_OFFSET, -1)]);
     let mut data = Vec::with_capacity(bytes);
     transfer(receiver, TRANSFER_TIMEOUT, || {
         while let count @ 1.. = unread(receiver) {
@@ -128,7 +132,7 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
 
 /// Writes `data` to a connection that is not being read.
 pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io::Result<()> {
-    let is_fixed = options::get(sender, BUFFER_LOCK).is_ok_and(|it| it & 1 != 0);
+    let is_fixed = options::get(sender, BUFFER_LOCK).is_ok_and(|locks| locks & SEND_LOCK != 0);
     let overrides = (
         Override::new(sender, &NO_DELAY),
         is_fixed.then(|| Override::enlarge(sender, SEND_BUFFER)),
@@ -146,13 +150,13 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
     })?;
     drop(overrides);
     // Otherwise the program would fill the added room, and the next capture would need more.
-    match room {
-        0 => Ok(()),
-        _ => limit_unsent(sender),
+    if room > 0 {
+        limit_unsent(sender)?;
     }
+    Ok(())
 }
 
-/// Repeats `step` until it returns `true`.
+/// Repeats `step` until it returns `true`. In between, `receiver` invites more data.
 fn transfer(
     receiver: &OwnedFd,
     timeout: Duration,
@@ -187,9 +191,10 @@ fn acknowledge(receiver: &OwnedFd) {
 /// Enlarges the receive buffer for `bytes` of data. Unlike `SO_RCVBUF`, a low-water mark does so
 /// beyond `net.core.rmem_max`.
 fn grow(receiver: &OwnedFd, bytes: usize) {
-    let mark = bytes.min(CAPACITY[0]) as c_int;
+    let mark = bytes.min(*RECEIVE_CAPACITY) as c_int;
     let options = [(BUFFER_LOCK, 0), ((SOL_SOCKET, SO_RCVLOWAT), mark)];
-    Override::new(receiver, &options);
+    // The buffer keeps its size when the options get their former values.
+    drop(Override::new(receiver, &options));
 }
 
 /// Reserves half of the send buffer for captures, unless the program has set a limit.

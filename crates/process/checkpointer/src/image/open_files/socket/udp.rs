@@ -19,29 +19,37 @@ use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::{option, unsent};
 
 impl Sockets {
+    /// Finds the peer of each UDP socket, and refuses the state that cannot be restored.
     pub(super) fn capture_udp(&mut self, handles: &Handles) -> Result<()> {
-        let all = self.of(Transport::Udp);
-        let names = Vec::from_iter(all.map(|(inode, it)| (inode, it.name.clone())));
-        let endpoints = self.endpoints.iter_mut();
-        for (inode, it) in endpoints.filter(|it| it.1.transport == Transport::Udp) {
+        let sockets = self.of(Transport::Udp);
+        let names = Vec::from_iter(sockets.map(|(inode, it)| (inode, it.name.clone())));
+        for (inode, endpoint) in &mut self.endpoints {
+            if endpoint.transport != Transport::Udp {
+                continue;
+            }
             let socket = &handles[inode];
             // Memberships cannot be listed, but they use the socket's memory for options.
             let memory = option(socket, (SOL_SOCKET, SO_MEMINFO), 64).context(CAPTURE)?;
-            if word(&memory, SK_MEMINFO_OPTMEM as usize) > 0 && it.options.filter.is_empty() {
+            let uses_option_memory = word(&memory, SK_MEMINFO_OPTMEM as usize) > 0;
+            if uses_option_memory && endpoint.options.filter.is_empty() {
                 return unsupported("has a socket in a multicast group");
             } else if unsent(socket).context(CAPTURE)? > 0 {
                 return unsupported("has an unsent UDP datagram");
             } else if is_ready(socket, PollFlags::ERR) {
-                let name = &it.name;
+                let name = &endpoint.name;
                 let text = format!("the program's socket at {name} has lost a pending error");
                 self.warnings.insert(text);
             }
-            let mut all = diag::inet(IPPROTO_UDP, it.name.inet().port())?.into_iter();
-            let status = all.find(|it| it.inode == *inode);
-            it.shutdown |= status.map_or(0, |it| it.shutdown);
-            if let Address::Inet(peer) = it.peer_name {
-                let peer = names.iter().find(|it| serves(&it.1, peer));
-                it.state = peer.map_or(State::Outside, |it| State::Connected(it.0));
+
+            let on_port = diag::inet(IPPROTO_UDP, endpoint.name.inet().port())?;
+            if let Some(status) = on_port.iter().find(|status| status.inode == *inode) {
+                endpoint.shutdown |= status.shutdown;
+            }
+            if let Address::Inet(peer_name) = endpoint.peer_name {
+                endpoint.state = match names.iter().find(|(_, name)| serves(name, peer_name)) {
+                    Some((peer, _)) => State::Connected(*peer),
+                    None => State::Outside,
+                };
             }
         }
         Ok(())
@@ -49,61 +57,80 @@ impl Sockets {
 }
 
 impl Restorer<'_> {
+    /// Binds all UDP sockets. Then fills the queue of each, and connects it afterwards, because a
+    /// connected socket accepts datagrams only from its peer.
     pub(super) fn restore_udp(&mut self) -> Result<()> {
-        for (inode, it) in self.saved.of(Transport::Udp) {
-            let socket = self.bind_udp(it).map_err(|error| it.cannot_bind(error))?;
+        for (inode, endpoint) in self.saved.of(Transport::Udp) {
+            let socket = self
+                .bind_udp(endpoint)
+                .map_err(|error| endpoint.cannot_bind(error))?;
             self.handles.insert(inode, socket);
         }
-        for (inode, it) in self.saved.of(Transport::Udp) {
+        for (inode, endpoint) in self.saved.of(Transport::Udp) {
             let socket = &self.handles[&inode].try_clone().context(RESTORE)?;
             let _buffer = Override::enlarge(socket, RECEIVE_BUFFER);
-            for message in &it.queue {
-                if self.resend(socket, it, message).is_err() {
+            for message in &endpoint.queue {
+                if self.resend(socket, endpoint, message).is_err() {
                     let text = format!("unread datagrams from {} were lost", message.sender);
                     self.warnings.insert(text);
                 }
             }
-            let peer = match it.state {
+            let peer = match endpoint.state {
                 State::Unconnected => continue,
-                State::Outside => it.peer_name.inet(),
-                _ => localize(it.peer_name.inet()),
+                State::Outside => endpoint.peer_name.inet(),
+                _ => localize(endpoint.peer_name.inet()),
             };
             let _broadcast = Override::new(socket, &[((SOL_SOCKET, SO_BROADCAST), 1)]);
-            if let Err(error) = net::connect(socket, &it.class.address(peer)) {
+            if let Err(error) = net::connect(socket, &endpoint.class.address(peer)) {
                 let text = format!("cannot connect the program to {peer} again: {error}");
                 self.warnings.insert(text);
             }
-            self.check_name(socket, it).context(RESTORE)?;
+            self.check_name(socket, endpoint).context(RESTORE)?;
         }
         Ok(())
     }
 
-    fn bind_udp(&mut self, it: &Endpoint) -> io::Result<OwnedFd> {
-        let name = it.name.inet();
-        match it.state {
+    /// Creates a socket at its former address. A connected socket may get another one.
+    fn bind_udp(&mut self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
+        let name = endpoint.name.inet();
+        match endpoint.state {
             // If the address is unavailable, `connect` chooses another.
-            State::Outside => self
-                .open_inet(it)
-                .inspect(|socket| _ = net::bind(socket, &it.class.address(name))),
-            State::Connected(_) if !is_local(name.ip()) => it.class.open_at(localize(name)),
-            _ => self.bind_exactly(it),
+            State::Outside => {
+                let socket = self.open_inet(endpoint)?;
+                let _ = net::bind(&socket, &endpoint.class.address(name));
+                Ok(socket)
+            }
+            State::Connected(_) if !is_local(name.ip()) => endpoint.class.open_at(localize(name)),
+            _ => self.bind_exactly(endpoint),
         }
     }
 
-    fn resend(&self, socket: &OwnedFd, it: &Endpoint, message: &Message) -> io::Result<usize> {
-        let (source, mut destination) = (message.sender.inet(), Address::of(socket)?[0].inet());
+    /// Sends `message` to `socket`, from the job's socket with the source address or from a stand-in.
+    fn resend(
+        &self,
+        socket: &OwnedFd,
+        endpoint: &Endpoint,
+        message: &Message,
+    ) -> io::Result<usize> {
+        let source = message.sender.inet();
+        let mut destination = Address::of(socket)?.inet();
         if destination.ip().is_unspecified() {
             destination = SocketAddr::new(source.ip(), destination.port());
         }
         if !is_local(destination.ip()) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
-        let mut all = self.saved.of(Transport::Udp);
-        let (sender, class) = match all.find(|it| serves(&it.1.name, source)) {
+        let mut sockets = self.saved.of(Transport::Udp);
+        let (sender, class) = match sockets.find(|(_, other)| serves(&other.name, source)) {
             Some((inode, sender)) => (&self.handles[&inode], sender.class),
-            None => (&it.class.open_at(source)?, it.class),
+            None => (&endpoint.class.open_at(source)?, endpoint.class),
         };
-        let (address, flags) = (class.address(destination), SendFlags::empty());
-        Ok(net::sendto(sender, &message.data, flags, &address)?)
+        let destination = class.address(destination);
+        Ok(net::sendto(
+            sender,
+            &message.data,
+            SendFlags::empty(),
+            &destination,
+        )?)
     }
 }

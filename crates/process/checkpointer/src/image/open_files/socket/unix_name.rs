@@ -35,6 +35,7 @@ pub(super) struct Route {
     file: Option<(OwnedFd, TemporaryDirectory)>,
 }
 
+/// A private directory that is removed with its contents when this value is dropped.
 struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
@@ -43,6 +44,14 @@ impl TemporaryDirectory {
         let path = parent.join(name);
         DirBuilder::new().mode(0o700).create(&path)?;
         Ok(Self(path))
+    }
+
+    /// Creates a directory in the first of `parents` that permits it, or fails as for the first.
+    fn in_any(parents: &[PathBuf]) -> io::Result<Self> {
+        match parents.iter().find_map(|parent| Self::new(parent).ok()) {
+            Some(directory) => Ok(directory),
+            None => Self::new(&parents[0]),
+        }
     }
 }
 
@@ -62,27 +71,45 @@ impl SocketNotes {
 
 impl SocketFile {
     /// Finds the file with number `inode` of a socket. Returns `None` if it has been deleted.
-    pub(super) fn find(name: &Address, inode: u32, job: &mut Target<'_>) -> Option<Self> {
+    pub(super) fn find(name: &Address, inode: u32, process: &mut Target<'_>) -> Option<Self> {
         let Address::Path(name) = name else {
             return None;
         };
-        let (name, root) = (Path::new(name).file_name()?, job.files.root());
-        job.file_calls.sockets.directories.retain(|it| it.exists());
-        let home = root.path();
-        let directories = job.file_calls.sockets.directories.iter().chain(&home);
-        let listings = directories.clone().flat_map(fs::read_dir);
-        let entries = listings.flatten().flatten();
-        let renamed = entries.filter(|it| it.ino() as u32 == inode);
-        let renamed = renamed.map(|it| it.path());
-        let original = directories.map(|it| it.join(name));
-        original.chain(renamed).find_map(|path| {
-            let it = path.symlink_metadata().ok()?;
-            let is_found = it.file_type().is_socket() && it.ino() as u32 == inode;
-            (is_found && !is_unlinked(&path)).then(|| Self {
-                location: root.locate(&path),
-                mode: it.mode(),
-            })
-        })
+        let name = Path::new(name).file_name()?;
+        let root = process.files.root();
+        process
+            .file_calls
+            .sockets
+            .directories
+            .retain(|it| it.exists());
+        let job_directory = root.path();
+        let directories = process
+            .file_calls
+            .sockets
+            .directories
+            .iter()
+            .chain(&job_directory);
+
+        // Try the original name in each directory first. Listing them finds a renamed file.
+        let original = directories.clone().map(|directory| directory.join(name));
+        let renamed = directories
+            .flat_map(fs::read_dir)
+            .flat_map(|entries| entries.flatten())
+            .filter(|entry| entry.ino() as u32 == inode)
+            .map(|entry| entry.path());
+        for path in original.chain(renamed) {
+            if let Ok(metadata) = path.symlink_metadata()
+                && metadata.file_type().is_socket()
+                && metadata.ino() as u32 == inode
+                && !is_unlinked(&path)
+            {
+                return Some(Self {
+                    location: root.locate(&path),
+                    mode: metadata.mode(),
+                });
+            }
+        }
+        None
     }
 
     /// Binds `socket`, and replaces the file that its predecessor may have left behind.
@@ -90,9 +117,9 @@ impl SocketFile {
         &self,
         socket: &OwnedFd,
         name: &Address,
-        job: &mut Target<'_>,
+        process: &mut Target<'_>,
     ) -> io::Result<Route> {
-        let path = job.files.root().resolve(&self.location);
+        let path = process.files.root().resolve(&self.location);
         if open_path(&path).is_ok_and(|it| !is_stale(&procfs::path_of(&it))) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
@@ -104,7 +131,7 @@ impl SocketFile {
             fs::rename(directory.0.join(BOUND), &path)?;
         }
         fs::set_permissions(&path, Permissions::from_mode(self.mode))?;
-        job.file_calls.sockets.on_bind(&path);
+        process.file_calls.sockets.on_bind(&path);
         Ok(route)
     }
 }
@@ -133,47 +160,82 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
     let is_isolated = sys::namespaces::is_isolated();
-    let ancestors = || path.ancestors().skip(1);
-    let existing = ancestors().find(|it| it.exists());
-    let parents = match existing {
-        Some(own) if !is_isolated && path.is_absolute() => &[own.to_owned()],
-        _ => parents,
+    let directory = match nearest_existing(path) {
+        // The file is renamed from its real path, which works only within one file system.
+        Some(ancestor) if !is_isolated && path.is_absolute() => {
+            TemporaryDirectory::in_any(&[ancestor.to_owned()])?
+        }
+        _ => TemporaryDirectory::in_any(parents)?,
     };
-    let create = |parent: &PathBuf| TemporaryDirectory::new(parent);
-    let directory = parents.iter().find_map(|it| create(it).ok());
-    let directory = directory.map_or_else(|| create(&parents[0]), Ok)?;
-    let bind = |bound: &Path| {
-        fs::create_dir_all(path.with_file_name(""))?;
-        net::bind(socket, &SocketAddrUnix::new(path)?)?;
-        fs::rename(path, bound)
-    };
+
     let bound = std::path::absolute(directory.0.join(BOUND))?;
     if is_isolated {
-        sys::socket::in_root(&directory.0, || bind(BOUND.as_ref()))?;
+        sys::socket::in_root(&directory.0, || bind_and_move(socket, path, BOUND.as_ref()))?;
     } else if path.is_absolute() {
-        let occupant = directory.0.join("occupant");
-        let was_taken = fs::rename(path, &occupant).is_ok();
-        let result = bind(&bound);
-        let created = ancestors().take_while(|it| Some(*it) != existing);
-        created.for_each(|it| _ = fs::remove_dir(it));
-        if was_taken {
-            fs::rename(&occupant, path)?;
-        }
-        result?;
+        bind_at_real_path(socket, path, &bound, &directory)?;
     } else {
-        // The path may lead upwards. No other thread of the companion uses a relative path.
-        let former = open_path(".".as_ref())?;
-        let deep = directory.0.join("d/".repeat(path.iter().count()));
-        let result = fs::create_dir_all(&deep).and_then(|()| std::env::set_current_dir(&deep));
-        let result = result.and_then(|()| bind(&bound));
-        rustix::process::fchdir(former)?;
-        result?;
+        bind_at_relative_path(socket, path, &bound, &directory)?;
     }
     let file = open_path(&directory.0.join(BOUND))?;
     Ok(Route {
         address: SocketAddrUnix::new(procfs::path_of(&file))?,
         file: Some((file, directory)),
     })
+}
+
+/// Returns the innermost directory above `path` that exists.
+fn nearest_existing(path: &Path) -> Option<&Path> {
+    path.ancestors().skip(1).find(|ancestor| ancestor.exists())
+}
+
+/// Binds `socket` to `path`, whose directories are created, and moves its file to `target`.
+fn bind_and_move(socket: &OwnedFd, path: &Path, target: &Path) -> io::Result<()> {
+    fs::create_dir_all(path.with_file_name(""))?;
+    net::bind(socket, &SocketAddrUnix::new(path)?)?;
+    fs::rename(path, target)
+}
+
+/// Like [`bind_and_move`], but leaves no trace at the absolute `path`. A file that is there waits
+/// in `directory` meanwhile.
+fn bind_at_real_path(
+    socket: &OwnedFd,
+    path: &Path,
+    target: &Path,
+    directory: &TemporaryDirectory,
+) -> io::Result<()> {
+    let existing = nearest_existing(path);
+    let occupant = directory.0.join("occupant");
+    let was_taken = fs::rename(path, &occupant).is_ok();
+    let result = bind_and_move(socket, path, target);
+    for created in path
+        .ancestors()
+        .skip(1)
+        .take_while(|it| Some(*it) != existing)
+    {
+        let _ = fs::remove_dir(created);
+    }
+    if was_taken {
+        fs::rename(&occupant, path)?;
+    }
+    result
+}
+
+/// Like [`bind_and_move`], but resolves the relative `path` inside `directory`.
+fn bind_at_relative_path(
+    socket: &OwnedFd,
+    path: &Path,
+    target: &Path,
+    directory: &TemporaryDirectory,
+) -> io::Result<()> {
+    // No other thread of the companion uses a relative path.
+    let former = open_path(".".as_ref())?;
+    // The path may lead upwards, so it starts at a depth that it cannot leave.
+    let start = directory.0.join("d/".repeat(path.iter().count()));
+    let result = fs::create_dir_all(&start)
+        .and_then(|()| std::env::set_current_dir(&start))
+        .and_then(|()| bind_and_move(socket, path, target));
+    rustix::process::fchdir(former)?;
+    result
 }
 
 fn open_path(path: &Path) -> io::Result<OwnedFd> {
