@@ -76,6 +76,7 @@ pub(super) struct Clocks {
     cpu_time: [CpuTime; 2],
 }
 
+/// Reads one of this process's clocks, in nanoseconds.
 fn now(clock: ClockId) -> i64 {
     let time = clock_gettime(clock);
     time.tv_sec * SECOND + time.tv_nsec
@@ -105,6 +106,7 @@ impl Clocks {
 }
 
 impl Resource for Clocks {
+    /// Reads the clocks and the CPU times inside the process, as the program sees them.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
         let [realtime, monotonic, boot] = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME]

@@ -64,13 +64,21 @@ impl ProcessImage {
     }
 }
 
+/// How the first process of a restore is started.
+pub(super) struct RestoreLimits {
+    /// Resource limits that do not hinder the restore.
+    pub(super) limits: Vec<Limit>,
+    /// Whether the randomization of the address space is turned off.
+    pub(super) has_fixed_layout: bool,
+}
+
 impl Image {
-    /// Returns limits that do not hinder the restore, and whether to turn randomization off for it.
+    /// Chooses the limits and the layout with which the first process of a restore starts.
     ///
     /// The kernel derives the address of new mappings from the stack limit at `execve`, and all
     /// restored processes inherit that address. It must leave room for every stack. If possible, it
     /// is the original one of the largest process, whose repeated work then gets the same pointers.
-    pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Result<(Vec<Limit>, bool)> {
+    pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Result<RestoreLimits> {
         const STACK: usize = RLIMIT_STACK as usize;
         const UNLIMITED: Limit = Limit { soft: !0, hard: !0 };
         let processes = || self.processes.iter();
@@ -90,13 +98,16 @@ impl Image {
         let fixed_limit = original_limit.max(needed_limit);
 
         let hard_limit = sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
-        let is_fixed = fixed_limit <= hard_limit && sys::can_fix_layout();
+        let has_fixed_layout = fixed_limit <= hard_limit && sys::can_fix_layout();
         let mut limits = vec![UNLIMITED; initial.len()];
-        limits[STACK].soft = if is_fixed {
+        limits[STACK].soft = if has_fixed_layout {
             fixed_limit
         } else {
             randomized_limit
         };
-        Ok((limits, is_fixed))
+        Ok(RestoreLimits {
+            limits,
+            has_fixed_layout,
+        })
     }
 }

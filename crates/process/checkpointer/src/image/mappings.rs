@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::Vdso;
 use super::mapping_attributes::{Attributes, MAPPINGS_PER_BATCH};
 use super::open_files::unnamed::{find_allocated, is_write_sealed};
+use crate::arch::kernel_interfaces::LEGACY_CALL_PAGE;
 use crate::arch::{ADDRESS_BITS, ADDRESS_END};
 use crate::error::{Context as _, Result, device_remedy, unsupported};
 use crate::files::{Location, NamedFile, is_unlinked};
@@ -32,7 +33,7 @@ const SHARED_BYTES_MAX: u64 = 4 << 30;
 /// The prefixes in `/proc/PID/maps` of memory that is not in a mounted file system.
 const SHARED_MEMORY_NAMES: [&str; 4] = ["/dev/zero", "/memfd:", "/anon_hugepage", "[anon_shmem:"];
 /// The prefixes of mappings that the kernel provides again.
-const KERNEL_NAMES: [&str; 3] = ["[vvar", "[vsyscall]", "[uprobes]"];
+const KERNEL_NAMES: [&str; 3] = ["[vvar", LEGACY_CALL_PAGE, "[uprobes]"];
 /// The prefixes of mappings that cannot be restored.
 const REFUSED_NAMES: [&str; 5] = [
     "/SYSV",
@@ -126,6 +127,7 @@ impl Mapping {
         self.range.end - self.range.start
     }
 
+    /// Returns which pages a checkpoint stores as private memory of the process.
     pub(crate) fn contents(&self) -> Contents {
         match (&self.backing, self.is_shared) {
             (Backing::Copy, _) => Contents::All,
@@ -186,6 +188,7 @@ impl Mapping {
         }
     }
 
+    /// Returns the file that a restore opens by its name and maps again, if any.
     pub(crate) fn named_file(&self) -> Option<&Location> {
         match &self.backing {
             Backing::File { file, .. } => Some(&file.location),
@@ -225,8 +228,7 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     let mut mappings = Vec::with_capacity(maps.len());
     for vma in &maps {
         let object = ObjectId::of_shared(vma);
-        let is_code = code.contains(&object);
-        let backing = match find_backing(process, vma, is_code, unnamed)? {
+        let backing = match find_backing(process, vma, &code, unnamed)? {
             Backing::Copy if shared.contains(&object) => Backing::Shared(object),
             backing => backing,
         };
@@ -284,11 +286,11 @@ pub(super) fn assert_ordered(mappings: &[Mapping]) {
     }
 }
 
-/// Decides how `vma` is restored. `is_code` tells whether its object has an executable mapping.
+/// Decides how `vma` is restored. `code` lists the objects that have an executable mapping.
 fn find_backing(
     process: &mut Target<'_>,
     vma: &Vma,
-    is_code: bool,
+    code: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
     if vma.is_named("/SYSV") && super::system_v::is_isolated() {
@@ -297,11 +299,12 @@ fn find_backing(
     if REFUSED_NAMES.iter().any(|name| vma.is_named(name)) {
         return refuse(vma);
     }
+    let is_code = code.contains(&ObjectId::of_shared(vma));
     // Libraries reserve the gaps between their segments with inaccessible mappings.
     let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
     let is_private_zeros = vma.is_named("/dev/zero") && !vma.is_shared;
     if vma.inode != 0 && !is_gap && !is_private_zeros {
-        file_backing(process, vma, is_code, unnamed)
+        file_backing(process, vma, code, unnamed)
     } else if vma.is_named("[stack]") {
         Ok(Backing::Stack)
     } else if vma.is_named("[vdso]") {
@@ -318,7 +321,7 @@ fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
     let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
     let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
     Backing::Segment {
-        // The inode number is the id, so only the name tells a segment from other shared memory.
+        // The inode number is the id, so only the name identifies the object as a segment.
         object: ObjectId::of_code(vma),
         id: vma.inode as i32,
         flags: if is_read_only { libc::SHM_RDONLY } else { 0 },
@@ -326,10 +329,11 @@ fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
 }
 
 /// Decides how a mapping of a file is restored. The pages are copied if the file is out of reach.
+/// `code` lists the objects that have an executable mapping.
 fn file_backing(
     process: &mut Target<'_>,
     vma: &Vma,
-    is_code: bool,
+    code: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
     let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
@@ -348,6 +352,7 @@ fn file_backing(
         return Ok(unnamed_backing(vma, unnamed));
     }
 
+    let is_code = code.contains(&ObjectId::of_shared(vma));
     if !is_writable && (is_code || is_system_file(vma)) {
         let is_open = process.code.try_open(&id);
         return Ok(if is_open {
@@ -433,7 +438,7 @@ pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
 }
 
 impl Mapping {
-    /// Opens the named or unnamed file behind the mapping, if it has one.
+    /// Opens the named or unnamed file of the mapping, if it has one.
     pub(super) fn open(
         &self,
         process: &mut Target<'_>,

@@ -8,7 +8,7 @@ use crate::procfs;
 use crate::sys::abi::MemoryMap;
 use crate::tracer::{Batch, Target};
 
-/// In place of a descriptor, this leaves `/proc/self/exe` unchanged.
+/// Instead of a descriptor, this leaves `/proc/self/exe` unchanged.
 const SAME_EXECUTABLE: i32 = -1;
 
 /// The arguments of `prctl(PR_SET_MM_MAP)`.
@@ -19,6 +19,7 @@ pub(super) struct MemoryLayout {
 }
 
 impl Resource for MemoryLayout {
+    /// Reads the bounds of the segments and the auxiliary vector of a paused process.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
         // `/proc` does not show the end of the heap. A failed `brk` returns it.

@@ -1,6 +1,6 @@
 //! The state of a job's processes apart from the contents of their memory.
 //!
-//! [`capture`] and [`restore`] list the steps in order. Each other submodule handles one kind of
+//! [`capture`] and [`restore`] list the sequence of steps. Each other submodule handles one kind of
 //! state. The kinds are registered in [`resource`] and [`open_files`].
 //!
 //! # Invariants

@@ -24,6 +24,7 @@ impl Resource for ProcSettings {
         })))
     }
 
+    /// Writes the saved values to the files of the new process.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let pid = process.pid;
         for ((name, prefix), value) in FILES.iter().zip(&self.0) {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::address_space::Builder;
+use super::limits::RestoreLimits;
 use super::open_files::Opener;
 use super::{
     Channel, Image, Mapping, ProcessImage, Resource as _, clear_address_space, mapping_attributes,
@@ -112,7 +113,10 @@ impl Image {
     ) -> Result<(ProcessTree, Arc<UnixDatagram>)> {
         let (socket, peer) = UnixDatagram::pair().context("create a socket")?;
         let directory = File::open("/").context("open /")?;
-        let (limits, has_fixed_layout) = self.limits_while_restoring(&launch.limits)?;
+        let RestoreLimits {
+            limits,
+            has_fixed_layout,
+        } = self.limits_while_restoring(&launch.limits)?;
         let skeleton = Skeleton {
             pid: self.ids.visible(self.hierarchy.root),
             descriptors: vec![(0, peer.as_fd())],

@@ -93,6 +93,7 @@ fn bisect(process: &mut Target<'_>, searches: &mut [Search]) -> Result<()> {
 }
 
 impl Resource for SemaphoreUndo {
+    /// Finds the adjustment of this process for each semaphore of the job, by a binary search.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut searches = Vec::new();
         for object in system_v::list(Class::Semaphores)? {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use libc::*;
 use serde::{Deserialize, Serialize};
 
+use crate::arch::kernel_interfaces::{GET_COUNTER_ACCESS, SET_COUNTER_ACCESS};
 use crate::error::Result;
 use crate::sys::abi;
 use crate::sys::ptrace::Syscall;
@@ -14,7 +15,7 @@ use crate::tracer::{Batch, Events, Tracee};
 const OPTIONS: [Prctl; 9] = [
     Prctl::stored(PR_SET_PDEATHSIG, PR_GET_PDEATHSIG),
     Prctl::returned(PR_SET_KEEPCAPS, PR_GET_KEEPCAPS),
-    Prctl::stored(PR_SET_TSC, PR_GET_TSC),
+    Prctl::stored(SET_COUNTER_ACCESS, GET_COUNTER_ACCESS),
     Prctl::returned(PR_SET_TIMERSLACK, PR_GET_TIMERSLACK),
     Prctl::returned(PR_MCE_KILL, PR_MCE_KILL_GET),
     Prctl::stored(PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER),
@@ -53,6 +54,7 @@ pub(crate) struct Prctl {
 }
 
 impl Prctl {
+    /// Describes an option whose query stores the value at an address.
     const fn stored(set: c_int, get: c_int) -> Self {
         Self {
             set,
@@ -61,6 +63,7 @@ impl Prctl {
         }
     }
 
+    /// Describes an option whose query returns the value.
     const fn returned(set: c_int, get: c_int) -> Self {
         Self {
             set,

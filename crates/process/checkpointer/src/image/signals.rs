@@ -60,6 +60,7 @@ pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
 }
 
 impl Resource for Signals {
+    /// Makes the process report the action of each signal, and reads its shared queue.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
         let query = |signal| {
@@ -73,6 +74,7 @@ impl Resource for Signals {
         })
     }
 
+    /// Makes the process install the actions, and send the pending signals to itself.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's signals";
         let mut batch = Batch::default();

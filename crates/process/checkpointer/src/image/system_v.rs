@@ -90,7 +90,7 @@ pub(super) struct Object {
     /// The number of semaphores or bytes.
     pub(super) size: u64,
     /// The time of a semaphore set's last operation, or the number of messages.
-    activity: i64,
+    usage: i64,
 }
 
 /// Parses a `table` in `/proc/sysvipc`. Its heading is skipped, because it has no numbers.
@@ -98,14 +98,14 @@ fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
     let parse = |row: &str| {
         let fields = Vec::from_iter(row.split_whitespace());
         // These are the columns `qnum` and `otime`.
-        let activity = fields.get(if class == Class::Queue { 4 } else { 8 })?;
+        let usage = fields.get(if class == Class::Queue { 4 } else { 8 })?;
         Some(Object {
             class,
             key: fields[0].parse().ok()?,
             id: fields[1].parse().ok()?,
             mode: c_int::from_str_radix(fields[2], 8).ok()?,
             size: fields[3].parse().ok()?,
-            activity: activity.parse().ok()?,
+            usage: usage.parse().ok()?,
         })
     };
     table.rewind()?;
@@ -166,7 +166,11 @@ impl SystemV {
             } else if detached_bytes > DETACHED_BYTES_MAX {
                 return unsupported("has more than 64 MiB of detached System V shared memory");
             }
-            let contents = object.read(is_attached).context("read a System V object")?;
+            let contents = if is_attached {
+                Contents::Attached
+            } else {
+                object.read().context("read a System V object")?
+            };
             saved.push((object, contents));
         }
         saved.sort_by_key(|(object, _)| object.id);
@@ -267,16 +271,15 @@ impl Object {
         Ok(!of_segment.is_empty())
     }
 
-    /// Copies the contents of the object without changing it.
-    fn read(&self, is_attached: bool) -> io::Result<Contents> {
+    /// Copies the contents of the object, which is not an attached segment, without changing it.
+    fn read(&self) -> io::Result<Contents> {
         let peek = |index| ipc::peek(self.id, index, self.size as usize);
         Ok(match self.class {
             Class::Semaphores => Contents::Values(self.values()?),
             Class::Queue => Contents::Messages {
                 capacity: ipc::capacity(self.id, None)?,
-                messages: (0..self.activity).map(peek).collect::<io::Result<_>>()?,
+                messages: (0..self.usage).map(peek).collect::<io::Result<_>>()?,
             },
-            Class::Segment if is_attached => Contents::Attached,
             Class::Segment => Contents::Detached(Attachment::new(self.id)?.bytes().to_vec()),
         })
     }
@@ -286,7 +289,7 @@ impl Object {
         match contents {
             Contents::Values(values) => {
                 // By convention, a time other than zero marks a set as initialized.
-                if self.activity != 0 {
+                if self.usage != 0 {
                     ipc::touch(self.id)?;
                 }
                 for (index, value) in (0..).zip(values) {

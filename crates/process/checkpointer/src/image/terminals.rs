@@ -92,8 +92,7 @@ impl Terminals {
                     return unsupported(format!("has a pseudo-terminal open{NAMESPACE_REMEDY}"));
                 }
                 let master = holder.duplicate().context(CAPTURE)?;
-                let is_slave_open = sides.contains(&Terminal::Slave(index));
-                let slave = open_checked_slave(&master, index, is_slave_open)?;
+                let slave = open_checked_slave(&master, index, sides)?;
                 terminals.insert(index, State::capture(&master, &slave).context(CAPTURE)?);
             }
         }
@@ -191,10 +190,12 @@ fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: 
     events.run(Tracee::main(pid), &mut batch)
 }
 
-/// Refuses a terminal whose queues could not be written back. Otherwise opens its slave.
-fn open_checked_slave(master: &File, index: u32, is_slave_open: bool) -> Result<File> {
+/// Refuses a terminal whose queues could not be written back. Otherwise opens its slave. The
+/// job has the `sides` open.
+fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<File> {
     let refuse = |state| unsupported(format!("has a pseudo-terminal {state}"));
     // Closing a slave that was never open would signal a hang-up to the master.
+    let is_slave_open = sides.contains(&Terminal::Slave(index));
     if !is_slave_open && !readiness(master).contains(PollFlags::HUP) {
         return refuse("whose slave side the job has not opened");
     }

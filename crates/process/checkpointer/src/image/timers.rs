@@ -32,6 +32,7 @@ struct Timer {
 }
 
 impl Resource for Timers {
+    /// Lists the POSIX timers in `/proc`, and makes the process report the setting of each timer.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let listing = format!("\n{}", procfs::read_text(process.pid, "timers")?);
         let parse = |text| Timer::parse(text).filter(|it| it.id <= TIMER_ID_MAX);
@@ -60,6 +61,7 @@ impl Resource for Timers {
         })
     }
 
+    /// Arms the interval timers, and then creates and arms the POSIX timers with their former ids.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's timers";
         let mut batch = Batch::default();

@@ -80,6 +80,7 @@ impl Resource for WorkingDirectory {
         })
     }
 
+    /// Opens the directory in the companion. Then makes the process enter it and set its mask.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's working directory";
         let root = process.files.root();

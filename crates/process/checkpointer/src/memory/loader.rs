@@ -17,6 +17,7 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use super::{PAGE_BYTES, PageSource, Shifted, whole_pages};
 use crate::RangeSet;
+use crate::arch::kernel_interfaces::is_pause;
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::Syscall;
 
@@ -93,10 +94,11 @@ impl Progress {
             SYS_read | SYS_write | SYS_pread64 | SYS_pwrite64 => {
                 buffer..buffer.saturating_add(length)
             }
-            SYS_futex | SYS_sched_yield | SYS_nanosleep | SYS_clock_nanosleep | SYS_pause
+            SYS_futex | SYS_sched_yield | SYS_nanosleep | SYS_clock_nanosleep
             | SYS_clock_gettime | SYS_getrusage | SYS_times | SYS_getpid | SYS_gettid
             | SYS_openat | SYS_newfstatat | SYS_fstat | SYS_lseek | SYS_fsync | SYS_close
             | SYS_rt_sigprocmask => 0..0,
+            number if is_pause(number) => 0..0,
             _ => return false,
         };
         // Treat every argument as a pointer to at most one page of data.
@@ -276,8 +278,8 @@ impl Loader {
         }
     }
 
-    /// Fills the pages in `range` with `bytes`, or with zeros if that is empty, and wakes the threads
-    /// that wait for them.
+    /// Fills the pages in `range` with `bytes`, or with zeros if that is empty, and wakes the
+    /// threads that wait for them.
     fn install(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
         // One request must not span several mappings.
         for mapping in &self.mappings {

@@ -142,6 +142,14 @@ impl PageIndex {
     }
 }
 
+/// Whether the job can change its memory during a scan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum JobState {
+    Paused,
+    /// The scan prepares an early copy. Pages may change, and processes may exit.
+    Running,
+}
+
 /// Adds `distance` to both ends of `range`.
 pub(crate) fn shift(range: Range<u64>, distance: u64) -> Range<u64> {
     range.start + distance..range.end + distance

@@ -232,6 +232,7 @@ impl Objects {
         self.places.contains_key(id)
     }
 
+    /// Returns the addresses of each object in the checkpoint.
     pub(super) fn addresses(&self) -> BTreeMap<ObjectId, Range<u64>> {
         let places = self.places.iter();
         places

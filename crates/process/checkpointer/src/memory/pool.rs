@@ -1,4 +1,4 @@
-//! MappedFiles the pages that forked processes still share only once.
+//! Stores the pages that forked processes still share only once.
 //!
 //! A *family* is the set of processes that descend from one `execve`. Its *pool* has at most one
 //! page for each address. Without privileges, `/proc` shows whether a page is shared, but not with
@@ -10,7 +10,7 @@
 use std::io;
 
 use super::write_tracking::Space;
-use super::{Digests, PAGE_BYTES};
+use super::{Digests, JobState, PAGE_BYTES};
 use crate::RangeSet;
 
 /// Number of bytes that are read together. They stay in the cache until they are hashed.
@@ -26,6 +26,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
+    /// Creates an empty pool. Its first update searches all pages of the members.
     pub(super) fn new(family: u64) -> Self {
         Self {
             family,
@@ -39,21 +40,21 @@ impl Pool {
     pub(super) fn update(
         &mut self,
         members: &mut [&mut Space],
-        is_running: bool,
+        job: JobState,
     ) -> io::Result<(RangeSet, RangeSet)> {
         let has_relatives = members.len() > 1;
         let mut used = RangeSet::default();
         for member in members.iter_mut() {
             used = used.union(&member.pooled);
-            member.is_exclusive = !has_relatives && !is_running;
+            member.is_exclusive = !has_relatives && job == JobState::Paused;
         }
 
         let mut changed = RangeSet::default();
         if has_relatives {
             for member in members {
-                let candidates = match member.find_shared(self.has_new_members, is_running) {
+                let candidates = match member.find_shared(&self.searched_mappings(member, job)) {
                     // The process has exited.
-                    Err(_) if is_running => continue,
+                    Err(_) if job == JobState::Running => continue,
                     result => result?,
                 };
                 let (added, replaced) = self.add(member, &candidates, &used);
@@ -64,6 +65,20 @@ impl Pool {
         }
         self.has_new_members = false;
         Ok((used, changed))
+    }
+
+    /// Returns the mappings of `member` in which pages may have become shared since the last scan.
+    fn searched_mappings(&self, member: &Space, job: JobState) -> RangeSet {
+        // A tracked page stays exclusive until the family has new members. Untracked pages are
+        // examined in every pause, and only then.
+        match job {
+            JobState::Running if self.has_new_members => {
+                member.poolable.difference(&member.untracked)
+            }
+            JobState::Running => RangeSet::default(),
+            JobState::Paused if self.has_new_members => member.poolable.clone(),
+            JobState::Paused => member.poolable.intersection(&member.untracked),
+        }
     }
 
     /// Returns the `pages` of `member` that the pool has now, and those among them that are new.

@@ -59,8 +59,10 @@ impl Snapshot {
         if (!is_top && may_have_subreaper(tree)) || is_overcommit_disabled() {
             return;
         }
+        // A helper that is a child of the companion cannot leave the fork to a subreaper.
+        let helper_flags = if is_top { CLONE_PARENT } else { 0 };
         // The usual cause of a failure is a limit on processes. The caller then copies the pages.
-        let Ok(pid) = tree.events.fork_detached(space.pid, is_top) else {
+        let Ok(pid) = tree.events.fork_detached(space.pid, helper_flags) else {
             return;
         };
         match Fork::new(&mut tree.events, pid, base, space) {
@@ -134,6 +136,7 @@ fn may_have_subreaper(tree: &ProcessTree) -> bool {
         .any(|setting| setting.is_prctl(PR_SET_CHILD_SUBREAPER))
 }
 
+/// Returns whether the kernel counts the memory of a fork against a fixed limit.
 fn is_overcommit_disabled() -> bool {
     fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.starts_with(b"2"))
 }
@@ -198,11 +201,12 @@ fn unmap(events: &mut Events, pid: Pid, ranges: impl Iterator<Item = Range<u64>>
 }
 
 impl Events {
-    /// Creates a stopped copy of process `pid`, which `is_top` if its parent is the companion.
-    fn fork_detached(&mut self, pid: Pid, is_top: bool) -> Result<Pid> {
+    /// Creates a stopped copy of process `pid` that is not its child, so that the program never
+    /// sees it. A short-lived helper, which is cloned with the additional `helper_flags`, forks it.
+    fn fork_detached(&mut self, pid: Pid, helper_flags: c_int) -> Result<Pid> {
         // `CLONE_VM` also ends the registration for restartable sequences, through which the kernel
         // would write to the copy.
-        let flags = CLONE_VM | CLONE_FILES | if is_top { CLONE_PARENT } else { 0 };
+        let flags = CLONE_VM | CLONE_FILES | helper_flags;
         let helper = self.spawn_stopped(pid, flags)?;
         let mut batch = Batch::default();
         // The helper drops what the fork must not inherit: descriptors, session and directory.

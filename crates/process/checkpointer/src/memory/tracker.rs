@@ -18,7 +18,7 @@ use super::objects::Objects;
 use super::pool::Pool;
 use super::write_tracking::Space;
 use super::{
-    FIRST_OBJECT, FIRST_POOL, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, StoredSpace,
+    FIRST_OBJECT, FIRST_POOL, JobState, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, StoredSpace,
     data_pages, extend_shifted, file_address, file_position, read_pages, relative_to, shift,
     whole_pages,
 };
@@ -48,7 +48,7 @@ pub struct Tracker {
     mapped_files: Option<MappedFiles>,
     clean: RangeSet,
     /// Whether the job was running during the last scan.
-    is_running: bool,
+    job: JobState,
 }
 
 /// The epoch of the undo log in which a survey of the mapped files begins.
@@ -75,6 +75,7 @@ fn unused_base<T>(
 }
 
 impl Tracker {
+    /// Creates a tracker that has no processes yet, and for which no page is clean.
     pub(crate) fn new(tree: &ProcessTree) -> Self {
         Self {
             spaces: BTreeMap::new(),
@@ -85,7 +86,7 @@ impl Tracker {
             inventory: tree.files.inventory.clone(),
             mapped_files: None,
             clean: RangeSet::default(),
-            is_running: false,
+            job: JobState::Paused,
         }
     }
 
@@ -233,7 +234,7 @@ impl Tracker {
     /// Scans the paused job. Returns the pages that a checkpoint needs, and those among them that
     /// are not clean.
     pub fn scan(&mut self) -> Result<(PageIndex, RangeSet)> {
-        self.is_running = false;
+        self.job = JobState::Paused;
         let index = self.refresh()?;
         index.assert_consistent();
         for space in self.spaces.values() {
@@ -245,7 +246,7 @@ impl Tracker {
 
     /// Scans the running job. Returns the pages that are not clean, and are worth copying now.
     pub fn scan_running(&mut self) -> Result<RangeSet> {
-        self.is_running = true;
+        self.job = JobState::Running;
         let index = self.refresh()?;
         let dirty = index.pages.difference(&self.clean);
         Ok(dirty.difference(&self.untracked()))
@@ -257,7 +258,7 @@ impl Tracker {
         let mut index = PageIndex::default();
         let mut changed = RangeSet::default();
         for (&base, space) in &mut self.spaces {
-            let written = space.scan(self.is_running).context(SCAN)?;
+            let written = space.scan(self.job).context(SCAN)?;
             extend_shifted(&mut changed, &written, base);
         }
 
@@ -268,7 +269,7 @@ impl Tracker {
                 .spaces
                 .values_mut()
                 .filter(|space| space.family == pool.family);
-            let updated = pool.update(&mut Vec::from_iter(members), self.is_running);
+            let updated = pool.update(&mut Vec::from_iter(members), self.job);
             let (used, replaced) = updated.context(SCAN)?;
             extend_shifted(&mut pool_pages, &used, base);
             extend_shifted(&mut changed, &replaced, base);
@@ -374,7 +375,7 @@ impl Tracker {
         if let Some(pool) = self.pools.get(&(address - offset)) {
             return match pool.read(self.spaces.values(), offset, buffer) {
                 Some(count) => Ok(count),
-                None if self.is_running => Ok(0),
+                None if self.job == JobState::Running => Ok(0),
                 None => Err(io::Error::other("a shared page has changed in the pause")),
             };
         }

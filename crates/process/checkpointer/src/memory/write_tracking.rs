@@ -16,7 +16,7 @@ use linux_raw_sys::general::*;
 use plurix_sys::userfault::Userfault;
 use procfs_core::process::MemoryPageFlags as Page;
 
-use super::{PAGE_BYTES, SPACE_BYTES, read_pages};
+use super::{JobState, PAGE_BYTES, SPACE_BYTES, read_pages};
 use crate::arch::{TABLE_BYTES, stub};
 use crate::distributed::RemotePages;
 use crate::error::{Context as _, Result};
@@ -55,7 +55,7 @@ pub(super) struct Space {
     /// The mappings that have been replaced since the last scan.
     replaced: RangeSet,
     /// The mappings that can be restored from a pool.
-    poolable: RangeSet,
+    pub(super) poolable: RangeSet,
     /// The mappings that a [snapshot](super::snapshot) contains.
     pub(super) forkable: RangeSet,
     /// The pages that a checkpoint needs, as of the last scan.
@@ -262,8 +262,8 @@ impl Space {
     }
 
     /// Updates the needed pages, and returns the addresses that may have changed.
-    pub(super) fn scan(&mut self, is_running: bool) -> io::Result<RangeSet> {
-        if is_running && self.userfault.is_none() {
+    pub(super) fn scan(&mut self, job: JobState) -> io::Result<RangeSet> {
+        if job == JobState::Running && self.userfault.is_none() {
             return Ok(RangeSet::default());
         }
         self.uses_soft_dirty = self.uses_soft_dirty && has_soft_dirty_bits(self.pid);
@@ -280,7 +280,7 @@ impl Space {
             if !region.is_tracked && !self.uses_soft_dirty {
                 written.insert(region.range.clone());
             }
-            let scanned = self.scan_region(region, is_running, |pages, is_written| {
+            let scanned = self.scan_region(region, job, |pages, is_written| {
                 private.insert(pages.clone());
                 if is_written {
                     written.insert(pages);
@@ -288,7 +288,7 @@ impl Space {
             });
             match scanned {
                 // The process may have exited.
-                Err(_) if is_running => written.insert(region.range.clone()),
+                Err(_) if job == JobState::Running => written.insert(region.range.clone()),
                 result => result?,
             }
         }
@@ -318,7 +318,7 @@ impl Space {
     fn scan_region(
         &self,
         region: &Region,
-        is_running: bool,
+        job: JobState,
         mut visit: impl FnMut(Range<u64>, bool),
     ) -> io::Result<()> {
         let range = &region.range;
@@ -326,14 +326,14 @@ impl Space {
             return if self.of_files.within(range.clone()).next().is_some() {
                 // A discarded page of a file leaves a marker that looks like a swapped page.
                 self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
-            } else if is_running {
+            } else if job == JobState::Running {
                 self.scan_private(range.clone(), 0, visit)
             } else {
                 self.scan_quickly(range, visit)
             };
         }
         match region.contents {
-            Contents::Modified if !is_running => self.scan_pagemap(range, visit),
+            Contents::Modified if job == JobState::Paused => self.scan_pagemap(range, visit),
             // All pages of a new mapping are soft-dirty, even if they are not present.
             Contents::All if self.uses_soft_dirty => self.read_pagemap(range, |page, flags| {
                 if is_private(flags) || flags.contains(Page::SOFT_DIRTY) {
@@ -350,19 +350,9 @@ impl Space {
         Tracee::main(self.pid).write(RESERVED.start, &stub::CODE)
     }
 
-    /// Returns the pages outside the pool that another process may have too. A tracked page stays
-    /// exclusive until the family `has_new_members`.
-    pub(super) fn find_shared(
-        &self,
-        has_new_members: bool,
-        is_running: bool,
-    ) -> io::Result<RangeSet> {
-        let mappings = match (has_new_members, is_running) {
-            (true, true) => self.poolable.difference(&self.untracked),
-            (true, false) => self.poolable.clone(),
-            (false, true) => RangeSet::default(),
-            (false, false) => self.poolable.intersection(&self.untracked),
-        };
+    /// Returns the pages in `mappings` that are not in the pool, and that another process may have
+    /// too.
+    pub(super) fn find_shared(&self, mappings: &RangeSet) -> io::Result<RangeSet> {
         let mut shared = RangeSet::default();
         let needed = mappings.intersection(&self.needed);
         for range in needed.difference(&self.pooled.union(&self.remote)).iter() {

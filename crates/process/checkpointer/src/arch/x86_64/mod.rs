@@ -7,6 +7,7 @@ mod cpu;
 mod cpuid;
 #[allow(unsafe_code)]
 pub(crate) mod handler;
+pub(crate) mod kernel_interfaces;
 pub(crate) mod optional_registers;
 mod registers;
 pub(crate) mod spin_loop;

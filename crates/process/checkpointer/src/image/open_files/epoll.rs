@@ -25,6 +25,7 @@ impl Kind for Epoll {
         Ok(file.path == *"anon_inode:[eventpoll]")
     }
 
+    /// Lists the watched files, and finds a descriptor through which each can be added again.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let search = Search {
             process,
@@ -180,8 +181,8 @@ fn parse(line: &str) -> Option<(u64, abi::EpollEvent)> {
 }
 
 impl Interest {
-    /// Adds the calls that make the instance watch the file. Descriptor `spare` is unused. The calls
-    /// may clear close-on-exec flags and release locks.
+    /// Adds the calls that make the instance watch the file. Descriptor `spare` is unused. The
+    /// calls may clear close-on-exec flags and release locks.
     fn restore(&self, batch: &mut Batch, spare: u64, table: &Descriptors) {
         // The kernel identifies an entry by the file and the number. If the file has moved, it
         // gets its old number for a moment, and whatever has that number now moves to `spare`.

@@ -23,6 +23,8 @@ impl Kind for Eventfd {
         Ok(file.path == *"anon_inode:[eventfd]")
     }
 
+    /// Reads the count and the mode. If `/proc` does not show the mode, and the process may have an
+    /// eventfd in semaphore mode, the eventfd is probed.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let count = procfs::field(&file.info, "eventfd-count", 16).unwrap_or(0);
         let is_semaphore = match procfs::field(&file.info, "eventfd-semaphore", 10) {
@@ -38,16 +40,20 @@ impl Kind for Eventfd {
     }
 
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
-        create(self.count, self.is_semaphore).context(RESTORE)
+        self.open().context(RESTORE)
     }
 }
 
-fn create(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
-    let mut flags = EventfdFlags::CLOEXEC;
-    flags.set(EventfdFlags::SEMAPHORE, is_semaphore);
-    let event = eventfd(0, flags)?;
-    rustix::io::write(&event, &count.to_ne_bytes())?;
-    Ok(event)
+impl Eventfd {
+    /// Creates an eventfd with this count and mode.
+    fn open(&self) -> io::Result<OwnedFd> {
+        let mut flags = EventfdFlags::CLOEXEC;
+        flags.set(EventfdFlags::SEMAPHORE, self.is_semaphore);
+        let event = eventfd(0, flags)?;
+        // The argument of `eventfd` has only 32 bits.
+        rustix::io::write(&event, &self.count.to_ne_bytes())?;
+        Ok(event)
+    }
 }
 
 /// Finds the mode of an eventfd by reading it, because `/proc` shows it only since Linux 6.5. The
@@ -78,7 +84,14 @@ mod tests {
     #[test]
     fn probe_finds_the_mode_and_preserves_the_count() {
         for (count, mode) in (0..4).flat_map(|it| [(it, false), (it, true)]) {
-            let event = File::from(create(count, mode).unwrap());
+            let event = File::from(
+                Eventfd {
+                    count,
+                    is_semaphore: mode,
+                }
+                .open()
+                .unwrap(),
+            );
             assert_eq!(is_semaphore(&event, count).unwrap(), mode);
             let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", event.as_raw_fd()));
             let shown = procfs::field(&info.unwrap(), "eventfd-count", 16);

@@ -10,7 +10,7 @@ use rustix::fs::{Access, CWD, OFlags, fcntl_setfl};
 use serde::{Deserialize, Serialize};
 
 use super::deleted::Deleted;
-use super::file::readiness;
+use super::fdinfo::readiness;
 use super::pipe::Pipe;
 use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, reopen};
 use crate::error::{Context as _, Result, unsupported};
@@ -40,6 +40,7 @@ impl Kind for Fifo {
         Ok(file.metadata.file_type().is_fifo() && file.flags() & libc::O_PATH == 0)
     }
 
+    /// Saves the location and the unread data of a FIFO that only the job uses.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let end = file.duplicate().context(CAPTURE)?;
         // A restore opens both ends.
@@ -71,6 +72,8 @@ impl Kind for Fifo {
         })
     }
 
+    /// Creates the FIFO if it is missing, replaces its data with the saved data, and returns a read
+    /// end.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         let mut both_ends = match &self.node {
             Node::Deleted(deleted) => deleted
@@ -93,6 +96,7 @@ impl Kind for Fifo {
             .into())
     }
 
+    /// Opens an end of the FIFO with `flags`, without waiting for the opposite end.
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
         // Opening the write end fails without a reader.
         let _reader = reopen(file, OFlags::NONBLOCK)?;

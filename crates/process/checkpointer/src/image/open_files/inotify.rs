@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::deleted::Deleted;
 use super::{CAPTURE, Creation, Holder, Kind, OpenFile};
-use crate::error::{Context as _, Error, Result, unsupported};
+use crate::error::{Context as _, Result, unsupported};
 use crate::files::{NamedFile, is_unlinked};
 use crate::procfs;
 use crate::sys::Pid;
@@ -49,14 +49,18 @@ impl Kind for Inotify {
         Ok(file.path == *"anon_inode:inotify")
     }
 
+    /// Saves the watches in ascending order of their ids. Refuses an instance with queued events.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         if rustix::io::ioctl_fionread(file.duplicate().context(CAPTURE)?) != Ok(0) {
             return unsupported("has unread inotify events");
         }
         let lines = file.info.lines().filter(|it| it.starts_with("inotify "));
-        let watches: Option<Vec<_>> = lines.map(|it| Watch::parse(it, process)).collect();
-        let text = "watches a file with inotify that has moved to an unknown directory";
-        let mut watches = watches.ok_or_else(|| Error::Unsupported(text.to_owned()))?;
+        let watches: Option<Vec<_>> = lines.map(|line| Watch::parse(line, process)).collect();
+        let Some(mut watches) = watches else {
+            return unsupported(
+                "watches a file with inotify that has moved to an unknown directory",
+            );
+        };
         watches.sort_by_key(|it| it.id);
         Ok(Self(watches))
     }

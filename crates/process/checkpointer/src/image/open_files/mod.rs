@@ -12,8 +12,8 @@
 mod deleted;
 mod epoll;
 mod eventfd;
+mod fdinfo;
 mod fifo;
-mod file;
 mod in_flight;
 mod inotify;
 mod named;
@@ -22,7 +22,7 @@ mod pipe;
 mod proc;
 mod signalfd;
 mod socket;
-mod stream;
+mod standard_stream;
 mod terminal;
 mod timerfd;
 pub(super) mod unnamed;
@@ -45,7 +45,7 @@ use crate::procfs;
 use crate::sys::{self, Pid, abi};
 use crate::tracer::translation::restored;
 use crate::tracer::{Batch, Target, Tracee, is_shared};
-pub(super) use file::{OpenFile, is_of_process, readiness};
+pub(super) use fdinfo::{OpenFile, is_of_process, readiness};
 pub(crate) use socket::SocketNotes;
 pub(super) use {deleted::Deleted, proc::Proc, terminal::Terminal};
 
@@ -134,7 +134,7 @@ macro_rules! kinds {
 
 // A file is of the first kind that matches.
 kinds! {
-    stream::Stream,
+    standard_stream::Stream,
     socket::Socket,
     pipe::Pipe,
     eventfd::Eventfd,
@@ -214,6 +214,7 @@ impl OpenFiles {
         })
     }
 
+    /// Lists the sides of pseudo-terminals that the job has open.
     pub(super) fn terminals(&self) -> Vec<Terminal> {
         Vec::from_iter(self.objects.iter().filter_map(|it| match it {
             Object::Terminal(side) => Some(*side),
@@ -297,7 +298,7 @@ impl Collector {
         Ok(index)
     }
 
-    /// Returns the index of the object behind a new open file description.
+    /// Returns the index of the object of a new open file description.
     fn add_object(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
         let id = FileId::of(&file.metadata);
         let capture = Object::classify(file, process)?;
@@ -342,6 +343,8 @@ pub(super) struct Opener<'a> {
 }
 
 impl<'a> Opener<'a> {
+    /// Prepares to open `files`. The standard `streams`, the `unnamed` files and the `masters` of
+    /// the terminals exist already.
     pub(super) fn new(
         files: &'a OpenFiles,
         streams: &'a [OwnedFd; 3],

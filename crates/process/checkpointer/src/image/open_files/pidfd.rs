@@ -41,6 +41,7 @@ impl Kind for Pidfd {
         Ok(file.path == *"anon_inode:[pidfd]" || file.path.to_string_lossy().starts_with("pidfd:"))
     }
 
+    /// Saves the id of the process, or its exit status if it has been reaped.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         match procfs::field(&file.info, "Pid", 10).map(|it| it as Pid) {
             Some(id) if proc::is_foreign(id) => {
@@ -61,6 +62,8 @@ impl Kind for Pidfd {
         }
     }
 
+    /// Opens a pidfd for the restored process. For a reaped one, a temporary child that exits with
+    /// the same status stands in.
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
         let open = |id, flags| {
             let id = rustix::process::Pid::from_raw(id).ok_or(io::ErrorKind::InvalidData)?;

@@ -37,6 +37,8 @@ impl Kind for Pipe {
         file.duplicate().and_then(peek).context(CAPTURE)
     }
 
+    /// Creates a pipe with the saved data, and returns its read end. Both ends are offered as
+    /// [originals](Creation::originals) to the job's descriptors.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         let (reader, writer) = io::pipe().context(RESTORE)?;
         let writer = File::from(OwnedFd::from(writer));

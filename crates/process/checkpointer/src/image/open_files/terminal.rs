@@ -27,6 +27,7 @@ pub(crate) enum Terminal {
 }
 
 impl Kind for Terminal {
+    /// Recognizes either side of a pseudo-terminal, and `/dev/tty`. Refuses an `O_PATH` descriptor.
     fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
         let device = file.metadata.rdev();
         let is_terminal = file.metadata.file_type().is_char_device()
@@ -37,6 +38,7 @@ impl Kind for Terminal {
         Ok(is_terminal)
     }
 
+    /// Determines the side, and the terminal's index in `/dev/pts`.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         let side = file.duplicate().context(CAPTURE)?;
         // The request returns the slave's device for both sides.

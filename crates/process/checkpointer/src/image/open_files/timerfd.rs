@@ -39,6 +39,7 @@ impl Kind for Timerfd {
         Ok(file.path == *"anon_inode:[timerfd]")
     }
 
+    /// Saves the clock, the remaining time, the interval and the unread expirations.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         let id = procfs::field(&file.info, "clockid", 10);
         let Some(clock) = CLOCKS
@@ -72,6 +73,8 @@ impl Kind for Timerfd {
         })
     }
 
+    /// Creates and arms a timer. A relative timer continues with its remaining time. An absolute
+    /// timer keeps its deadline, and counts the expirations that it has missed.
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
         let (clock, timerfd_clock) = CLOCKS[self.clock];
         let flags = TimerfdTimerFlags::from_bits_retain(self.flags);

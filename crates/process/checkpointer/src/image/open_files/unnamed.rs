@@ -59,6 +59,7 @@ impl Kind for Unnamed {
         true
     }
 
+    /// Accepts the ordinary files that no earlier kind has claimed, unless they still have a name.
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
         if !file.is_ordinary() {
             return Ok(false);
@@ -80,6 +81,7 @@ impl Kind for Unnamed {
         Self::describe(index, process.files.root(), &opened, &file.path).context(CAPTURE)
     }
 
+    /// Returns a descriptor for the restored file, which already has its contents.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         // The file was allocated earlier, because mappings need it.
         let file = find_allocated(context.unnamed, self.index);

@@ -66,8 +66,8 @@ impl Restorer<'_> {
         let options = Override::new(&socket, &enabled);
         let start = Instant::now();
         while let Err(error) = net::bind(&socket, &endpoint.class.address(name)) {
-            let is_lingering = end_time_wait(endpoint.class, name.port());
-            let timeout = if is_lingering {
+            let has_closed_connections = end_time_wait(endpoint.class, name.port());
+            let timeout = if has_closed_connections {
                 LINGER_TIMEOUT
             } else {
                 EXIT_TIMEOUT

@@ -93,6 +93,7 @@ enum Transport {
 }
 
 impl Class {
+    /// Asks the kernel with which arguments `socket` was created.
     fn of(socket: &OwnedFd) -> io::Result<Self> {
         Ok(Self {
             family: options::get(socket, (SOL_SOCKET, SO_DOMAIN))?,
@@ -114,6 +115,7 @@ impl Class {
         }
     }
 
+    /// Creates a new socket of this class.
     fn open(self) -> io::Result<OwnedFd> {
         let family = AddressFamily::from_raw(self.family as u16);
         let kind = SocketType::from_raw(self.kind as u32);
@@ -299,6 +301,7 @@ impl Sockets {
     }
 }
 
+/// Returns the warning that a restore prints for a socket whose peer is outside the job.
 fn outside_warning(endpoint: &Endpoint) -> String {
     let fate = match endpoint.class.kind {
         SOCK_DGRAM => "interrupted",
@@ -334,6 +337,7 @@ pub(super) struct Restorer<'a> {
 }
 
 impl<'a> Restorer<'a> {
+    /// Prepares to restore the `saved` sockets, and starts with the warnings from their capture.
     pub(super) fn new(saved: &'a Sockets) -> Self {
         Self {
             saved,

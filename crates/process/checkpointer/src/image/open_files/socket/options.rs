@@ -92,6 +92,7 @@ impl Options {
         Ok(Self { changed, filter })
     }
 
+    /// Sets the options that determine which addresses the unbound `socket` can have.
     pub(super) fn restore_before_bind(&self, socket: &OwnedFd) -> io::Result<()> {
         for (id, value) in &self.changed {
             if BEFORE_BIND.contains(id) {
@@ -165,6 +166,7 @@ pub(super) struct Override<'a> {
 }
 
 impl<'a> Override<'a> {
+    /// Gives `socket` the option `values`, and remembers the former ones.
     pub(super) fn new(socket: &'a OwnedFd, values: &[(OptionId, c_int)]) -> Self {
         let mut former = Vec::new();
         for &(id, value) in values {

@@ -44,16 +44,7 @@ pub(super) fn capture(
         ((SOL_SOCKET, SO_PASSPIDFD), 0),
     ];
     let _options = Override::new(socket, &options);
-    let parts = match class.kind {
-        SOCK_STREAM => peek_stream(socket),
-        // Peeking would consume a pending error.
-        _ if !is_ready(socket, PollFlags::ERR) => peek_datagrams(socket, class),
-        _ if unread(socket) == 0 => Ok(Vec::new()),
-        _ => return unsupported("has a socket with both unread datagrams and an error"),
-    };
-    let parts = parts.or_else(|error| {
-        unsupported(format!("has a socket whose queue cannot be read: {error}"))
-    })?;
+    let parts = peek_queue(socket, class)?;
 
     // The kernel shows an empty datagram only once, unless it is the first in the queue.
     let unreadable = &mut process.file_calls.sockets.unreadable;
@@ -81,6 +72,18 @@ pub(super) fn capture(
         });
     }
     Ok(messages)
+}
+
+/// Copies the queue of a socket of any type, or refuses the checkpoint.
+fn peek_queue(socket: &OwnedFd, class: Class) -> Result<Vec<Part>> {
+    let parts = match class.kind {
+        SOCK_STREAM => peek_stream(socket),
+        // Peeking would consume a pending error.
+        _ if !is_ready(socket, PollFlags::ERR) => peek_datagrams(socket, class),
+        _ if unread(socket) == 0 => Ok(Vec::new()),
+        _ => return unsupported("has a socket with both unread datagrams and an error"),
+    };
+    parts.or_else(|error| unsupported(format!("has a socket whose queue cannot be read: {error}")))
 }
 
 /// The result of one peek.

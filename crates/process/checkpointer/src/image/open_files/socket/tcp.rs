@@ -21,7 +21,7 @@ use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::{option, unsent};
 
 /// The start of `struct tcp_info`.
-struct Info {
+pub(super) struct Info {
     state: u8,
     /// The length of a listener's accept queue, and its limit.
     unaccepted: u32,
@@ -29,7 +29,9 @@ struct Info {
 }
 
 impl Info {
+    /// Reads the start of the socket's `struct tcp_info`.
     fn of(socket: &OwnedFd) -> Result<Self> {
+        // For a listener, `tcpi_unacked` and `tcpi_sacked` describe the accept queue.
         let bytes = option(socket, (SOL_TCP, TCP_INFO), 32).context(CAPTURE)?;
         Ok(Self {
             state: bytes[0],
@@ -38,7 +40,8 @@ impl Info {
         })
     }
 
-    fn has_sent_fin(&self) -> bool {
+    /// Returns whether the socket has been shut down for sending.
+    pub(super) fn has_sent_fin(&self) -> bool {
         [FIN_WAIT1, FIN_WAIT2, CLOSING, LAST_ACK, CLOSE].contains(&self.state)
     }
 }
@@ -185,7 +188,7 @@ fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) 
         }
         State::Connected(peer) => {
             let sender = &handles[&peer];
-            tcp_queue::capture(sender, socket, Info::of(sender)?.has_sent_fin())?
+            tcp_queue::capture(sender, &Info::of(sender)?, socket)?
         }
         State::Closed => tcp_queue::peek_all(socket)?,
         _ => tcp_queue::peek(socket).context(CAPTURE)?,

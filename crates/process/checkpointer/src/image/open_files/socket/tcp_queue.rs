@@ -17,6 +17,7 @@ use rustix::net::{self, RecvFlags, SendFlags};
 use super::options::{
     self, BOTH_LOCKS, BUFFER_LOCK, Override, PEEK_OFFSET, RECEIVE_BUFFER, SEND_BUFFER, SEND_LOCK,
 };
+use super::tcp::Info;
 use super::{CAPTURE, unread};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::sys::socket::{OptionId, unsent};
@@ -45,15 +46,18 @@ fn maximum_size(name: &str) -> usize {
     maximum.and_then(|it| it.parse().ok()).unwrap_or(4 << 20)
 }
 
-/// Returns the data that `sender` has written and `receiver` has not read. A sender that
-/// `is_shut_down` cannot write the data again.
-pub(super) fn capture(sender: &OwnedFd, receiver: &OwnedFd, is_shut_down: bool) -> Result<Vec<u8>> {
+/// Returns the data that `sender` has written and `receiver` has not read. If possible, the data is
+/// read and then written again. Otherwise, all of it must fit into the receive queue.
+pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) -> Result<Vec<u8>> {
     if is_flushed(sender) {
         return peek_all(receiver);
     }
     acknowledge(receiver);
     // Before Linux 5.15, a buffer whose size the program has set cannot grow.
-    if is_flushed(sender) || is_shut_down || options::get(receiver, BUFFER_LOCK).is_err() {
+    if is_flushed(sender)
+        || sender_info.has_sent_fin()
+        || options::get(receiver, BUFFER_LOCK).is_err()
+    {
         return flush(sender, receiver).and_then(|()| peek_all(receiver));
     }
     let send_buffer = options::get(sender, SEND_BUFFER).context(CAPTURE)? as usize;

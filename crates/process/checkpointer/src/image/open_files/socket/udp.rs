@@ -105,7 +105,8 @@ impl Restorer<'_> {
         }
     }
 
-    /// Sends `message` to `socket`, from the job's socket with the source address or from a stand-in.
+    /// Sends `message` to `socket` again. The sender is the job's socket that has the source
+    /// address, or else a stand-in.
     fn resend(
         &self,
         socket: &OwnedFd,

@@ -39,6 +39,7 @@ pub(super) struct Route {
 struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
+    /// Creates a directory with a random name in `parent`.
     fn new(parent: &Path) -> io::Result<Self> {
         let name = format!(".plurix-socket-{:x}", RandomState::new().hash_one(0));
         let path = parent.join(name);

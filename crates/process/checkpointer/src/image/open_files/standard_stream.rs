@@ -63,6 +63,7 @@ impl Kind for Stream {
         Ok(find(file, process).is_some())
     }
 
+    /// Saves which stream this is, and its offset unless writes go to the end of the file.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let Some(index) = find(file, process) else {
             return file.refuse();

@@ -1,4 +1,4 @@
-//! What `/proc` shows about the file behind a descriptor.
+//! What `/proc` shows about the file that a descriptor refers to.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -72,6 +72,7 @@ impl OpenFile {
         format!("/proc/{}/fd/{}", self.pid, self.number)
     }
 
+    /// Returns the process and the number of this descriptor.
     pub(super) fn holder(&self) -> Holder {
         Holder {
             pid: self.pid,
