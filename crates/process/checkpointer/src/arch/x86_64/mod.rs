@@ -1,5 +1,6 @@
 //! The registers, machine code and system call numbers of x86-64.
 
+mod address_space;
 pub(crate) mod call_site;
 mod context;
 mod cpu;
@@ -7,15 +8,19 @@ mod cpu;
 mod cpuid;
 #[allow(unsafe_code)]
 pub(crate) mod handler;
+pub(crate) mod kernel_interfaces;
 mod legacy_syscalls;
+pub(crate) mod optional_registers;
 mod registers;
 pub(crate) mod spin_loop;
 #[allow(unsafe_code)]
 pub(crate) mod stub;
 pub(crate) mod syscall_table;
+pub(crate) mod vdso;
 mod xsave;
 
-pub(crate) use context::{Context, XSAVE_TILE_DATA};
+pub(crate) use address_space::{ADDRESS_BITS, ADDRESS_END, TABLE_BYTES};
+pub(crate) use context::Context;
 pub use cpu::CpuFeatures;
 pub(crate) use legacy_syscalls::{obstacle, to_portable};
 pub(crate) use registers::{AUDIT_ARCH, RED_ZONE_BYTES, Registers, SYSCALL_BYTES};

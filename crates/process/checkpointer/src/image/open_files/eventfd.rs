@@ -23,6 +23,8 @@ impl Kind for Eventfd {
         Ok(file.path == *"anon_inode:[eventfd]")
     }
 
+    /// Reads the count and the mode. If `/proc` does not show the mode, and the process may have an
+    /// eventfd in semaphore mode, the eventfd is probed.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let count = procfs::field(&file.info, "eventfd-count", 16).unwrap_or(0);
         let is_semaphore = match procfs::field(&file.info, "eventfd-semaphore", 10) {
@@ -38,28 +40,37 @@ impl Kind for Eventfd {
     }
 
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
-        create(self.count, self.is_semaphore).context(RESTORE)
+        self.open().context(RESTORE)
     }
 }
 
-fn create(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
-    let mut flags = EventfdFlags::CLOEXEC;
-    flags.set(EventfdFlags::SEMAPHORE, is_semaphore);
-    let event = eventfd(0, flags)?;
-    rustix::io::write(&event, &count.to_ne_bytes())?;
-    Ok(event)
+impl Eventfd {
+    /// Creates an eventfd with this count and mode.
+    fn open(&self) -> io::Result<OwnedFd> {
+        let mut flags = EventfdFlags::CLOEXEC;
+        flags.set(EventfdFlags::SEMAPHORE, self.is_semaphore);
+        let event = eventfd(0, flags)?;
+        // The argument of `eventfd` has only 32 bits.
+        rustix::io::write(&event, &self.count.to_ne_bytes())?;
+        Ok(event)
+    }
 }
 
 /// Finds the mode of an eventfd by reading it, because `/proc` shows it only since Linux 6.5. The
 /// eventfd has `count` before and afterwards.
 fn is_semaphore(mut event: &File, count: u64) -> io::Result<bool> {
-    let (raised, mut bytes) = (count.max(2), [0; 8]);
+    // From a count of at least 2, a read takes 1 in semaphore mode, and otherwise everything.
+    let raised = count.max(2);
+    let mut bytes = [0; 8];
     event.write_all(&(raised - count).to_ne_bytes())?;
     event.read_exact(&mut bytes)?;
     let rest = raised.saturating_sub(u64::from_ne_bytes(bytes));
-    match count.checked_sub(rest) {
-        Some(missing) => event.write_all(&missing.to_ne_bytes())?,
-        None => event.read_exact(&mut bytes)?,
+
+    if rest <= count {
+        event.write_all(&(count - rest).to_ne_bytes())?;
+    } else {
+        // The semaphore was at 0, and is at 1 now.
+        event.read_exact(&mut bytes)?;
     }
     Ok(rest > 0)
 }
@@ -73,7 +84,14 @@ mod tests {
     #[test]
     fn probe_finds_the_mode_and_preserves_the_count() {
         for (count, mode) in (0..4).flat_map(|it| [(it, false), (it, true)]) {
-            let event = File::from(create(count, mode).unwrap());
+            let event = File::from(
+                Eventfd {
+                    count,
+                    is_semaphore: mode,
+                }
+                .open()
+                .unwrap(),
+            );
             assert_eq!(is_semaphore(&event, count).unwrap(), mode);
             let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", event.as_raw_fd()));
             let shown = procfs::field(&info.unwrap(), "eventfd-count", 16);

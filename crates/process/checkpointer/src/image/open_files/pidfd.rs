@@ -41,14 +41,18 @@ impl Kind for Pidfd {
         Ok(file.path == *"anon_inode:[pidfd]" || file.path.to_string_lossy().starts_with("pidfd:"))
     }
 
+    /// Saves the id of the process, or its exit status if it has been reaped.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         match procfs::field(&file.info, "Pid", 10).map(|it| it as Pid) {
             Some(id) if proc::is_foreign(id) => {
                 unsupported("has a pidfd for a process outside the job open")
             }
             Some(id) => Ok(Self::Existing(id, file.flags() & PIDFD_THREAD)),
+            // The field is -1 if the process has been reaped.
             None => {
-                let (file, mut info) = (file.duplicate().context(CAPTURE)?, [0; 16]);
+                let file = file.duplicate().context(CAPTURE)?;
+                // A `struct pidfd_info` starts with the requested fields, and ends with the status.
+                let mut info = [0; 16];
                 info[0] = PIDFD_INFO_EXIT;
                 let [.., status] = PIDFD_GET_INFO.call(&file, info).unwrap_or_default();
                 let has_inode =
@@ -58,6 +62,8 @@ impl Kind for Pidfd {
         }
     }
 
+    /// Opens a pidfd for the restored process. For a reaped one, a temporary child that exits with
+    /// the same status stands in.
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
         let open = |id, flags| {
             let id = rustix::process::Pid::from_raw(id).ok_or(io::ErrorKind::InvalidData)?;

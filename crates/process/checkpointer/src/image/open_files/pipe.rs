@@ -37,6 +37,8 @@ impl Kind for Pipe {
         file.duplicate().and_then(peek).context(CAPTURE)
     }
 
+    /// Creates a pipe with the saved data, and returns its read end. Both ends are offered as
+    /// [originals](Creation::originals) to the job's descriptors.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         let (reader, writer) = io::pipe().context(RESTORE)?;
         let writer = File::from(OwnedFd::from(writer));
@@ -68,7 +70,8 @@ fn peek(mut pipe: File) -> io::Result<Pipe> {
     {
         pipe = reopen(&pipe, OFlags::NONBLOCK)?;
     }
-    let (capacity, mut contents) = (fcntl_getpipe_size(&pipe)?, Vec::new());
+    let capacity = fcntl_getpipe_size(&pipe)?;
+    let mut contents = Vec::new();
     if rustix::io::ioctl_fionread(&pipe)? > 0 {
         let (mut reader, writer) = io::pipe()?;
         fcntl_setpipe_size(&writer, capacity)?;

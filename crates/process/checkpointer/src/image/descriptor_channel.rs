@@ -7,7 +7,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
-use libc::{SYS_close, SYS_dup2, SYS_recvmsg, cmsghdr};
+use libc::{SYS_close, SYS_dup3, SYS_recvmsg, cmsghdr};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use crate::error::{Context as _, Result};
@@ -45,12 +45,14 @@ impl Channel {
         batch: &mut Batch,
         file: BorrowedFd<'_>,
     ) -> Result<u64> {
-        let (files, mut space) = ([file], [MaybeUninit::uninit(); CONTROL_BYTES]);
+        let files = [file];
+        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&files));
         let data = [IoSlice::new(&[0])];
         sendmsg(&self.socket, &data, &mut control, SendFlags::empty()).context(ACTION)?;
 
+        // The process receives the file. The number stays negative if it has no free descriptor.
         let mut batch = std::mem::take(batch);
         let control = batch.put(&[u8::MAX; CONTROL_BYTES]);
         let header = batch.put(&MessageHeader {
@@ -70,7 +72,7 @@ impl Channel {
 /// Adds the calls that move a descriptor.
 pub(super) fn renumber(batch: &mut Batch, from: u64, to: u64) {
     if from != to {
-        batch.call(ACTION, SYS_dup2, &[from, to]);
+        batch.call(ACTION, SYS_dup3, &[from, to, 0]);
         batch.call(ACTION, SYS_close, &[from]);
     }
 }

@@ -13,17 +13,18 @@ const FILES: [(&str, &str); 2] = [("oom_score_adj", ""), ("coredump_filter", "0x
 
 /// The values of those [`FILES`] in which the program differs from the companion.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Tunables([Option<String>; FILES.len()]);
+pub(super) struct ProcSettings([Option<String>; FILES.len()]);
 
-impl Resource for Tunables {
+impl Resource for ProcSettings {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         Ok(Self(FILES.map(|(name, _)| {
-            let [program, own] =
-                [process.pid, std::process::id() as Pid].map(|it| procfs::read_text(it, name).ok());
-            program.filter(|it| Some(it) != own.as_ref())
+            let value = procfs::read_text(process.pid, name).ok();
+            let inherited = procfs::read_text(std::process::id() as Pid, name).ok();
+            if value == inherited { None } else { value }
         })))
     }
 
+    /// Writes the saved values to the files of the new process.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let pid = process.pid;
         for ((name, prefix), value) in FILES.iter().zip(&self.0) {
