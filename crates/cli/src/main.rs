@@ -95,10 +95,10 @@ const EXIT_USAGE: u8 = 2;
 fn main() -> ExitCode {
     // Building the parser would add several milliseconds to every start and recovery of a job.
     let first_argument = std::env::args_os().nth(1);
-    if first_argument.is_some_and(|it| it == plurix_jobs::unmodified::WORKER_COMMAND) {
+    if first_argument.is_some_and(|it| it == plurix_jobs::unmodified::COMPANION_COMMAND) {
         logging::LogArgs::from_environment().init();
         signals::survive_user_signals();
-        executable::unmodified::run_worker();
+        executable::unmodified::run_companion();
     }
     let (command, logging, matches) = match arguments::parse(std::env::args_os()) {
         Ok(parsed) => parsed,

@@ -12,8 +12,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut command = cc::Build::new().try_get_compiler()?.to_command();
     command.args([SOURCE, "-s", "-pthread", "-Wl,-z,lazy", "-o"]);
     command.arg(var("OUT_DIR")? + "/test_program");
-    match command.status()?.success() {
-        true => Ok(()),
-        false => Err(format!("cannot compile {SOURCE}").into()),
+    if !command.status()?.success() {
+        return Err(format!("cannot compile {SOURCE}").into());
     }
+    Ok(())
 }

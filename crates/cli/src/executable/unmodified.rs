@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use plurix::{Station, Transaction};
-pub(crate) use plurix_companion::run_worker;
+pub(crate) use plurix_companion::run_companion;
 use plurix_companion::{
     BundleOptions, ClientError, ClientFiles, Input, Invalidation, OnConflict, OutputAccess, Policy,
 };

@@ -53,7 +53,7 @@ impl Unmodified {
     }
 }
 
-pub(crate) fn run_worker() -> ! {
+pub(crate) fn run_companion() -> ! {
     crate::output::eprint_line(UNSUPPORTED);
     std::process::exit(plurix_jobs::EXIT_EXCLUDED)
 }

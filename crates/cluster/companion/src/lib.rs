@@ -1,52 +1,50 @@
 //! Runs an unmodified executable as a job that survives the loss of its host.
 //!
-//! The client stores the executable and its libraries in the heap as a [bundle](bundle()). A
-//! station starts a *worker* process, which is the companion of [`plurix_checkpointer`] and
-//! connects it to the cluster:
+//! The *client*, `plurix run` or `plurix cluster submit`, stores the executable and its libraries
+//! in the heap as a [bundle](bundle()). A station then starts a *companion* process, which controls
+//! the program through [`plurix_checkpointer`] and connects it to the cluster:
 //!
 //! ```text
-//!   program ◄─ ptrace ─► main thread ─────── undo records ──────────► heap
+//!   program ◄─ ptrace ─► tracer thread ───── undo records ──────────► heap
 //!      │                 stream thread ◄──── input, output, signals ─► heap ◄──► plurix run
 //!      └──── pages ────► checkpoint thread ◄─ checkpoints ───────────► shard stores
 //! ```
 //!
-//! After a failure, a new worker loads the latest checkpoint, undoes the later changes to files,
-//! restores the process, and drops the output that the program repeats.
+//! After a failure, a new companion loads the latest checkpoint, undoes the later changes to files,
+//! restores the processes, and drops the output that the program repeats.
 
 #![cfg(all(target_os = "linux", target_arch = "x86_64"))]
 
+mod arch;
+mod blocked_signals;
 mod bundle;
 mod checkpoint;
 mod client;
 mod error;
-mod fallback;
+mod failure;
 mod file_settings;
-mod heap;
-mod input;
-mod launch;
-mod obstacles;
-mod output;
-mod output_file;
-mod page_map;
-mod peers;
-mod processes;
+mod file_watchdog;
+mod job_heap;
+mod lifecycle;
+mod node_connections;
+mod process_stats;
 mod profile;
-mod script;
-mod signals;
-mod watchdog;
-mod worker;
+mod shared_state;
+mod streams;
+mod tracer_host;
+mod tracer_thread;
+mod waker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};
-pub use client::{ClientError, Input, adopt_directory, clean_up};
-pub use file_settings::ClientFiles;
-pub use output_file::OutputAccess;
+pub use client::{ClientError, ClientFiles, Input, adopt_directory, clean_up};
+pub use lifecycle::run_companion;
 pub use plurix_checkpointer::distributed::{Invalidation, RECORDING_VARIABLE, Record};
 pub use plurix_checkpointer::{CpuFeatures, OnConflict, Policy, probe_host, redirect_stop_signals};
-pub use worker::run_worker;
+pub use streams::output_file::OutputAccess;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use error::{WorkerError, host_error};
+use error::{CompanionError, host_error};
 
 /// An executable that checks whether it is restored correctly. It creates the file `ready`, and
 /// waits for the file `resumed`. It exits with 0 only if it was started before that file existed.

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 use plurix::checkpoint::CheckpointStore;
 use plurix::net::Address;
-use plurix::team::request_checkpoint;
 use plurix::zerocopy::FromZeros;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
@@ -22,7 +21,7 @@ use crate::submit::Invocation;
 use crate::{Entry, JobError, Stream};
 
 /// The subcommand of the station's own executable that runs the worker process.
-pub const WORKER_COMMAND: &str = "companion";
+pub const COMPANION_COMMAND: &str = "companion";
 /// What a suspended job of `plurix cluster submit` waits for.
 pub(crate) const NEW_STATION: &str = "a new station, which tries the job's checkpoint again; start \
                                       one with 'plurix cluster station', or give up with 'plurix cluster cancel'";
@@ -327,29 +326,6 @@ pub(crate) fn retire(station: &mut Station, number: u64) -> Result<()> {
 pub fn suspension(tx: &Transaction<'_>, number: u64) -> Result<Option<i32>> {
     let code = find_in(tx, number)?.map(|it| it.suspension as i32);
     Ok(code.filter(|it| *it != 0))
-}
-
-/// The heap root of the number of the latest request for a final checkpoint.
-const FINAL_REQUEST_ROOT: &str = "final-checkpoint-request";
-
-/// Like [`request_checkpoint`], for jobs that are stopped next. An unmodified program stays paused
-/// after such a checkpoint, so that the files of the stopped job need no rollback.
-pub fn request_final_checkpoint(tx: &mut Transaction<'_>) -> Result<u64> {
-    let number = request_checkpoint(tx)?;
-    match tx.find_root(FINAL_REQUEST_ROOT)? {
-        Some(latest) => tx.set(latest, number)?,
-        None => {
-            let latest = tx.alloc(number)?;
-            tx.set_root(FINAL_REQUEST_ROOT, latest)?;
-        }
-    }
-    Ok(number)
-}
-
-/// Returns the latest result of [`request_final_checkpoint`], or zero.
-pub fn final_request(tx: &Transaction<'_>) -> Result<u64> {
-    let latest = tx.find_root::<u64>(FINAL_REQUEST_ROOT)?;
-    latest.map_or(Ok(0), |it| Ok(*tx.get(it)?))
 }
 
 /// Marks job `number` as resumable, and lets the stations run it again if it is suspended. Does

@@ -18,7 +18,7 @@ use crate::record::Record;
 use crate::rust_job::Capture;
 use crate::submit::Invocation;
 use crate::supervisor::Channel;
-use crate::unmodified::{UnmodifiedState, WORKER_COMMAND};
+use crate::unmodified::{COMPANION_COMMAND, UnmodifiedState};
 
 /// A job's executable, invocation and input, as available on this machine.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Executable {
             path: path.clone().into(),
             name: "plurix".into(),
             directory: "/".into(),
-            arguments: vec![WORKER_COMMAND.into()],
+            arguments: vec![COMPANION_COMMAND.into()],
             environment: std::env::vars_os().map(variable).collect(),
         };
         Self {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use plurix::checkpoint::request_final_checkpoint;
 use plurix::team::request_checkpoint;
 use plurix::{ErrorKind, Interrupt, Status};
 use plurix_jobs::app::{self, App, AppError};
-use plurix_jobs::unmodified::request_final_checkpoint;
 use signal_hook::consts::SIGINT;
 
 use crate::checkpoint::{self, CheckpointError, EXTENDED_TIMEOUT, START_TIMEOUT};

@@ -17,10 +17,11 @@ use plurix_checkpointer::{
 };
 use tracing::debug;
 
-use super::shards::shift_all;
-use super::{BATCH_BYTES, Checkpointer, job_memory, throttle};
+use super::node_shards::RemotePages;
+use super::{BATCH_BYTES, Checkpointer, memory_throttle};
 use crate::error::CheckpointError;
 use crate::lock;
+use crate::process_stats::JobMemory;
 
 /// Fewer dirty bytes than this are copied during the pause without trying to reduce them.
 const PRECOPY_BYTES_MIN: u64 = 4 << 20;
@@ -37,95 +38,167 @@ const BYTES_PER_TABLE_BYTE: u64 = 256;
 /// A number of uploaded bytes.
 type Uploaded = Result<u64, CheckpointError>;
 
+/// The pages that were uploaded before the pause.
+#[derive(Default)]
+struct Precopied {
+    /// Includes the pages that were skipped because the program kept writing to them.
+    pages: RangeSet,
+    sent_bytes: u64,
+}
+
+/// The pages that were copied during the pause.
+struct Buffered {
+    pages: RangeSet,
+    /// Their concatenated contents. A shortage of memory empties the buffer.
+    contents: Mutex<Vec<u8>>,
+}
+
 impl Checkpointer {
     /// Uploads and commits a checkpoint of a program that probably runs on this many `nodes`.
     pub(super) fn upload(&mut self, nodes: usize) -> Uploaded {
+        // While the program runs, do as much as possible to shorten the pause.
         let mut ticket = self.store.begin(nodes as u16);
-        let (start, is_blocking) = (Instant::now(), self.is_blocking());
-        self.tracker.iter_mut().for_each(Tracker::survey_files);
-        let mut early = RangeSet::default();
-        let precopied = match is_blocking || nodes > 1 {
-            true => 0,
-            false => self.precopy(&mut early)?,
+        let start = Instant::now();
+        if let Some(tracker) = &mut self.tracker {
+            tracker.survey_files();
+        }
+        let precopied = if self.is_blocking() || nodes > 1 {
+            Precopied::default()
+        } else {
+            self.precopy()?
         };
-        let ids = self.main.call(|process, _| Ok(process.ids()))?.into_iter();
-        let flags = Vec::from_iter(ids.filter_map(|it| Some((it, MappingFlags::read(it).ok()?))));
+        let flags = self.read_mapping_flags()?;
         let budget = self.budget();
+        let buffer_limit = self.buffer_limit(budget);
+        let buffer = self.allocate_buffer(buffer_limit, budget);
+
+        // During the pause, capture the state, and secure the contents of all dirty pages.
+        let paused_at = Instant::now();
+        let mut state = self.capture(flags)?;
+        let pages_by_node = self.tracer.call(|tree, _| Ok(tree.pages_by_node()))?;
+        let shards = pages_by_node.len().max(1);
+        if shards != nodes {
+            // The threads have been distributed or gathered meanwhile, so start the upload again.
+            ticket = self.store.begin(shards as u16);
+            self.store_again(&precopied.pages);
+        }
+        let (index, dirty) = self.tracker()?.scan(false)?;
+        self.tracker()?.mark_clean(&dirty);
+        let remote = self.begin_shards(ticket, &pages_by_node, &dirty)?;
+        let can_fork = !self.has_failed && buffer_limit > index.pages.len() / BYTES_PER_TABLE_BYTE;
+        let (snapshot, unforked) = self.fork(dirty.difference(&remote.pages), can_fork)?;
+        state.index = index;
+        let copied = self.end_pause(&unforked, buffer, buffer_limit);
+        let pause = paused_at.elapsed();
+
+        // After the pause, upload the copies. They must be freed even if something has failed.
+        let sent = copied.and_then(|(sent_in_pause, buffered)| {
+            Ok(sent_in_pause + self.send_copies(&buffered, &snapshot, &remote, budget)?)
+        });
+        let forked = snapshot.pages().len();
+        let uploaded = precopied.sent_bytes + self.end_snapshots(snapshot, shards - 1, sent)?;
+        self.commit(state)?;
+        debug!(
+            target: "plurix::jobs",
+            number = self.store.count(),
+            precopied = precopied.sent_bytes,
+            copied = unforked.len(),
+            forked,
+            remote_bytes = remote.pages.len(),
+            uploaded,
+            ?pause,
+            elapsed = ?start.elapsed(),
+            "checkpoint"
+        );
+        Ok(uploaded)
+    }
+
+    /// Returns the flags of the mappings of each process that still exists, with its id.
+    fn read_mapping_flags(&self) -> Result<Vec<(i32, MappingFlags)>> {
+        let ids = self.tracer.call(|tree, _| Ok(tree.ids()))?;
+        let read = |pid| Some((pid, MappingFlags::read(pid).ok()?));
+        Ok(ids.into_iter().filter_map(read).collect())
+    }
+
+    /// Returns the maximum number of bytes to copy during the pause, in whole pages.
+    fn buffer_limit(&self, budget: MemoryBudget) -> u64 {
+        if self.is_blocking() {
+            return 0;
+        }
         let room = if self.has_failed {
             budget.bytes.min(FORK_BYTES_MIN)
         } else {
             budget.bytes
         };
-        let limit = u64::from(!is_blocking) * (room / 2 / PAGE_BYTES * PAGE_BYTES);
-        let expected = self.tracker.as_ref().map_or(0, Tracker::shared_bytes);
-        let expected = expected.max(self.buffered_bytes) * 9 / 8;
+        room / 2 / PAGE_BYTES * PAGE_BYTES
+    }
+
+    /// Allocates a buffer of the size that the pause probably needs, which saves the pause its page
+    /// faults.
+    fn allocate_buffer(&self, limit: u64, budget: MemoryBudget) -> Vec<u8> {
+        let shared_bytes = self.tracker.as_ref().map_or(0, Tracker::shared_bytes);
+        let expected = shared_bytes.max(self.buffered_bytes) * 9 / 8;
         // The program is still running, and the memory is not watched yet.
-        let buffer = resident_buffer(expected.min(limit).min(budget.reserve / 2) as usize);
+        resident_buffer(expected.min(limit).min(budget.reserve / 2) as usize)
+    }
 
-        let paused = Instant::now();
-        let mut state = self.capture(flags)?;
-        let owned = self.main.call(|process, _| Ok(process.pages_by_node()))?;
-        let shards = owned.len().max(1);
-        if shards != nodes {
-            // The threads have been distributed or gathered meanwhile.
-            ticket = self.store.begin(shards as u16);
-            self.store_again(&early);
-        }
-        let (index, dirty) = self.tracker()?.scan(false)?;
-        self.tracker()?.mark_clean(&dirty);
-        let (remote, base) = self.tracker()?.remote(&dirty);
-        let (dirty, remote_bytes) = (dirty.difference(&shift_all(&remote, base)), remote.len());
-        let own_bytes = self.begin_shards(ticket, &owned, (&remote, base))?;
+    /// If it `can_fork`, forks the paused processes that have many of the `dirty` pages. Returns
+    /// the forks, and the dirty pages that they lack.
+    fn fork(&mut self, dirty: RangeSet, can_fork: bool) -> Result<(Arc<Snapshot>, RangeSet)> {
         let tracker = self.tracker.take().ok_or(Error::Gone)?;
-        let can_fork = !self.has_failed && limit > index.pages.len() / BYTES_PER_TABLE_BYTE;
-        let (rest, snapshot, tracker) = self.main.call(move |process, _| {
-            let snapshot = can_fork.then(|| tracker.snapshot(process, &dirty, FORK_BYTES_MIN));
-            let snapshot = Arc::new(snapshot.unwrap_or_default());
-            Ok((dirty.difference(snapshot.pages()), snapshot, tracker))
+        let (snapshot, unforked, tracker) = self.tracer.call(move |tree, _| {
+            let snapshot = if can_fork {
+                tracker.snapshot(tree, &dirty, FORK_BYTES_MIN)
+            } else {
+                Snapshot::default()
+            };
+            let unforked = dirty.difference(snapshot.pages());
+            Ok((Arc::new(snapshot), unforked, tracker))
         })?;
-        (state.index, self.tracker) = (index, Some(tracker));
-        let copied = self.end_pause(&rest, buffer, limit);
-        let pause = paused.elapsed();
+        self.tracker = Some(tracker);
+        Ok((snapshot, unforked))
+    }
 
-        let sent = copied.and_then(|(sent, pages, buffer)| {
-            Ok(sent + self.send_copies((&pages, buffer), &snapshot, (base, own_bytes), budget)?)
-        });
-        let (copied, forked) = (rest.len(), snapshot.pages().len());
-        // Nothing limits the memory of the fork while the other stations finish their uploads.
-        let discarded = self.main.call(move |process, _| {
-            snapshot.discard(process);
+    /// Frees the forks, waits for the shards of the `other_nodes`, and frees their snapshots too.
+    /// `sent` is the outcome of this station's upload. Returns the total of all stations.
+    fn end_snapshots(
+        &mut self,
+        snapshot: Arc<Snapshot>,
+        other_nodes: usize,
+        sent: Uploaded,
+    ) -> Uploaded {
+        // Nothing limits the memory of the forks while the other stations finish their uploads.
+        let discarded = self.tracer.call(move |tree, _| {
+            snapshot.discard(tree);
             Ok(())
         });
-        let sent = sent.and_then(|it| Ok(it + self.await_shards(shards - 1)?));
-        let ended = self.main.call(|process, _| process.end_remote_snapshot());
-        // The loss of a node ends the job, and must be reported instead of that end.
-        if !matches!((&ended, &sent), (Err(Error::Gone), Err(_))) {
-            discarded.and(ended)?;
+        let total = sent.and_then(|sent| Ok(sent + self.await_shards(other_nodes)?));
+        let ended = self.tracer.call(|tree, _| tree.end_remote_snapshot());
+        // The loss of a node ends the program, and must be reported instead of that end.
+        if total.is_err() && matches!(ended, Err(Error::Gone)) {
+            return total;
         }
-        let uploaded = precopied + sent?;
-        self.commit(state)?;
-        let (number, elapsed) = (self.store.count(), start.elapsed());
-        debug!(
-            target: "plurix::jobs",
-            number, precopied, copied, forked, remote_bytes, uploaded, ?pause, ?elapsed, "checkpoint"
-        );
-        Ok(uploaded)
+        discarded?;
+        ended?;
+        total
     }
 
     fn budget(&self) -> MemoryBudget {
-        let [resident, peak] = job_memory();
-        MemoryBudget::measure(self.policy, resident, peak)
+        let memory = JobMemory::measure();
+        MemoryBudget::measure(self.policy, memory.resident_bytes, memory.peak_bytes)
     }
 
-    fn tracker(&mut self) -> Result<&mut Tracker> {
+    pub(super) fn tracker(&mut self) -> Result<&mut Tracker> {
         self.tracker.as_mut().ok_or(Error::Gone)
     }
 
-    /// Uploads dirty pages while the program runs, except those for which a snapshot has room.
-    /// Adds them to `all`.
-    fn precopy(&mut self, all: &mut RangeSet) -> Uploaded {
-        let room = u64::from(!self.has_failed) * self.budget().bytes;
-        let (mut sent, mut previous) = (0, RangeSet::default());
+    /// Uploads dirty pages in rounds while the program runs, as a live migration does. Leaves out
+    /// the pages of processes that will be forked, if the memory budget has room for them.
+    fn precopy(&mut self) -> Result<Precopied, CheckpointError> {
+        let budget = self.budget();
+        let room = if self.has_failed { 0 } else { budget.bytes };
+        let mut precopied = Precopied::default();
+        let mut previous = RangeSet::default();
         for _ in 0..PRECOPY_ROUNDS_MAX {
             let (_, mut dirty) = self.tracker()?.scan(true)?;
             if dirty.len() < room {
@@ -136,113 +209,129 @@ impl Checkpointer {
                 || dirty.intersection(&previous).len() > previous.len() / 2
             {
                 if dirty.len() < room {
+                    // The pause will have to copy about this much.
                     self.buffered_bytes = self.buffered_bytes.max(dirty.len());
                 }
                 break;
             }
             std::thread::sleep(PRECOPY_DELAY);
-            let mut copied = RangeSet::default();
-            for pages in dirty.chunks(BATCH_BYTES) {
-                let pages = self.tracker()?.without_written(&pages);
-                let mut bytes = vec![0; pages.len() as usize];
-                let unreadable = self.tracker()?.read(&pages, &mut bytes)?;
-                sent += self.send(&pages, bytes.into())?;
-                copied.extend(pages.difference(&unreadable).iter());
-            }
-            self.tracker()?.mark_clean(&copied);
-            *all = all.union(&dirty);
+            precopied.sent_bytes += self.precopy_round(&dirty)?;
+            precopied.pages = precopied.pages.union(&dirty);
             previous = dirty;
         }
+        Ok(precopied)
+    }
+
+    /// Uploads the `dirty` pages that the running program has not written again, and marks them as
+    /// clean.
+    fn precopy_round(&mut self, dirty: &RangeSet) -> Uploaded {
+        let mut sent = 0;
+        let mut copied = RangeSet::default();
+        for batch in dirty.chunks(BATCH_BYTES) {
+            let pages = self.tracker()?.without_written(&batch);
+            let mut bytes = vec![0; pages.len() as usize];
+            let unreadable = self.tracker()?.read(&pages, &mut bytes)?;
+            sent += self.send(&pages, bytes.into())?;
+            copied.extend(pages.difference(&unreadable).iter());
+        }
+        self.tracker()?.mark_clean(&copied);
         Ok(sent)
     }
 
     /// Copies up to `limit` bytes of `pages` to `buffer`, uploads the others, and resumes the
-    /// program. Returns the number of uploaded bytes, and the copied pages with their contents.
+    /// program unless the checkpoint blocks. Returns the number of uploaded bytes, and the copies.
     fn end_pause(
         &mut self,
         pages: &RangeSet,
         mut buffer: Vec<u8>,
         limit: u64,
-    ) -> Result<(u64, RangeSet, Vec<u8>), CheckpointError> {
-        let buffered = (limit > 0).then(|| pages.chunks(limit).into_iter().next());
-        let buffered = buffered.flatten().unwrap_or_default();
-        self.buffered_bytes = buffered.len();
-        if (buffer.len() as u64) < buffered.len() {
+    ) -> Result<(u64, Buffered), CheckpointError> {
+        let to_buffer = if limit > 0 {
+            pages.chunks(limit).into_iter().next().unwrap_or_default()
+        } else {
+            RangeSet::default()
+        };
+        self.buffered_bytes = to_buffer.len();
+        if (buffer.len() as u64) < to_buffer.len() {
+            // The budget has no room for both buffers.
             drop(buffer);
-            buffer = resident_buffer(buffered.len() as usize);
+            buffer = resident_buffer(to_buffer.len() as usize);
         }
-        buffer.truncate(buffered.len() as usize);
-        read_in_parallel(self.tracker()?, &buffered, &mut buffer)?;
+        buffer.truncate(to_buffer.len() as usize);
+        read_in_parallel(self.tracker()?, &to_buffer, &mut buffer)?;
+
         let mut sent = 0;
-        for pages in pages.difference(&buffered).chunks(BATCH_BYTES) {
-            let mut bytes = vec![0; pages.len() as usize];
-            self.tracker()?.read(&pages, &mut bytes)?;
-            sent += self.send(&pages, bytes.into())?;
+        for batch in pages.difference(&to_buffer).chunks(BATCH_BYTES) {
+            let mut bytes = vec![0; batch.len() as usize];
+            self.tracker()?.read(&batch, &mut bytes)?;
+            sent += self.send(&batch, bytes.into())?;
         }
+
         let is_blocking = self.is_blocking();
-        self.main.call(move |process, _| {
-            process.check_paused()?;
-            if is_blocking {
-                Ok(())
-            } else {
-                process.resume()
-            }
+        self.tracer.call(move |tree, _| {
+            tree.check_paused()?;
+            if is_blocking { Ok(()) } else { tree.resume() }
         })?;
-        Ok((sent, buffered, buffer))
+        let buffered = Buffered {
+            pages: to_buffer,
+            contents: Mutex::new(buffer),
+        };
+        Ok((sent, buffered))
     }
 
-    /// Uploads and frees the `remote` pages of node 0, the `buffered` pages, and those of
-    /// `snapshot`.
+    /// Uploads and frees this station's share of the `remote` pages, the `buffered` pages, and
+    /// those of `snapshot`. The program is throttled if large copies make memory short.
     fn send_copies(
         &mut self,
-        (buffered, buffer): (&RangeSet, Vec<u8>),
+        buffered: &Buffered,
         snapshot: &Arc<Snapshot>,
-        remote: (u64, u64),
+        remote: &RemotePages,
         budget: MemoryBudget,
     ) -> Uploaded {
-        let (main, buffer) = (self.main.clone(), Mutex::new(buffer));
+        let tracer = self.tracer.clone();
         let mut send = || {
-            let sent = self.send_own_share(remote)? + self.send_buffer(buffered, &buffer)?;
+            let sent = self.send_home_share(remote)? + self.send_buffer(buffered)?;
             Ok(sent + self.send_snapshot(snapshot)?)
         };
-        if snapshot.pages().len() + buffered.len() < FORK_BYTES_MIN {
+        if snapshot.pages().len() + buffered.pages.len() < FORK_BYTES_MIN {
             return send();
         }
         let discard = || {
             snapshot.kill();
-            *lock(&buffer) = Vec::new();
+            *lock(&buffered.contents) = Vec::new();
         };
-        throttle::during(&main, discard, budget, send)?
+        memory_throttle::during(&tracer, discard, budget, send)?
     }
 
-    fn send_buffer(&mut self, buffered: &RangeSet, buffer: &Mutex<Vec<u8>>) -> Uploaded {
-        let (mut sent, offsets) = (0, (0..).step_by(BATCH_BYTES as usize));
-        for (pages, offset) in buffered.chunks(BATCH_BYTES).into_iter().zip(offsets) {
-            let bytes = lock(buffer)
-                .get(offset..offset + pages.len() as usize)
-                .map(<[u8]>::to_vec);
-            let discarded = || Error::Unsupported("has left no memory for a checkpoint".to_owned());
-            sent += self.send(&pages, bytes.ok_or_else(discarded)?.into())?;
+    /// Uploads and frees the `buffered` pages. Fails if their contents are discarded meanwhile.
+    fn send_buffer(&mut self, buffered: &Buffered) -> Uploaded {
+        let discarded = || Error::Unsupported("has left no memory for a checkpoint".to_owned());
+        let mut sent = 0;
+        let offsets = (0..).step_by(BATCH_BYTES as usize);
+        for (batch, offset) in buffered.pages.chunks(BATCH_BYTES).into_iter().zip(offsets) {
+            let range = offset..offset + batch.len() as usize;
+            let bytes = lock(&buffered.contents).get(range).map(<[u8]>::to_vec);
+            sent += self.send(&batch, bytes.ok_or_else(discarded)?.into())?;
         }
-        *lock(buffer) = Vec::new();
+        *lock(&buffered.contents) = Vec::new();
         Ok(sent)
     }
 
+    /// Uploads the pages of the forks, and frees each part as soon as it has been sent.
     fn send_snapshot(&mut self, snapshot: &Arc<Snapshot>) -> Uploaded {
-        let (mut sent, mut released) = (0, 0);
+        let mut sent = 0;
+        let mut released_end = 0;
         for part in snapshot.pages().chunks(RELEASE_BYTES) {
-            for pages in part.chunks(BATCH_BYTES) {
-                let mut bytes = vec![0; pages.len() as usize];
-                snapshot.read(&pages, &mut bytes);
-                sent += self.send(&pages, bytes.into())?;
+            for batch in part.chunks(BATCH_BYTES) {
+                let mut bytes = vec![0; batch.len() as usize];
+                snapshot.read(&batch, &mut bytes);
+                sent += self.send(&batch, bytes.into())?;
             }
-            let (snapshot, end) = (
-                Arc::clone(snapshot),
-                part.iter().last().map_or(0, |it| it.end),
-            );
-            self.main
-                .call(move |process, _| snapshot.release(process, released..end))?;
-            released = end;
+            let part_end = part.iter().last().map_or(0, |range| range.end);
+            let snapshot = Arc::clone(snapshot);
+            self.tracer
+                .call(move |tree, _| snapshot.release(tree, released_end..part_end))?;
+            released_end = part_end;
         }
         Ok(sent)
     }
@@ -257,12 +346,15 @@ fn read_in_parallel(tracker: &Tracker, pages: &RangeSet, buffer: &mut [u8]) -> R
     let mut parts = pages.chunks(share).into_iter().zip(buffers);
     let read = |(pages, buffer): (RangeSet, &mut [u8])| tracker.read(&pages, buffer).map(drop);
     std::thread::scope(|scope| {
-        let own = parts.next();
-        let helpers: Vec<_> = parts.map(|part| scope.spawn(move || read(part))).collect();
-        own.map_or(Ok(()), read)?;
-        helpers.into_iter().try_for_each(|it| {
-            it.join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        let first = parts.next();
+        let threads: Vec<_> = parts.map(|part| scope.spawn(move || read(part))).collect();
+        if let Some(part) = first {
+            read(part)?;
+        }
+        for thread in threads {
+            let result = thread.join();
+            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        }
+        Ok(())
     })
 }

@@ -11,7 +11,7 @@ use plurix_checkpointer::{Origin, Result};
 use plurix_jobs::unmodified::tag;
 
 use crate::bundle::Bundle;
-use crate::heap::Heap;
+use crate::job_heap::JobHeap;
 use symbols::{Module, Symbols};
 
 /// Maximum number of listed objects, and of source lines for each.
@@ -58,22 +58,27 @@ impl Cost {
         self.false_sharing += page.false_sharing;
     }
 
+    /// Formats a row of the table of data.
     fn row(&self, name: &str) -> String {
+        // The other faults are first accesses, or only ask for write permission.
         let classified = self.true_sharing + self.false_sharing;
-        let sharing = match self.false_sharing {
-            // The other faults are first accesses, or only ask for write permission.
-            _ if 10 * classified < self.faults => "-",
-            it if 3 * it <= classified => "true",
-            it if 3 * it >= 2 * classified => "false",
-            _ => "mixed",
+        let sharing = if 10 * classified < self.faults {
+            "-"
+        } else if 3 * self.false_sharing <= classified {
+            "true"
+        } else if 3 * self.false_sharing >= 2 * classified {
+            "false"
+        } else {
+            "mixed"
         };
-        let (faults, time) = (self.faults, seconds(self.waiting));
-        format!("{faults:9} {time:8.3}  {sharing:7}  {name}")
+        let time = seconds(self.waiting);
+        format!("{:9} {time:8.3}  {sharing:7}  {name}", self.faults)
     }
 }
 
 /// Adds the report to the job's standard error.
-pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &Heap) -> Result<()> {
+pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Result<()> {
+    // The program has mapped its executable and its libraries from in-memory copies.
     let read = |path: &Path| match path.to_str()?.strip_prefix("/memfd:") {
         Some(name) => bundle.contents(&mut heap.station(), name.as_ref()),
         None => std::fs::read(path).ok(),
@@ -83,7 +88,9 @@ pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &Heap) -> Result<(
         Some((name, *start, read(path)?))
     });
     let files = Vec::from_iter(files);
-    let modules = (files.iter()).filter_map(|(name, start, it)| Module::parse(name, *start, it));
+    let modules = files
+        .iter()
+        .filter_map(|(name, start, contents)| Module::parse(name, *start, contents));
     heap.notify(tag::WARNING, &report(profile, &Symbols(modules.collect())))
 }
 
@@ -108,17 +115,23 @@ fn seconds(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 
+/// Formats a station's row of the table of [`TIMES`].
 fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
-    let (usage, pages) = (node.usage, node.pages.iter());
-    let in_runtime = pages.filter(|it| symbols.is_synchronization(it.instruction));
-    let in_runtime = usage.faulting.min(in_runtime.map(|it| it.waiting).sum());
+    let usage = node.usage;
+    let sync_faults = node
+        .pages
+        .iter()
+        .filter(|page| symbols.is_synchronization(page.instruction));
+    let sync_faulting = usage
+        .faulting
+        .min(sync_faults.map(|page| page.waiting).sum());
     let running = seconds(usage.running);
     let spinning = running * usage.spinning_samples as f64 / usage.samples.max(1) as f64;
     format!(
         "{:13.3} {:12.3} {:12.3} {:8.3} {:9.3} {spinning:11.3} {:13.3}  {}",
         (running - spinning).max(0.0),
-        seconds(usage.faulting - in_runtime),
-        seconds(in_runtime),
+        seconds(usage.faulting - sync_faulting),
+        seconds(sync_faulting),
         seconds(usage.locking),
         seconds(usage.synchronizing),
         seconds(usage.calling),
@@ -126,21 +139,31 @@ fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
     )
 }
 
-fn object(profile: &Profile, symbols: &Symbols<'_>, address: u64) -> Object {
+/// Returns the variable, the stack or the heap blocks that `address` belongs to.
+fn object_at(profile: &Profile, symbols: &Symbols<'_>, address: u64) -> Object {
     if let Some(module) = symbols.module(address) {
         let unnamed = || format!("unnamed data of {}", module.name);
         return Object::Named(module.name_at(address).unwrap_or_else(unnamed));
     }
+    if profile.main_stack.contains(&address) {
+        return Object::Named("stack of thread 0".to_owned());
+    }
     let site = match profile.allocations.find(address) {
-        _ if profile.main_stack.contains(&address) => {
-            return Object::Named("stack of thread 0".to_owned());
-        }
-        Some(Origin::Stack(it)) => return Object::Named(format!("stack of thread {it}")),
+        Some(Origin::Stack(thread)) => return Object::Named(format!("stack of thread {thread}")),
         Some(Origin::Block { registers, stack }) => symbols.allocation_site(*registers, stack),
         None => None,
     };
-    let other = || Object::Named("small heap blocks and other memory".to_owned());
-    site.map_or_else(other, Object::Site)
+    match site {
+        Some(call) => Object::Site(call),
+        None => Object::Named("small heap blocks and other memory".to_owned()),
+    }
+}
+
+/// Pages that belong together, with the sum of their costs.
+#[derive(Default)]
+struct Group<'a> {
+    cost: Cost,
+    pages: Vec<&'a PageProfile>,
 }
 
 /// Groups `pages` by `key`, and returns the `count` groups with the most faults.
@@ -148,38 +171,45 @@ fn largest<'a, K: Ord>(
     pages: impl IntoIterator<Item = &'a PageProfile>,
     count: usize,
     mut key: impl FnMut(&PageProfile) -> K,
-) -> Vec<(K, (Cost, Vec<&'a PageProfile>))> {
-    let mut groups = BTreeMap::<K, (Cost, Vec<_>)>::new();
+) -> Vec<(K, Group<'a>)> {
+    let mut groups = BTreeMap::<K, Group<'a>>::new();
     for page in pages {
-        let (cost, members) = groups.entry(key(page)).or_default();
-        cost.add(page);
-        members.push(page);
+        let group = groups.entry(key(page)).or_default();
+        group.cost.add(page);
+        group.pages.push(page);
     }
     let mut groups = Vec::from_iter(groups);
-    groups.sort_by_key(|(_, (cost, _))| Reverse(cost.faults));
+    groups.sort_by_key(|(_, group)| Reverse(group.cost.faults));
     groups.truncate(count);
     groups
 }
 
+/// Formats the objects with the most faults, each followed by the source lines that cause them.
 fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
-    let (mut rows, mut lines) = (Vec::new(), BTreeMap::new());
-    let mut line = |it: &PageProfile| {
-        let line = lines.entry(it.instruction);
-        line.or_insert_with(|| symbols.describe(it.instruction))
+    // Looking up a source line is slow, so the results are cached.
+    let mut known_lines = BTreeMap::new();
+    let mut source_line = |page: &PageProfile| {
+        known_lines
+            .entry(page.instruction)
+            .or_insert_with(|| symbols.describe(page.instruction))
             .clone()
     };
-    let pages = profile.nodes.iter().flat_map(|it| &it.pages);
-    let objects = largest(pages, OBJECTS_MAX, |it| {
-        object(profile, symbols, it.address)
-    });
-    for (object, (cost, pages)) in objects {
-        rows.push(cost.row(&match object {
+    let pages = profile.nodes.iter().flat_map(|node| &node.pages);
+    let object = |page: &PageProfile| object_at(profile, symbols, page.address);
+
+    let mut rows = Vec::new();
+    for (object, group) in largest(pages, OBJECTS_MAX, object) {
+        let name = match object {
             Object::Named(name) => name,
             Object::Site(call) => format!("heap allocated in {}", symbols.describe(call)),
-        }));
-        let lines = largest(pages, LINES_MAX, &mut line).into_iter();
-        let frequent = lines.filter(|(_, (it, _))| it.faults > (cost.faults / 20).max(2));
-        rows.extend(frequent.map(|(line, (cost, _))| cost.row(&format!("    {line}"))));
+        };
+        rows.push(group.cost.row(&name));
+        let negligible_faults = (group.cost.faults / 20).max(2);
+        for (line, Group { cost, .. }) in largest(group.pages, LINES_MAX, &mut source_line) {
+            if cost.faults > negligible_faults {
+                rows.push(cost.row(&format!("    {line}")));
+            }
+        }
     }
     rows
 }

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use addr2line::gimli::{
-    BaseAddresses, CfaRule, Dwarf, EhFrame, EndianSlice, LittleEndian, RegisterRule, UnwindContext,
-    UnwindSection as _, X86_64,
+    BaseAddresses, Dwarf, EhFrame, EndianSlice, LittleEndian, UnwindContext, UnwindSection as _,
 };
 use object::read::elf::ElfFile64;
 use object::{Object as _, ObjectSection as _, ObjectSegment as _, ObjectSymbol as _, SymbolKind};
 use plurix_checkpointer::PAGE_BYTES;
+
+use crate::arch::{Frame, FrameRule};
 
 /// Prefixes of the names of libraries that allocate on behalf of the program.
 const RUNTIME_LIBRARIES: &str = "libc. libc- libc++ libstdc++ libgfortran libgomp ld.so";
@@ -27,16 +28,6 @@ const FRAMES_MAX: usize = 32;
 const NAME_CHARS_MAX: usize = 80;
 
 type Reader<'a> = EndianSlice<'a, LittleEndian>;
-
-/// How to find the caller of a function.
-#[derive(Debug, Clone, Copy)]
-struct FrameRule {
-    /// Whether `size` is relative to the frame pointer instead of the stack pointer.
-    uses_frame_pointer: bool,
-    size: i64,
-    /// Where the caller's frame pointer is saved, relative to the end of the frame.
-    saved_frame_pointer: Option<i64>,
-}
 
 /// An executable or a library.
 pub(super) struct Module<'a> {
@@ -59,12 +50,20 @@ impl<'a> Module<'a> {
         let lowest = elf.segments().map(|it| it.address()).min()?;
         let end = elf.segments().map(|it| it.address() + it.size()).max()?;
         let bias = start.wrapping_sub(lowest & !(PAGE_BYTES - 1));
-        let symbols = elf.symbols().chain(elf.dynamic_symbols());
-        let symbols = symbols.filter(|it| it.size() > 0 && it.kind() != SymbolKind::Tls);
-        let symbols = symbols.filter(|it| !it.is_undefined()).filter_map(|it| {
-            let start = it.address().wrapping_add(bias);
-            Some((start, (start + it.size(), it.name().ok()?)))
-        });
+
+        let mut symbols = BTreeMap::new();
+        for symbol in elf.symbols().chain(elf.dynamic_symbols()) {
+            let has_address = symbol.kind() != SymbolKind::Tls && !symbol.is_undefined();
+            if has_address
+                && symbol.size() > 0
+                && let Ok(name) = symbol.name()
+            {
+                let start = symbol.address().wrapping_add(bias);
+                symbols.insert(start, (start + symbol.size(), name));
+            }
+        }
+
+        // A compressed section counts as missing.
         let section = |name| match elf.section_by_name(name).map(|it| it.uncompressed_data()) {
             Some(Ok(Cow::Borrowed(bytes))) => Reader::new(bytes, LittleEndian),
             _ => Reader::new(&[], LittleEndian),
@@ -78,7 +77,7 @@ impl<'a> Module<'a> {
             name,
             range: start..end.wrapping_add(bias),
             bias,
-            symbols: symbols.collect(),
+            symbols,
             lines: addr2line::Context::from_dwarf(dwarf).ok(),
             frames,
             rules: RefCell::default(),
@@ -98,13 +97,16 @@ impl<'a> Module<'a> {
     /// Returns the function and the source line of an instruction. Inlined functions of the C++
     /// standard library count as their caller.
     fn source(&self, instruction: u64) -> Option<String> {
-        let frames = self.lines.as_ref()?.find_frames(instruction - self.bias);
-        let mut frames = frames.skip_all_loads().ok()?;
+        let lookup = self.lines.as_ref()?.find_frames(instruction - self.bias);
+        // The frames are the inlined calls at the instruction, the innermost first.
+        let mut frames = lookup.skip_all_loads().ok()?;
         std::iter::from_fn(|| frames.next().ok()?).find_map(|frame| {
             let location = frame.location?;
             let path = location.file.filter(|it| !it.contains("/include/c++/"))?;
-            let function = (frame.function).and_then(|it| Some(demangle(&it.raw_name().ok()?)));
-            let function = function.or_else(|| self.name_at(instruction))?;
+            let function = match frame.function.as_ref().map(|it| it.raw_name()) {
+                Some(Ok(name)) => demangle(&name),
+                _ => self.name_at(instruction)?,
+            };
             let file = path.rsplit('/').next()?;
             Some(format!("{function} ({file}:{})", location.line?))
         })
@@ -118,24 +120,16 @@ impl<'a> Module<'a> {
             || is_c_allocator
     }
 
-    fn rule(&self, instruction: u64) -> Option<FrameRule> {
+    /// Returns how to find the caller of the function that is executing `instruction`.
+    fn frame_rule(&self, instruction: u64) -> Option<FrameRule> {
         let find = || {
-            let ((frames, bases), context) = (self.frames.as_ref()?, &mut UnwindContext::new());
-            let (address, cie) = (instruction - self.bias, EhFrame::cie_from_offset);
-            let row = (frames.unwind_info_for_address(bases, context, address, cie)).ok()?;
-            let CfaRule::RegisterAndOffset { register, offset } = *row.cfa() else {
-                return None;
-            };
-            let saved_frame_pointer = match row.register(X86_64::RBP) {
-                RegisterRule::Offset(offset) => Some(offset),
-                _ => None,
-            };
-            let rule = FrameRule {
-                uses_frame_pointer: register == X86_64::RBP,
-                size: offset,
-                saved_frame_pointer,
-            };
-            matches!(register, X86_64::RSP | X86_64::RBP).then_some(rule)
+            let (frames, bases) = self.frames.as_ref()?;
+            let mut context = UnwindContext::new();
+            let address = instruction - self.bias;
+            let row = frames
+                .unwind_info_for_address(bases, &mut context, address, EhFrame::cie_from_offset)
+                .ok()?;
+            FrameRule::from_row(row)
         };
         let mut rules = self.rules.borrow_mut();
         *rules.entry(instruction).or_insert_with(find)
@@ -155,10 +149,13 @@ impl<'a> Symbols<'a> {
         let Some(module) = self.module(instruction) else {
             return "unknown code".to_owned();
         };
-        let name = module.name;
-        let symbol = || Some(format!("{} ({name})", module.name_at(instruction)?));
-        let offset = || format!("{name}+{:#x}", instruction - module.bias);
-        (module.source(instruction).or_else(symbol)).unwrap_or_else(offset)
+        if let Some(source_line) = module.source(instruction) {
+            source_line
+        } else if let Some(function) = module.name_at(instruction) {
+            format!("{function} ({})", module.name)
+        } else {
+            format!("{}+{:#x}", module.name, instruction - module.bias)
+        }
     }
 
     /// Returns whether an instruction belongs to the OpenMP runtime or to a pthreads function.
@@ -170,32 +167,29 @@ impl<'a> Symbols<'a> {
         })
     }
 
-    /// Unwinds the `stack` of a [block](plurix_checkpointer::Origin::Block), and returns the innermost
-    /// call that is outside the allocator.
+    /// Unwinds the `stack` of a [block](plurix_checkpointer::Origin::Block), and returns the
+    /// innermost call that is outside the allocator.
     pub(super) fn allocation_site(&self, registers: [u64; 3], stack: &[u8]) -> Option<u64> {
-        let [mut next, mut stack_pointer, mut frame_pointer] = registers;
+        let mut frame = Frame::new(registers);
+        let stack_start = frame.stack_pointer;
         let read = |address: u64| {
-            let bytes = stack.get(address.checked_sub(registers[1])? as usize..)?;
-            bytes.first_chunk().map(|it| u64::from_le_bytes(*it))
+            let bytes = stack.get(address.checked_sub(stack_start)? as usize..)?;
+            bytes.first_chunk().map(|word| u64::from_le_bytes(*word))
         };
         for _ in 0..FRAMES_MAX {
-            let call = next.checked_sub(1)?;
+            // The preceding byte belongs to the call instruction.
+            let call = frame.next_instruction.checked_sub(1)?;
             let module = self.module(call)?;
             if !module.is_allocator(call) {
                 return Some(call);
             }
-            let rule = module.rule(call)?;
-            let base = [stack_pointer, frame_pointer][usize::from(rule.uses_frame_pointer)];
-            stack_pointer = base.checked_add_signed(rule.size)?;
-            next = read(stack_pointer.checked_sub(8)?)?;
-            if let Some(offset) = rule.saved_frame_pointer {
-                frame_pointer = read(stack_pointer.checked_add_signed(offset)?)?;
-            }
+            frame = frame.caller(module.frame_rule(call)?, read)?;
         }
         None
     }
 }
 
+/// Returns whether `name` starts with one of the blank-separated `prefixes`.
 fn has_prefix(name: &str, prefixes: &str) -> bool {
     prefixes.split(' ').any(|it| name.starts_with(it))
 }

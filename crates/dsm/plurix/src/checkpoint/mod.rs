@@ -18,6 +18,8 @@ use crate::station::Station;
 pub use budget::MemoryBudget;
 pub use request::request_checkpoint;
 #[doc(hidden)]
+pub use request::{latest_final_request, request_final_checkpoint};
+#[doc(hidden)]
 pub use store::{CheckpointStore, CheckpointTicket, Extent};
 
 impl Station {

@@ -7,6 +7,8 @@ use crate::transaction::Transaction;
 
 /// The heap root of the number of requests so far.
 const ROOT: &str = "checkpoint-requests";
+/// The heap root of the number of the latest request for a final checkpoint.
+const FINAL_ROOT: &str = "final-checkpoint-request";
 
 /// Asks every running team that takes checkpoints to take one at the end of its current phase.
 /// Returns the number of the request. Teams notice a request within a quarter of a second.
@@ -16,18 +18,41 @@ const ROOT: &str = "checkpoint-requests";
 /// failure ignores earlier requests, so repeat the request while waiting.
 pub fn request_checkpoint(tx: &mut Transaction<'_>) -> Result<u64> {
     let number = latest(tx)? + 1;
-    match tx.find_root(ROOT)? {
-        Some(counter) => tx.set(counter, number)?,
-        None => {
-            let counter = tx.alloc(number)?;
-            tx.set_root(ROOT, counter)?;
-        }
-    }
+    write_counter(tx, ROOT, number)?;
     Ok(number)
+}
+
+/// Like [`request_checkpoint`], for jobs that are stopped next. An unmodified program stays paused
+/// after such a checkpoint, so that the files of the stopped job need no rollback.
+pub fn request_final_checkpoint(tx: &mut Transaction<'_>) -> Result<u64> {
+    let number = request_checkpoint(tx)?;
+    write_counter(tx, FINAL_ROOT, number)?;
+    Ok(number)
+}
+
+/// Returns the latest result of [`request_final_checkpoint`], or zero if there is none.
+pub fn latest_final_request(tx: &Transaction<'_>) -> Result<u64> {
+    read_counter(tx, FINAL_ROOT)
 }
 
 /// Returns the number of the latest request, or zero if there is none.
 pub(crate) fn latest(tx: &Transaction<'_>) -> Result<u64> {
-    let counter = tx.find_root::<u64>(ROOT)?;
-    counter.map_or(Ok(0), |counter| Ok(*tx.get(counter)?))
+    read_counter(tx, ROOT)
+}
+
+/// Returns the counter under the heap root `name`, or zero if it does not exist.
+fn read_counter(tx: &Transaction<'_>, name: &str) -> Result<u64> {
+    match tx.find_root::<u64>(name)? {
+        Some(counter) => Ok(*tx.get(counter)?),
+        None => Ok(0),
+    }
+}
+
+/// Sets the counter under the heap root `name`, and creates it if necessary.
+fn write_counter(tx: &mut Transaction<'_>, name: &str, value: u64) -> Result<()> {
+    if let Some(counter) = tx.find_root(name)? {
+        return tx.set(counter, value);
+    }
+    let counter = tx.alloc(value)?;
+    tx.set_root(name, counter)
 }

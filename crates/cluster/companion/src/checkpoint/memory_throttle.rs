@@ -11,49 +11,57 @@ use plurix::cgroup::available_memory;
 use plurix::checkpoint::MemoryBudget;
 use plurix_checkpointer::{Error, Result};
 
-use crate::worker::MainThread;
+use crate::tracer_thread::TracerThread;
 
 /// A lower bound for the time in which the program can use up the reserve.
 const RESERVE_TIME: Duration = Duration::from_millis(2);
 
-/// Runs `upload` while other threads watch the memory. `discard` must free all copies.
-pub(crate) fn during<T>(
-    main: &MainThread,
+/// Runs `upload` while two threads watch the available memory. The *throttle* pauses the program
+/// when memory is short, and the *guard* calls `discard`, which must free all copies, when it is
+/// nearly exhausted.
+pub(super) fn during<T>(
+    tracer: &TracerThread,
     discard: impl FnOnce() + Send,
     budget: MemoryBudget,
     upload: impl FnOnce() -> T,
 ) -> Result<T> {
-    let ((throttling, throttle_end), (guarding, guard_end)) = (channel(), channel());
+    // Nothing is sent on these channels. Dropping a sender ends its thread.
+    let (keep_throttling, throttle_end) = channel();
+    let (keep_guarding, guard_end) = channel();
     std::thread::scope(|scope| {
-        let spawn = || std::thread::Builder::new().name("plurix-memory".to_owned());
-        let throttle = spawn().spawn_scoped(scope, move || throttle(main, budget, &throttle_end));
-        let guard = spawn().spawn_scoped(scope, move || {
+        let builder = || std::thread::Builder::new().name("plurix-memory".to_owned());
+        let throttle =
+            builder().spawn_scoped(scope, move || throttle(tracer, budget, &throttle_end));
+        let guard = builder().spawn_scoped(scope, move || {
             if wait_for_shortage(budget.reserve / 2, budget, &guard_end) {
                 discard();
             }
         });
-        let senders = (throttling, guarding);
+        // The senders must be local, so that an early return ends the threads of the scope.
+        let senders = (keep_throttling, keep_guarding);
         let throttle = guard.and(throttle).map_err(|source| {
             let action = "start a thread".to_owned();
             Error::System { action, source }
         })?;
+
         let result = upload();
         drop(senders);
         let throttled = throttle.join();
-        throttled.unwrap_or_else(|it| std::panic::resume_unwind(it))?;
+        throttled.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         Ok(result)
     })
 }
 
-fn throttle(main: &MainThread, budget: MemoryBudget, end: &Receiver<()>) -> Result<()> {
+/// Pauses the program whenever memory is short, until the upload has freed enough or has ended.
+fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> Result<()> {
     while wait_for_shortage(budget.floor, budget, end) {
-        match main.call(|process, host| process.pause(host)) {
+        match tracer.call(|tree, host| tree.pause(host)) {
             Ok(()) | Err(Error::Unsupported(_)) => {}
             Err(error) => return Err(error),
         }
         let enough = budget.floor + budget.bytes.min(budget.reserve) / 2;
         while sleep(RESERVE_TIME, end) && available_memory() < enough {}
-        main.call(|process, _| process.resume())?;
+        tracer.call(|tree, _| tree.resume())?;
     }
     Ok(())
 }
@@ -65,11 +73,13 @@ fn wait_for_shortage(floor: u64, budget: MemoryBudget, end: &Receiver<()>) -> bo
         let Some(margin) = available_memory().checked_sub(floor) else {
             return true;
         };
+        // Check again before the program can have used up the margin.
         reserves = (margin / budget.reserve).clamp(1, 50) as u32;
     }
     false
 }
 
+/// Sleeps for `time`. Returns `false` as soon as the upload has ended.
 fn sleep(time: Duration, end: &Receiver<()>) -> bool {
     end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
 }

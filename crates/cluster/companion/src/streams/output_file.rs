@@ -1,7 +1,7 @@
 //! Passes regular files on the client's standard output and standard error to the program.
 //!
-//! The program then writes them itself, and the undo log rolls them back. That needs a worker on
-//! the client's host. Otherwise, the program gets pipes, and its [output](crate::output) passes
+//! The program then writes them itself, and the undo log rolls them back. That needs a companion on
+//! the client's host. Otherwise, the program gets pipes, and its [output](super::output_queue) passes
 //! through the heap.
 //!
 //! While the job runs, its `--dir` has a symbolic link to each file. A copy replaces the link when
@@ -22,9 +22,7 @@ use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::{FdFlags, fcntl_setfd};
 use serde::{Deserialize, Serialize};
 
-use crate::ClientError;
-
-/// How a worker can get the files on the client's standard streams.
+/// How a companion can get the files on the client's standard streams.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum OutputAccess {
     /// It cannot, or the heap must contain the output.
@@ -69,14 +67,19 @@ impl OutputFile {
             OutputAccess::Reopened => is_appending,
             OutputAccess::Inherited => flags & OFlags::RWMODE != OFlags::RDONLY,
         };
-        let path = fs::read_link(path_of(&file))
-            .ok()
-            .filter(|_| is_reachable)?;
+        if !is_reachable {
+            return None;
+        }
+        let path = fs::read_link(path_of(&file)).ok()?;
         let named = File::options().read(true).write(true).open(&path).ok()?;
-        named.metadata().ok().filter(|it| id(it) == id(&metadata))?;
-        let start = match is_appending {
-            true => metadata.len(),
-            false => file.stream_position().ok()?,
+        if id(&named.metadata().ok()?) != id(&metadata) {
+            return None;
+        }
+
+        let start = if is_appending {
+            metadata.len()
+        } else {
+            file.stream_position().ok()?
         };
         let directory = std::env::current_dir().ok()?;
         let found = Self {
@@ -108,31 +111,35 @@ impl OutputFile {
         })
     }
 
-    /// Returns the file in a worker.
+    /// Returns the file in a companion, which has either inherited the client's descriptor, or can
+    /// open a file in append mode again.
     pub(crate) fn open(&self) -> Option<File> {
-        let is_same = |it: &File| it.metadata().is_ok_and(|it| id(&it) == self.id);
-        let reopen = || {
-            let flags = OFlags::NONBLOCK.bits() as i32;
-            let file = File::options()
-                .append(true)
-                .custom_flags(flags)
-                .open(&self.path)
-                .ok()?;
-            rustix::fs::fcntl_setfl(&file, OFlags::APPEND)
-                .ok()
-                .map(|()| file)
-        };
-        let inherited = plurix_checkpointer::duplicate_descriptor(self.descriptor)
-            .ok()
-            .filter(is_same);
-        inherited.or_else(|| self.is_appending.then(reopen)?.filter(is_same))
+        let is_same = |file: &File| file.metadata().is_ok_and(|found| id(&found) == self.id);
+        if let Ok(inherited) = plurix_checkpointer::duplicate_descriptor(self.descriptor)
+            && is_same(&inherited)
+        {
+            return Some(inherited);
+        }
+        if !self.is_appending {
+            return None;
+        }
+
+        // The name may now belong to a FIFO, on which a blocking `open` would wait for a reader.
+        let file = File::options()
+            .append(true)
+            .custom_flags(OFlags::NONBLOCK.bits() as i32)
+            .open(&self.path)
+            .ok()?;
+        rustix::fs::fcntl_setfl(&file, OFlags::APPEND).ok()?;
+        is_same(&file).then_some(file)
     }
 
     /// Sets the offset of `file` for a program that starts from its beginning.
     pub(crate) fn rewind(&self, mut file: &File) -> io::Result<()> {
-        let start = match self.starts_at_end {
-            true => SeekFrom::End(0),
-            false => SeekFrom::Start(self.start),
+        let start = if self.starts_at_end {
+            SeekFrom::End(0)
+        } else {
+            SeekFrom::Start(self.start)
         };
         file.seek(start).map(drop)
     }
@@ -144,7 +151,7 @@ impl OutputFile {
         })
     }
 
-    /// Replaces that link with the job's part of `file`, unless that is too large.
+    /// Replaces the [link](Self::link) with the job's part of `file`, unless that is too large.
     pub(crate) fn retain(&self, file: &File, dir: &Path, index: usize) -> io::Result<()> {
         let mut source = File::open(path_of(file))?;
         if source.metadata()?.len() > self.start + OUTPUT_BYTES_MAX {
@@ -164,6 +171,8 @@ impl OutputFile {
     }
 }
 
+/// Atomically replaces the copy of stream `index` in the job directory `dir`. `create` makes the new
+/// one at the temporary path that it gets.
 fn replace_copy(
     dir: &Path,
     index: usize,
@@ -172,34 +181,11 @@ fn replace_copy(
     let path = &output_copies(dir)[index];
     let draft: PathBuf = path.with_extension("new");
     private::create_dir(&path.with_file_name(""))?;
-    // An interrupted worker may have left the draft.
+    // An interrupted companion may have left the draft.
     let _ = fs::remove_file(&draft);
     let replaced = create(&draft).and_then(|()| fs::rename(&draft, path));
-    replaced.inspect_err(|_| drop(fs::remove_file(&draft)))
-}
-
-/// Prints what the finished job in `dir` has written to the file on stream `index`, unless `stream`
-/// still has that. `is_same` is set if `stream` takes the place of that file.
-pub(crate) fn print_again(
-    dir: &Path,
-    index: usize,
-    stream: BorrowedFd<'_>,
-    is_same: bool,
-) -> Result<(), ClientError> {
-    let path = &output_copies(dir)[index];
-    let mut stream = File::from(stream.try_clone_to_owned().map_err(ClientError::Output)?);
-    let size = stream.metadata().map_or(0, |it| it.len());
-    let copy = match (!path.is_symlink()).then(|| fs::read(path)) {
-        Some(Ok(copy)) => copy,
-        _ if is_same && size > OUTPUT_BYTES_MAX => return Ok(()),
-        _ => return Err(ClientError::OutputLost),
-    };
-    let has_copy = is_same
-        && (size > 2 * OUTPUT_BYTES_MAX
-            || fs::read(path_of(&stream))
-                .is_ok_and(|it| memchr::memmem::find(&it, &copy).is_some()));
-    if !has_copy {
-        io::Write::write_all(&mut stream, &copy).map_err(ClientError::Output)?;
+    if replaced.is_err() {
+        let _ = fs::remove_file(&draft);
     }
-    Ok(())
+    replaced
 }

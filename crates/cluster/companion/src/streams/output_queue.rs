@@ -9,11 +9,12 @@ use std::mem::take;
 
 use bytes::{Bytes, BytesMut};
 use plurix_checkpointer::{Replay, Result};
-use plurix_jobs::unmodified::tag;
+use plurix_jobs::unmodified::{UnmodifiedState, tag};
 use serde::{Deserialize, Serialize};
 
-use crate::heap::Heap;
-use crate::{WorkerError, host_error, lock};
+use crate::file_settings::{STDERR, STDOUT};
+use crate::job_heap::JobHeap;
+use crate::{CompanionError, host_error, lock};
 
 /// Maximum size of an entry in the heap.
 pub(crate) const ENTRY_BYTES: usize = 1 << 20;
@@ -23,13 +24,14 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 const BATCH_BYTES: usize = 8 << 20;
 /// A write of a multiple of this size is assumed to flush a full stdio buffer.
 const BUFFER_BYTES: usize = 1024;
-pub(crate) const REMEDY: &str = "use --hold-output for a program whose output is not reproducible";
+pub(crate) const HOLD_OUTPUT_REMEDY: &str =
+    "use --hold-output for a program whose output is not reproducible";
 
 /// The output of a job, as far as it is not in the heap yet. It is part of each checkpoint.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Output {
     streams: [Stream; 2],
-    /// The unpublished entries, each starting with its tag.
+    /// The unpublished entries. Each starts with its [`tag`], which for a stream is its index.
     queue: VecDeque<Bytes>,
     /// The entry that follows those, and that can still grow. It may be empty.
     open: BytesMut,
@@ -52,47 +54,67 @@ struct Stream {
 }
 
 impl Output {
-    /// Continues after the output that is in the heap, for a program that is at this state.
-    pub(crate) fn resume(mut self, heap: &Heap, holds_output: bool) -> Result<Self> {
-        let state = heap.state()?;
-        // Drop the queued bytes that were published after the checkpoint.
+    /// Reconciles the output of a checkpoint, or of a new program, with what the heap already has.
+    pub(crate) fn resume(mut self, heap: &JobHeap) -> Result<Self> {
+        let job = heap.state()?;
+        self.drop_published(job.output_bytes);
+        self.expect_repetition(heap, &job)?;
+        for (index, stream) in self.streams.iter_mut().enumerate() {
+            stream.accepted = stream.accepted.max(job.output_bytes[index]);
+            stream.dequeued = job.output_bytes[index];
+            stream.is_concurrent |= job.is_concurrent[index] != 0;
+        }
+        self.released = None;
+        Ok(self)
+    }
+
+    /// Holds all further output back until it is [released](Self::release).
+    pub(crate) fn hold(&mut self) {
+        self.released = Some(self.accepted());
+    }
+
+    /// Removes the queued messages, and the queued bytes that were published after the checkpoint.
+    /// `published` is the number of bytes of each stream that the heap has.
+    fn drop_published(&mut self, published: [u64; 2]) {
         self.seal();
         for entry in &mut self.queue {
-            if let Some(stream) = self.streams.get_mut(usize::from(entry[0])) {
-                let published =
-                    state.output_bytes[usize::from(entry[0])].saturating_sub(stream.dequeued);
-                let count = (entry.len() - 1).min(published as usize);
+            let index = usize::from(entry[0]);
+            if let Some(stream) = self.streams.get_mut(index) {
+                let duplicates = published[index].saturating_sub(stream.dequeued);
+                let count = (entry.len() - 1).min(duplicates as usize);
                 stream.dequeued += count as u64;
                 *entry = skip(entry, count);
             }
         }
         self.queue
             .retain(|entry| entry.len() > 1 && entry[0] <= tag::STDERR);
-        let mut missing = [0, 1]
-            .map(|it| state.output_bytes[it].saturating_sub(self.streams[it].accepted) as usize);
-        let (mut end, mut repeated) = (state.output.end, Vec::new());
+    }
+
+    /// Passes the output that the program has printed after the checkpoint to the replay filters,
+    /// because the program will print it again. The journal is read backwards from its end.
+    fn expect_repetition(&mut self, heap: &JobHeap, job: &UnmodifiedState) -> Result<()> {
+        let mut missing = [STDOUT, STDERR].map(|index| {
+            job.output_bytes[index].saturating_sub(self.streams[index].accepted) as usize
+        });
+        let mut end = job.output.end;
+        let mut repeated = Vec::new();
         while missing != [0, 0] {
-            let entry = heap.transaction(|tx, state| state.output.last(tx, 0..end))?;
-            let (position, mut bytes) =
-                entry.ok_or_else(|| host_error(WorkerError::Lost("the job's output")))?;
-            let index = usize::from(bytes[0]);
+            let last = heap.transaction(|tx, job| job.output.last(tx, 0..end))?;
+            let (position, mut entry) =
+                last.ok_or_else(|| host_error(CompanionError::Lost("the job's output")))?;
+            let index = usize::from(entry[0]);
             if let Some(missing) = missing.get_mut(index) {
-                let part = bytes.split_off(bytes.len().saturating_sub(*missing).max(1));
-                *missing -= part.len();
-                repeated.push((index, part));
+                // Take the missing bytes from the end of the entry, but never its tag.
+                let tail = entry.split_off(entry.len().saturating_sub(*missing).max(1));
+                *missing -= tail.len();
+                repeated.push((index, tail));
             }
             end = position;
         }
         for (index, bytes) in repeated.into_iter().rev() {
             self.streams[index].replay.expect(&bytes);
         }
-        for (index, stream) in self.streams.iter_mut().enumerate() {
-            stream.accepted = stream.accepted.max(state.output_bytes[index]);
-            stream.dequeued = state.output_bytes[index];
-            stream.is_concurrent |= state.is_concurrent[index] != 0;
-        }
-        self.released = holds_output.then(|| self.accepted());
-        Ok(self)
+        Ok(())
     }
 
     /// Returns the number of bytes of each stream so far.
@@ -119,28 +141,24 @@ impl Output {
     /// Allows the held output up to the given [`accepted`](Self::accepted) counts to be published.
     pub(crate) fn release(&mut self, accepted: [u64; 2]) {
         if let Some(released) = &mut self.released {
-            *released = [0, 1].map(|it| released[it].max(accepted[it]));
+            *released = [STDOUT, STDERR].map(|index| released[index].max(accepted[index]));
         }
     }
 
-    /// Queues what the program has written to a stream, unless it has written it before.
+    /// Queues what the program has written to stream `index`, unless it has written it before. The
+    /// writer `is_alone` if the job has no other thread.
     pub(crate) fn write(&mut self, index: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
         let stream = &mut self.streams[index];
-        let last = bytes.rchunks(BUFFER_BYTES).next();
-        let is_buffer =
-            bytes.len().is_multiple_of(BUFFER_BYTES) && last.is_some_and(Replay::is_text);
         // Even a single writer may print the results of other threads as they arrive.
         stream.is_concurrent |= !is_alone;
-        let last_newline = bytes.iter().rposition(|it| *it == b'\n');
-        let last_newline = last_newline.filter(|_| is_buffer);
-        let (lines, partial) = bytes.split_at(last_newline.map_or(bytes.len(), |it| it + 1));
+        let (lines, partial) = split_partial_line(bytes);
         let earlier = std::mem::replace(&mut stream.partial_line, partial.to_vec());
         if stream.replay.is_idle() {
             self.push(index, &earlier);
             self.push(index, lines);
             return Ok(());
         }
-        self.filter(index, |replay, is_ordered, output| {
+        self.push_filtered(index, |replay, is_ordered, output| {
             replay.filter(&earlier, is_ordered, output)?;
             replay.filter(lines, is_ordered, output)
         })
@@ -149,28 +167,32 @@ impl Output {
     /// Queues the remaining output of a program that has ended, and releases everything.
     pub(crate) fn finish(&mut self) -> Result<()> {
         self.released = None;
-        (0..2).try_for_each(|index| {
+        for index in [STDOUT, STDERR] {
             let rest = take(&mut self.streams[index].partial_line);
-            self.filter(index, |replay, is_ordered, output| {
+            self.push_filtered(index, |replay, is_ordered, output| {
                 replay.filter(&rest, is_ordered, output)?;
                 replay.finish(output)
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
-    fn filter(
+    /// Queues the new output that `apply` gets from the replay filter of stream `index`, and warns
+    /// if repeated output has differed. `apply` is told whether the order of lines is reproducible.
+    fn push_filtered(
         &mut self,
         index: usize,
         apply: impl FnOnce(&mut Replay, bool, &mut Vec<u8>) -> Result<(), plurix_checkpointer::Diverged>,
     ) -> Result<()> {
-        let (stream, mut new) = (&mut self.streams[index], Vec::new());
+        let stream = &mut self.streams[index];
+        let mut new = Vec::new();
         apply(&mut stream.replay, !stream.is_concurrent, &mut new).map_err(host_error)?;
         // Standard error usually has timings, which always differ.
-        if stream.replay.take_difference() && index == usize::from(tag::STDOUT) {
+        if stream.replay.take_difference() && index == STDOUT {
             let text = format!(
                 "plurix: warning: after the rollback, the program printed different text than \
                  before the failure; the earlier text stands, and lines that differ only in \
-                 numbers or in their order are not printed again; {REMEDY}\n"
+                 numbers or in their order are not printed again; {HOLD_OUTPUT_REMEDY}\n"
             );
             self.push(tag::WARNING.into(), text.as_bytes());
         }
@@ -184,8 +206,8 @@ impl Output {
             stream.accepted += bytes.len() as u64;
         }
         for part in bytes.chunks(ENTRY_BYTES) {
-            if self.open.first() != Some(&(tag as u8)) || self.open.len() + part.len() > ENTRY_BYTES
-            {
+            let has_same_tag = self.open.first() == Some(&(tag as u8));
+            if !has_same_tag || self.open.len() + part.len() > ENTRY_BYTES {
                 self.seal();
                 self.open.extend_from_slice(&[tag as u8]);
             } else if self.open.len() > ENTRY_BYTES / 16 {
@@ -196,23 +218,33 @@ impl Output {
         }
     }
 
+    /// Moves the open entry to the queue.
     fn seal(&mut self) {
         if !self.open.is_empty() {
             self.queue.push_back(take(&mut self.open).freeze());
         }
     }
 
-    /// Returns the next entries that may be published, up to about `bytes_max`.
+    /// Returns the next entries that may be published, up to about `bytes_max`. The last one is
+    /// partial if the rest of it is held back.
     fn peek(&mut self, bytes_max: usize) -> Vec<Bytes> {
         let released = self.released.unwrap_or([u64::MAX; 2]);
-        let mut allowed = [0, 1].map(|it| released[it].saturating_sub(self.streams[it].dequeued));
-        let (mut batch, mut size) = (Vec::new(), 0);
-        let last = self.queue.back();
-        if last.is_none_or(|it| it.len() < ENTRY_BYTES / 2) && allowed != [0, 0] {
+        let mut allowed = [STDOUT, STDERR]
+            .map(|index| released[index].saturating_sub(self.streams[index].dequeued));
+        // During bulk output, the open entry stays open until it is full.
+        let is_bulk = self
+            .queue
+            .back()
+            .is_some_and(|last| last.len() >= ENTRY_BYTES / 2);
+        if !is_bulk && allowed != [0, 0] {
             self.seal();
         }
+
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         for entry in &self.queue {
-            let mut length = entry.len() as u64 - 1;
+            let text_length = entry.len() as u64 - 1;
+            let mut length = text_length;
             if let Some(allowed) = allowed.get_mut(usize::from(entry[0])) {
                 length = length.min(*allowed);
                 *allowed -= length;
@@ -220,8 +252,8 @@ impl Output {
             if length > 0 {
                 batch.push(entry.slice(..=length as usize));
             }
-            size += entry.len() + ENTRY_OVERHEAD_BYTES;
-            if length + 1 < entry.len() as u64 || size > bytes_max {
+            batch_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
+            if length < text_length || batch_bytes > bytes_max {
                 break;
             }
         }
@@ -248,42 +280,59 @@ fn skip(entry: &[u8], count: usize) -> Bytes {
     [&entry[..1], &entry[1 + count..]].concat().into()
 }
 
+/// If `bytes` look like a full stdio buffer of text, splits off their incomplete last line.
+/// Otherwise the second part is empty.
+fn split_partial_line(bytes: &[u8]) -> (&[u8], &[u8]) {
+    let last_block = bytes.rchunks(BUFFER_BYTES).next();
+    let is_text_buffer =
+        bytes.len().is_multiple_of(BUFFER_BYTES) && last_block.is_some_and(Replay::is_text);
+    if is_text_buffer && let Some(newline) = bytes.iter().rposition(|byte| *byte == b'\n') {
+        return bytes.split_at(newline + 1);
+    }
+    (bytes, &[])
+}
+
 /// Moves the next released entries of `output` to the heap. Returns whether it should be called
 /// again without a delay. Only one thread may call this at a time.
-pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<bool> {
-    let mut spool = heap.transaction(|tx, it| it.output.spool(tx, it.is_resumable != 0))?;
+pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Result<bool> {
+    let mut spool = heap.transaction(|tx, job| job.output.spool(tx, job.is_resumable != 0))?;
+    let bytes_max = if spool.is_synced() {
+        BATCH_BYTES
+    } else {
+        ENTRY_BYTES
+    };
     let (batch, is_concurrent) = {
         let mut output = lock(output);
-        let bytes_max = match spool.is_synced() {
-            true => BATCH_BYTES,
-            false => ENTRY_BYTES,
-        };
         let is_concurrent = output.streams.each_ref().map(|it| it.is_concurrent.into());
         (output.peek(bytes_max), is_concurrent)
     };
     if batch.is_empty() {
         return Ok(false);
     }
-    let staged = spool.stage(batch.iter().map(|it| &it[..]));
+
+    let staged = spool.stage(batch.iter().map(|entry| &entry[..]));
     // The size of a commit is limited, and the heap may have to take the bytes.
-    let mut done = 0;
-    while done < batch.len() {
-        done += heap.update(|tx, state| {
-            state.is_concurrent = is_concurrent;
-            let (mut count, mut size) = (0, 0);
-            for (entry, staged) in batch.iter().zip(&staged).skip(done) {
-                state.output.push_staged(tx, staged)?;
-                if let Some(bytes) = state.output_bytes.get_mut(usize::from(entry[0])) {
-                    *bytes += entry.len() as u64 - 1;
+    let mut published = 0;
+    while published < batch.len() {
+        published += heap.update(|tx, job| {
+            job.is_concurrent = is_concurrent;
+            let mut count = 0;
+            let mut commit_bytes = 0;
+            for (entry, staged) in batch.iter().zip(&staged).skip(published) {
+                job.output.push_staged(tx, staged)?;
+                if let Some(stream_bytes) = job.output_bytes.get_mut(usize::from(entry[0])) {
+                    *stream_bytes += entry.len() as u64 - 1;
                 }
-                (count, size) = (count + 1, size + entry.len() + ENTRY_OVERHEAD_BYTES);
-                if size > ENTRY_BYTES {
+                count += 1;
+                commit_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
+                if commit_bytes > ENTRY_BYTES {
                     break;
                 }
             }
             Ok(count)
         })?;
     }
+
     let mut output = lock(output);
     output.consume(&batch);
     // Let small writes accumulate until the next call.

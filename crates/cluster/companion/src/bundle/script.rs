@@ -18,8 +18,16 @@ pub(crate) fn is_script(contents: &[u8]) -> bool {
     !contents.starts_with(b"\x7fELF")
 }
 
-/// Returns the command that runs `script`, and the ELF executable that its first word names.
-pub(crate) fn resolve(script: &Path) -> Result<(Vec<OsString>, Vec<u8>), BundleError> {
+/// The executable that runs a script.
+pub(super) struct Interpreter {
+    /// The command that runs the script. Its first word is the interpreter's path.
+    pub(super) command: Vec<OsString>,
+    /// The contents of the interpreter.
+    pub(super) elf: Vec<u8>,
+}
+
+/// Follows the `#!` lines from `script` until it reaches an ELF executable.
+pub(super) fn resolve(script: &Path) -> Result<Interpreter, BundleError> {
     let unsupported = |reason| BundleError::Unsupported(script.to_owned(), reason);
     let mut command = vec![OsString::from(script)];
     for depth in 0..=DEPTH_MAX {
@@ -33,10 +41,12 @@ pub(crate) fn resolve(script: &Path) -> Result<(Vec<OsString>, Vec<u8>), BundleE
             })
         })?;
         if !is_script(&contents) {
-            return Ok((command, contents));
+            let elf = contents;
+            return Ok(Interpreter { command, elf });
         }
-        command = match interpreter(&contents) {
+        command = match parse_shebang(&contents) {
             Some(words) => [words, command].concat(),
+            // `execvp` passes a file without a `#!` line to the shell.
             None => vec!["/bin/sh".into(), script.into()],
         };
     }
@@ -45,7 +55,7 @@ pub(crate) fn resolve(script: &Path) -> Result<(Vec<OsString>, Vec<u8>), BundleE
 }
 
 /// Parses a `#!` line into a path and at most one argument, which may contain blanks.
-fn interpreter(contents: &[u8]) -> Option<Vec<OsString>> {
+fn parse_shebang(contents: &[u8]) -> Option<Vec<OsString>> {
     let head = contents[..contents.len().min(LINE_BYTES_MAX)].strip_prefix(b"#!")?;
     let line = trim(head.split(|it| b"\n\0".contains(it)).next()?)?;
     let words = line.splitn(2, is_blank).filter_map(trim);
@@ -56,6 +66,9 @@ fn is_blank(byte: &u8) -> bool {
     b" \t".contains(byte)
 }
 
+/// Removes the blanks around `text`. Returns `None` if nothing remains.
 fn trim(text: &[u8]) -> Option<&[u8]> {
-    text.get(text.iter().position(|it| !is_blank(it))?..=text.iter().rposition(|it| !is_blank(it))?)
+    let first = text.iter().position(|byte| !is_blank(byte))?;
+    let last = text.iter().rposition(|byte| !is_blank(byte))?;
+    Some(&text[first..=last])
 }

@@ -1,4 +1,4 @@
-//! The worker's session with the cluster.
+//! The companion's session with the cluster, through which it accesses its job's state in the heap.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -10,27 +10,27 @@ use plurix_jobs::unmodified::{Journal, UnmodifiedState};
 use plurix_jobs::{LEASE_VARIABLE, is_registered};
 use plurix_undo::MESSAGE_PREFIX;
 
-use crate::{WorkerError, host_error, lock};
+use crate::{CompanionError, host_error, lock};
 
-/// Access to the state of one job, which all threads of its worker share.
+/// Access to the state of one job, which all threads of its companion share.
 ///
-/// **Invariant**: every transaction fails once another worker has registered for the job, or the
+/// **Invariant**: every transaction fails once another companion has registered for the job, or the
 /// cluster has declared this one failed.
 #[derive(Debug)]
-pub(crate) struct Heap {
+pub(crate) struct JobHeap {
+    /// The number of the job.
     pub(crate) number: u64,
     station: Mutex<Station>,
-    /// The time after which the cluster declares a silent worker failed.
+    /// The time after which the cluster declares a silent companion failed.
     pub(crate) failure_timeout: Duration,
     /// The time of the last round trip to the leader. The lease lasts half of the failure timeout.
     lease_start: Mutex<Instant>,
 }
 
-impl Heap {
+impl JobHeap {
     pub(crate) fn new(station: Station, number: u64, failure_timeout: Duration) -> Self {
         Self {
             number,
-
             station: Mutex::new(station),
             failure_timeout,
             lease_start: Mutex::new(Instant::now()),
@@ -89,19 +89,23 @@ impl Heap {
 
     /// Fails if the job may have moved to another host. Blocks while the leader is unreachable.
     pub(crate) fn check_lease(&self) -> Result<()> {
-        let mut start = lock(&self.lease_start);
-        if start.elapsed() >= self.failure_timeout / 2 {
-            let now = Instant::now();
-            // The page server of a run that was suspended and taken over may still answer.
-            if let Some(Err(error)) = std::env::var_os(LEASE_VARIABLE).map(std::fs::File::open)
-                && plurix::private::is_gone(&error)
-            {
-                return Err(host_error(WorkerError::TakenOver));
-            }
-            self.station().latest().map_err(host_error)?;
-            self.state()?;
-            *start = now;
+        let mut lease_start = lock(&self.lease_start);
+        if lease_start.elapsed() < self.failure_timeout / 2 {
+            return Ok(());
         }
+
+        let now = Instant::now();
+        // The page server of a run that was suspended and taken over may still answer.
+        if let Some(lease_file) = std::env::var_os(LEASE_VARIABLE)
+            && let Err(error) = std::fs::File::open(lease_file)
+            && plurix::private::is_gone(&error)
+        {
+            return Err(host_error(CompanionError::TakenOver));
+        }
+        // After a round trip to the leader, any transaction fails if this companion was replaced.
+        self.station().latest().map_err(host_error)?;
+        self.state()?;
+        *lease_start = now;
         Ok(())
     }
 

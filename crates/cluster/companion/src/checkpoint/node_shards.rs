@@ -23,10 +23,11 @@ use plurix_checkpointer::{Digests, Error, PAGE_BYTES, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
 use super::Checkpointer;
+use super::page_map::{Assignment, PageMap};
 use crate::error::CheckpointError;
+use crate::failure::spawn;
 use crate::host_error;
-use crate::page_map::{Assignment, PageMap};
-use crate::worker::{Waker, spawn};
+use crate::waker::Waker;
 
 const MESSAGE: Format = Format::new("shard upload message", 1);
 /// Number of bytes of pages whose digests are sent in one message.
@@ -36,6 +37,7 @@ const WINDOW: usize = 4;
 /// Interval between two checks for reports.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
+/// A message from the home's checkpoint thread to a node's uploader.
 #[derive(Serialize, Deserialize)]
 enum Order {
     Assign(Assignment),
@@ -43,6 +45,7 @@ enum Order {
     Begin(CheckpointTicket, u16, u64),
 }
 
+/// A message from a node's uploader to the home's checkpoint thread.
 #[derive(Serialize, Deserialize)]
 enum Report {
     /// This many more pages have been sent.
@@ -58,54 +61,71 @@ fn shift(range: Range<u64>, base: u64) -> Range<u64> {
 }
 
 /// Converts the addresses of the process at `base` to those in the checkpoint.
-pub(super) fn shift_all(pages: &RangeSet, base: u64) -> RangeSet {
+fn shift_all(pages: &RangeSet, base: u64) -> RangeSet {
     pages.iter().map(|it| shift(it, base)).collect()
 }
 
+/// The dirty pages that are in the caches of the stations, and not in the process.
+pub(super) struct RemotePages {
+    /// Their addresses in the checkpoint.
+    pub(super) pages: RangeSet,
+    /// The address in the checkpoint at which the distributed process starts.
+    base: u64,
+    /// The size of those pages that the home itself caches.
+    home_bytes: u64,
+}
+
 impl Checkpointer {
-    /// Takes a snapshot of the `pages` that the nodes have of the paused process at `base`, and
-    /// starts their uploads. `owned` has the pages of each node. Returns the size of node 0's
-    /// share.
+    /// Takes a snapshot of those `dirty` pages of the paused program that the stations cache, and
+    /// starts the uploads of the nodes. `pages_by_node` starts with the pages that the home owns.
     pub(super) fn begin_shards(
         &mut self,
         ticket: CheckpointTicket,
-        owned: &[RangeSet],
-        (pages, base): (&RangeSet, u64),
-    ) -> Result<u64> {
+        pages_by_node: &[RangeSet],
+        dirty: &RangeSet,
+    ) -> Result<RemotePages> {
+        let (pages, base) = self.tracker()?.remote(dirty);
         let mut shares = Vec::new();
-        for (index, owned) in (0..).zip(owned) {
-            let (share, mut orders) = (pages.intersection(owned), Vec::new());
-            if index > 0 {
+        for (node, owned) in (0..).zip(pages_by_node) {
+            let share = pages.intersection(owned);
+            let mut orders = Vec::new();
+            if node > 0 {
                 for part in shift_all(&share, base).chunks(PART_BYTES) {
                     let assignment = self.map.delegate(part, self.store.capacity())?;
                     orders.push(MESSAGE.encode(&Order::Assign(assignment))?);
                 }
-                orders.push(MESSAGE.encode(&Order::Begin(ticket, index, base))?);
+                orders.push(MESSAGE.encode(&Order::Begin(ticket, node, base))?);
             }
             shares.push((share, orders));
         }
-        let total: u64 = shares.iter().map(|it| it.0.len()).sum();
+
+        let total: u64 = shares.iter().map(|(share, _)| share.len()).sum();
         assert_eq!(total, pages.len(), "each page has one owner");
-        let own = shares.first().map_or(0, |it| it.0.len());
-        (self.main).call(move |process, _| process.begin_remote_snapshot(shares))?;
-        Ok(own)
+        let home_bytes = shares.first().map_or(0, |(share, _)| share.len());
+        self.tracer
+            .call(move |tree, _| tree.begin_remote_snapshot(shares))?;
+        Ok(RemotePages {
+            pages: shift_all(&pages, base),
+            base,
+            home_bytes,
+        })
     }
 
-    /// Uploads the `remaining` bytes that node 0 has of the process at `base`.
-    pub(super) fn send_own_share(
-        &mut self,
-        (base, mut remaining): (u64, u64),
-    ) -> Result<u64, CheckpointError> {
+    /// Uploads those of the `remote` pages that the home caches. Returns the number of sent bytes.
+    pub(super) fn send_home_share(&mut self, remote: &RemotePages) -> Result<u64, CheckpointError> {
         let mut sent = 0;
+        let mut remaining = remote.home_bytes;
         while remaining > 0 {
-            let parts = (self.main).call(|process, host| process.read_remote_snapshot(host))?;
+            let parts = self
+                .tracer
+                .call(|tree, host| tree.read_remote_snapshot(host))?;
             if parts.is_empty() {
                 return Err(Error::Gone.into());
             }
             for part in parts {
                 remaining -= part.pages.bytes() as u64;
                 for (range, bytes) in part.shared_runs() {
-                    sent += self.send(&shift(range, base).into(), bytes)?;
+                    sent += self.send(&shift(range, remote.base).into(), bytes)?;
                 }
             }
         }
@@ -116,8 +136,9 @@ impl Checkpointer {
     pub(super) fn await_shards(&mut self, mut count: usize) -> Result<u64, CheckpointError> {
         let mut sent = 0;
         while count > 0 {
-            let (reports, has_more) =
-                (self.main).call(|process, host| process.read_upload_reports(host))?;
+            let (reports, has_more) = self
+                .tracer
+                .call(|tree, host| tree.read_upload_reports(host))?;
             for report in reports {
                 match MESSAGE.decode(&report).map_err(Error::from)? {
                     Report::Progress(pages) => self.store.add_uploaded(pages),
@@ -132,89 +153,118 @@ impl Checkpointer {
             if count > 0 && !has_more {
                 return Err(Error::Gone.into());
             }
-            let pause = POLL_PERIOD * u32::from(count > 0);
+            let pause = if count > 0 {
+                POLL_PERIOD
+            } else {
+                Duration::ZERO
+            };
             self.store.idle(pause, &[]).map_err(host_error)?;
         }
         Ok(sent)
     }
 }
 
-/// A node's handle to the thread that uploads its shards.
+/// A node's handle to the thread that uploads its shards. Each event and each request comes with
+/// the number of its snapshot.
 pub(crate) struct ShardUploader {
-    events: (Sender<(u64, UploadEvent)>, Arc<Waker>),
-    requests: (Receiver<(u64, UploadRequest)>, Arc<Waker>),
+    events: Sender<(u64, UploadEvent)>,
+    thread_waker: Arc<Waker>,
+    requests: Receiver<(u64, UploadRequest)>,
+    node_waker: Arc<Waker>,
 }
 
 impl ShardUploader {
     /// Starts the thread.
     pub(crate) fn start(store: CheckpointStore) -> Result<Self> {
-        let ((to_thread, events), (requests, from_thread)) = (channel(), channel());
-        let (wake_thread, wake_node) = (Arc::new(Waker::new()?), Arc::new(Waker::new()?));
+        let (event_sender, event_receiver) = channel();
+        let (request_sender, request_receiver) = channel();
+        let uploader = Self {
+            events: event_sender,
+            thread_waker: Arc::new(Waker::new()?),
+            requests: request_receiver,
+            node_waker: Arc::new(Waker::new()?),
+        };
         let mut thread = UploadThread {
             store,
-            requests: (requests, Arc::clone(&wake_node)),
+            requests: request_sender,
+            node_waker: Arc::clone(&uploader.node_waker),
             number: 0,
             shard: None,
         };
-        let waker = Arc::clone(&wake_thread);
-        spawn("plurix-upload", move || {
-            loop {
-                (thread.store.idle(Duration::MAX, &[waker.as_fd()])).map_err(host_error)?;
-                waker.reset();
-                events.try_iter().try_for_each(|it| thread.handle(it))?;
-            }
-        })?;
-        Ok(Self {
-            events: (to_thread, wake_thread),
-            requests: (from_thread, wake_node),
-        })
+        let waker = Arc::clone(&uploader.thread_waker);
+        spawn("plurix-upload", move || thread.run(&event_receiver, &waker))?;
+        Ok(uploader)
     }
 }
 
 impl Uploader for ShardUploader {
     fn submit(&self, number: u64, event: UploadEvent) {
         // The thread ends only with the process.
-        let _ = self.events.0.send((number, event));
-        self.events.1.wake();
+        let _ = self.events.send((number, event));
+        self.thread_waker.wake();
     }
 
     fn poll(&self) -> Option<(u64, UploadRequest)> {
-        self.requests.0.try_recv().ok().or_else(|| {
-            self.requests.1.reset();
-            self.requests.0.try_recv().ok()
-        })
+        if let Ok(request) = self.requests.try_recv() {
+            return Some(request);
+        }
+        // Look again after the reset, which may have swallowed the wake-up for a new request.
+        self.node_waker.reset();
+        self.requests.try_recv().ok()
     }
 
     fn waker(&self) -> BorrowedFd<'_> {
-        self.requests.1.as_fd()
+        self.node_waker.as_fd()
     }
 }
 
 struct UploadThread {
     store: CheckpointStore,
-    requests: (Sender<(u64, UploadRequest)>, Arc<Waker>),
+    requests: Sender<(u64, UploadRequest)>,
+    node_waker: Arc<Waker>,
     /// The number of the latest snapshot, and its shard until that has ended.
     number: u64,
     shard: Option<Shard>,
 }
 
+/// The shard that a node is uploading.
 #[derive(Default)]
 struct Shard {
+    /// The page numbers and the digests of the assigned pages.
     map: PageMap,
-    /// The pages of each assignment, and the size of those that have not arrived.
+    /// The pages of each assignment.
     parts: Vec<RangeSet>,
+    /// Number of assigned bytes that have not arrived from the snapshot.
     remaining: u64,
+    /// The address in the checkpoint at which the process starts.
     base: u64,
+    /// The pages that have been sent, because they differ from the previous checkpoint.
     changed: Vec<Range<u64>>,
     /// Number of pages that have been sent since the latest report.
     unreported: u64,
 }
 
 impl UploadThread {
-    fn handle(&mut self, (number, event): (u64, UploadEvent)) -> Result<()> {
-        if number > self.number {
-            (self.number, self.shard) = (number, Some(Shard::default()));
+    /// Handles `events` whenever `waker` announces some, until the cluster fails.
+    fn run(&mut self, events: &Receiver<(u64, UploadEvent)>, waker: &Waker) -> Result<()> {
+        loop {
+            self.store
+                .idle(Duration::MAX, &[waker.as_fd()])
+                .map_err(host_error)?;
+            waker.reset();
+            for (number, event) in events.try_iter() {
+                self.handle(number, event)?;
+            }
         }
+    }
+
+    /// Handles an event of snapshot `number`, unless the shard of that snapshot has ended.
+    fn handle(&mut self, number: u64, event: UploadEvent) -> Result<()> {
+        if number > self.number {
+            self.number = number;
+            self.shard = Some(Shard::default());
+        }
+        // The shard is put back below, unless this event ends it.
         let Some(mut shard) = self.shard.take_if(|_| number == self.number) else {
             return Ok(());
         };
@@ -227,7 +277,9 @@ impl UploadThread {
                 Order::Begin(ticket, index, base) => {
                     shard.base = base;
                     self.store.begin_shard(ticket, index);
-                    (0..WINDOW).for_each(|_| self.request(UploadRequest::Pages));
+                    for _ in 0..WINDOW {
+                        self.request(UploadRequest::Pages);
+                    }
                 }
             },
             UploadEvent::Pages(Some(pages)) => {
@@ -251,16 +303,15 @@ impl UploadThread {
         shard.remaining -= pages.pages.bytes() as u64;
         let mut extents = Vec::new();
         for (range, bytes) in pages.shared_runs() {
-            extents.extend(
-                shard
-                    .map
-                    .extents(&shift(range, shard.base).into(), bytes, 0)?,
-            );
+            let addresses = shift(range, shard.base).into();
+            // The capacity is zero, because only the home assigns page numbers.
+            extents.extend(shard.map.extents(&addresses, bytes, 0)?);
         }
         for (numbers, _) in &extents {
             shard.unreported += numbers.len() as u64;
-            let addresses = shard.map.addresses(numbers.clone());
-            shard.changed.extend(addresses.filter_map(|it| it.1));
+            for (_, addresses) in shard.map.addresses(numbers.clone()) {
+                shard.changed.extend(addresses);
+            }
         }
         if shard.unreported * PAGE_BYTES >= PART_BYTES / 4 {
             self.report(&Report::Progress(std::mem::take(&mut shard.unreported)))?;
@@ -268,14 +319,17 @@ impl UploadThread {
         self.store.send(extents).map_err(host_error)
     }
 
+    /// Ends a shard whose pages have all been sent, and tells the home what it contains.
     fn complete(&mut self, mut shard: Shard) -> Result<()> {
         let is_complete = self.store.end_shard().map_err(host_error)?;
         self.report(&Report::Progress(shard.unreported))?;
         shard.changed.sort_by_key(|it| it.start);
         let changed = RangeSet::from_iter(shard.changed);
-        for part in shard.parts.iter().filter(|_| is_complete) {
-            let digests = shard.map.digests.split_off(part);
-            self.report(&Report::Stored(part.intersection(&changed), digests))?;
+        if is_complete {
+            for part in &shard.parts {
+                let digests = shard.map.digests.split_off(part);
+                self.report(&Report::Stored(part.intersection(&changed), digests))?;
+            }
         }
         self.report(&Report::End(is_complete))
     }
@@ -287,8 +341,8 @@ impl UploadThread {
     }
 
     fn request(&self, request: UploadRequest) {
-        // The send fails only while the worker exits.
-        let _ = self.requests.0.send((self.number, request));
-        self.requests.1.wake();
+        // The send fails only while the companion exits.
+        let _ = self.requests.send((self.number, request));
+        self.node_waker.wake();
     }
 }

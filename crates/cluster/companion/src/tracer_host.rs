@@ -1,4 +1,5 @@
-//! Stores the program's undo log and output in the heap.
+//! The services that the tracer and the undo log need from the companion: they store the program's
+//! undo records and output in the heap, and supply its code from the bundle.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,15 +9,16 @@ use plurix_checkpointer::{Host, Library, Result};
 use plurix_jobs::unmodified::tag;
 use plurix_undo as undo;
 
-use super::{BACKLOG_BYTES, Shared};
 use crate::bundle::Bundle;
 use crate::lock;
-use crate::output::ENTRY_BYTES;
+use crate::shared_state::Shared;
+use crate::streams::BACKLOG_BYTES;
+use crate::streams::output_queue::ENTRY_BYTES;
 
 /// Connects the program to the heap.
-pub(super) struct JobHost {
-    pub(super) shared: Arc<Shared>,
-    pub(super) bundle: Bundle,
+pub(crate) struct JobHost {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) bundle: Bundle,
 }
 
 impl undo::Host for Shared {
@@ -64,7 +66,7 @@ impl undo::Host for Shared {
 
     fn warn(&self, text: String) {
         let text = format!("warning: {text}");
-        // If the session has failed, the next operation ends the worker.
+        // If the session has failed, the next operation ends the companion.
         let _ = self.heap.notify(tag::WARNING, &text);
     }
 }
@@ -84,21 +86,25 @@ impl Host for JobHost {
     }
 
     fn write_output(&mut self, stream: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
-        let mut output = lock(&self.shared.output);
-        let before = output.queued();
+        let shared = &self.shared;
+        let mut output = lock(&shared.output);
+        let queued_before = output.queued();
         output.write(stream, bytes, is_alone)?;
-        let is_full = (before..output.queued()).contains(&(ENTRY_BYTES as u64));
-        let is_held = output.is_held();
+        if output.is_held() {
+            return Ok(());
+        }
+        let has_filled_entry = (queued_before..output.queued()).contains(&(ENTRY_BYTES as u64));
         drop(output);
-        if !is_held && (is_full || self.shared.are_streams_idle.swap(false, Ordering::Relaxed)) {
-            self.shared.wake_streams.wake();
+
+        // Small writes accumulate until the stream thread polls, unless that thread is idle.
+        if has_filled_entry || shared.are_streams_idle.swap(false, Ordering::Relaxed) {
+            shared.stream_waker.wake();
         }
         // A single call can write gigabytes, which must not accumulate in memory.
-        while !is_held
-            && before >= BACKLOG_BYTES
-            && lock(&self.shared.output).queued() >= 2 * BACKLOG_BYTES
-        {
-            self.shared.publish()?;
+        if queued_before >= BACKLOG_BYTES {
+            while lock(&shared.output).queued() >= 2 * BACKLOG_BYTES {
+                shared.publish_output()?;
+            }
         }
         Ok(())
     }

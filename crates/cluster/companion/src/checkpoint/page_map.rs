@@ -3,7 +3,7 @@
 //! Page numbers have 32 bits, so they are assigned to aligned *chunks* of 2 MiB when those are
 //! first used. The first chunks hold the table itself.
 //!
-//! While the chunks are *pinned* for a [fallback](crate::fallback), changed pages are stored in a
+//! While the chunks are *pinned* for a [fallback](super::restore_fallback), changed pages are stored in a
 //! second set of chunks, the *overlay*.
 //!
 //! **Invariant**: if an address has a digest, its page number has those contents in the checkpoint
@@ -11,15 +11,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
 
 use bytes::Bytes;
-use plurix::checkpoint::{CheckpointStore, Extent};
-use plurix::envelope::Format;
-use plurix_checkpointer::{Digests, Error, PAGE_BYTES, PageSource, RangeSet, Result};
+use plurix::checkpoint::Extent;
+use plurix_checkpointer::{Digests, Error, PAGE_BYTES, RangeSet, Result};
 use serde::{Deserialize, Serialize};
-
-use crate::{WorkerError, host_error};
 
 const CHUNK_PAGES: u32 = 512;
 const CHUNK_BYTES: u64 = CHUNK_PAGES as u64 * PAGE_BYTES;
@@ -42,6 +38,7 @@ pub(crate) struct PageMap {
     addresses: Vec<Option<u64>>,
     /// The addresses of the pages in the overlay, if the other chunks are pinned.
     overlay: Option<RangeSet>,
+    /// The inverse of `addresses`.
     #[serde(skip)]
     chunks: BTreeMap<u64, u32>,
     #[serde(skip)]
@@ -67,14 +64,20 @@ type Table = (Vec<Option<u64>>, Option<RangeSet>);
 
 impl From<Table> for PageMap {
     fn from((addresses, overlay): Table) -> Self {
-        let entries = || addresses.iter().zip(0..);
-        let chunks = entries().filter_map(|(address, chunk)| Some(((*address)?, chunk)));
-        let free = entries().filter(|it| it.0.is_none()).map(|it| it.1);
+        let mut chunks = BTreeMap::new();
+        let mut free = Vec::new();
+        for (chunk, address) in (0..).zip(&addresses) {
+            if let Some(address) = address {
+                chunks.insert(*address, chunk);
+            } else {
+                free.push(chunk);
+            }
+        }
         Self {
-            chunks: chunks.collect(),
-            free: free.collect(),
             addresses,
             overlay,
+            chunks,
+            free,
             obsolete: Vec::new(),
             digests: Digests::default(),
         }
@@ -91,12 +94,13 @@ impl Default for PageMap {
 /// Splits `range` at multiples of `size`.
 fn split(range: Range<u64>, size: u64) -> impl Iterator<Item = Range<u64>> {
     let chunks = range.start / size..range.end.div_ceil(size);
-    chunks.map(move |it| range.start.max(it * size)..range.end.min((it + 1) * size))
+    chunks.map(move |chunk| range.start.max(chunk * size)..range.end.min((chunk + 1) * size))
 }
 
 impl PageMap {
-    /// Converts `pages` and their concatenated `bytes`, which are empty for zeros. Assigns page
-    /// numbers below `capacity` where necessary, and omits the pages that are stored already.
+    /// Converts `pages` and their concatenated `bytes`, which are empty for zeros, to the extents
+    /// to upload. Assigns page numbers below `capacity` where necessary, and omits the pages that
+    /// are stored already.
     pub(crate) fn extents(
         &mut self,
         pages: &RangeSet,
@@ -104,17 +108,22 @@ impl PageMap {
         capacity: u32,
     ) -> Result<Vec<Extent>> {
         let mut extents = Vec::new();
-        for part in pages.iter().flat_map(|it| split(it, CHUNK_BYTES)) {
+        for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
             let contents = bytes.split_to(bytes.len().min((part.end - part.start) as usize));
+            let changed = if contents.is_empty() {
+                let zeros = RangeSet::from(part.clone());
+                self.digests.remove(&zeros);
+                zeros
+            } else {
+                self.record_digests(part.clone(), &contents)
+            };
+
             let offset = |address: u64| contents.len().min((address - part.start) as usize);
-            let mut changed = RangeSet::from(part.clone());
-            match contents.is_empty() {
-                true => self.digests.remove(&changed),
-                false => changed = self.record(part.clone(), &contents),
-            }
             for range in changed.iter() {
                 let contents = contents.slice(offset(range.start)..offset(range.end));
-                extents.extend(self.assign(range, capacity)?.map(|it| (it, contents)));
+                if let Some(numbers) = self.assign(range, capacity)? {
+                    extents.push((numbers, contents));
+                }
             }
         }
         Ok(extents)
@@ -122,10 +131,11 @@ impl PageMap {
 
     /// Records the digests of the pages in `range`, whose `contents` are empty for zeros. Returns
     /// the pages that have changed.
-    fn record(&mut self, range: Range<u64>, contents: &[u8]) -> RangeSet {
+    pub(super) fn record_digests(&mut self, range: Range<u64>, contents: &[u8]) -> RangeSet {
         let zeros = std::iter::repeat(&[0; PAGE_BYTES as usize][..]);
         let contents = contents.chunks(PAGE_BYTES as usize).chain(zeros);
         let pages = range.step_by(PAGE_BYTES as usize).zip(contents);
+        // The table and the state have no digests, and always count as changed.
         let changed = pages.filter(|(at, page)| *at >= TABLE || self.digests.update(*at, page));
         changed.map(|(at, _)| at..at + PAGE_BYTES).collect()
     }
@@ -168,13 +178,16 @@ impl PageMap {
     /// Assigns page numbers to `pages` of the program, so that another station can upload them.
     /// Pass its result to [`on_delegated`](Self::on_delegated).
     pub(crate) fn delegate(&mut self, pages: RangeSet, capacity: u32) -> Result<Assignment> {
-        let layer = self.overlay.as_ref().map_or(0, |_| OVERLAY);
+        let layer = if self.overlay.is_some() { OVERLAY } else { 0 };
         let parts = pages.iter().flat_map(|it| split(it, CHUNK_BYTES));
         let mut addresses = Vec::from_iter(parts.map(|it| it.start / CHUNK_BYTES));
         addresses.dedup();
-        let number = |it| Ok((it, self.chunk(it | layer, capacity)?));
+        let mut chunks = Vec::new();
+        for address in addresses {
+            chunks.push((address, self.chunk(address | layer, capacity)?));
+        }
         Ok(Assignment {
-            chunks: addresses.into_iter().map(number).collect::<Result<_>>()?,
+            chunks,
             digests: self.digests.split_off(&pages),
             pages,
         })
@@ -182,14 +195,18 @@ impl PageMap {
 
     /// Adds an assignment to the map of the station that uploads it, and returns its pages.
     pub(crate) fn accept(&mut self, assignment: Assignment) -> RangeSet {
-        (assignment.chunks.iter()).for_each(|it| self.insert(it.0, it.1));
+        for (address, chunk) in assignment.chunks {
+            self.insert(address, chunk);
+        }
         self.digests.merge(assignment.digests);
         assignment.pages
     }
 
     /// Records the `digests` of delegated pages, of which the `changed` ones have been uploaded.
     pub(crate) fn on_delegated(&mut self, changed: &RangeSet, digests: Digests) {
-        (self.overlay.iter_mut()).for_each(|it| *it = it.union(changed));
+        if let Some(overlay) = &mut self.overlay {
+            *overlay = overlay.union(changed);
+        }
         self.digests.merge(digests);
     }
 
@@ -200,17 +217,21 @@ impl PageMap {
         Some(first..first + ((part.end - part.start) / PAGE_BYTES) as u32)
     }
 
-    /// Returns the page numbers that hold `range`, in no particular order.
-    fn locate(&self, range: Range<u64>) -> Option<Vec<Range<u32>>> {
-        let above = self.overlay.iter().flat_map(|it| it.within(range.clone()));
-        let above = above.collect();
-        let below = RangeSet::from(range).difference(&above);
-        let layers = [(below, 0), (above, OVERLAY)];
-        let numbers = layers.iter().flat_map(|(pages, layer)| {
-            let parts = pages.iter().flat_map(|it| split(it, CHUNK_BYTES));
-            parts.map(|it| self.numbers(it, *layer))
-        });
-        numbers.collect()
+    /// Returns the page numbers that hold the addresses in `range`, in no particular order, or
+    /// `None` if some address has none.
+    pub(super) fn locate(&self, range: Range<u64>) -> Option<Vec<Range<u32>>> {
+        let in_overlay = match &self.overlay {
+            Some(overlay) => overlay.within(range.clone()).collect(),
+            None => RangeSet::default(),
+        };
+        let in_base = RangeSet::from(range).difference(&in_overlay);
+        let mut numbers = Vec::new();
+        for (pages, layer) in [(in_base, 0), (in_overlay, OVERLAY)] {
+            for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
+                numbers.push(self.numbers(part, layer)?);
+            }
+        }
+        Some(numbers)
     }
 
     /// Splits `numbers` by chunk. Each part comes with its addresses, unless its chunk is free.
@@ -220,11 +241,12 @@ impl PageMap {
     ) -> impl Iterator<Item = (Range<u32>, Option<Range<u64>>)> {
         split(numbers.start.into()..numbers.end.into(), CHUNK_PAGES.into()).map(|part| {
             let part = part.start as u32..part.end as u32;
-            let chunk = self.entry(part.start).map(|it| it & !OVERLAY);
-            let start =
-                chunk.map(|it| it * CHUNK_BYTES + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES);
-            let length = part.len() as u64 * PAGE_BYTES;
-            (part, start.map(|it| it..it + length))
+            let addresses = self.entry(part.start).map(|entry| {
+                let chunk_start = (entry & !OVERLAY) * CHUNK_BYTES;
+                let start = chunk_start + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES;
+                start..start + part.len() as u64 * PAGE_BYTES
+            });
+            (part, addresses)
         })
     }
 
@@ -275,7 +297,8 @@ impl PageMap {
         self.digests.retain(needed);
         self.chunks.retain(|address, chunk| {
             let start = (address & !OVERLAY) * CHUNK_BYTES;
-            let is_used = (self.overlay.is_some() && address & OVERLAY == 0)
+            let is_pinned = self.overlay.is_some() && address & OVERLAY == 0;
+            let is_used = is_pinned
                 || start >= TABLE
                 || needed.within(start..start + CHUNK_BYTES).next().is_some();
             if !is_used {
@@ -287,83 +310,10 @@ impl PageMap {
     }
 }
 
-/// The pages of the latest checkpoint, by address.
-pub(crate) struct Source<'a> {
-    pub(crate) store: &'a mut CheckpointStore,
-    pub(crate) map: &'a mut PageMap,
-}
-
-impl Source<'_> {
-    /// Reads a value that [`encode`] has produced.
-    pub(crate) fn decode<T: serde::de::DeserializeOwned>(&mut self, address: u64) -> Result<T> {
-        let mut bytes = self.read(address..address + PAGE_BYTES)?;
-        // The length is meaningful only in this version of the format.
-        let length = u64::from_le_bytes(FORMAT.decode(&bytes)?);
-        bytes.extend(self.read(address + PAGE_BYTES..address + length)?);
-        Ok(FORMAT.decode::<(Length, T)>(&bytes)?.1)
-    }
-
-    fn read(&mut self, range: Range<u64>) -> Result<Vec<u8>> {
-        let mut bytes = vec![0; (range.end - range.start) as usize];
-        let mut missing = bytes.len() as u64;
-        if missing > 0 {
-            self.request(range.clone())?;
-        }
-        while missing > 0 {
-            for (part, contents) in self.receive(&[])? {
-                bytes[(part.start - range.start) as usize..][..contents.len()]
-                    .copy_from_slice(&contents);
-                missing -= part.end - part.start;
-            }
-        }
-        Ok(bytes)
-    }
-}
-
-impl PageSource for Source<'_> {
-    fn request(&mut self, range: Range<u64>) -> Result<()> {
-        let lost = || host_error(WorkerError::Lost("a page of the checkpoint"));
-        for numbers in self.map.locate(range).ok_or_else(lost)? {
-            self.store.request(&numbers);
-        }
-        Ok(())
-    }
-
-    fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
-        let extents = self.store.receive(wake).map_err(host_error)?;
-        // Each request lies within one chunk, and so does each reply.
-        let locate = |(numbers, bytes)| Some((self.map.addresses(numbers).next()?.1?, bytes));
-        let pages: Vec<(_, Bytes)> = extents.into_iter().filter_map(locate).collect();
-        for (range, bytes) in &pages {
-            self.map.record(range.clone(), bytes);
-        }
-        Ok(pages)
-    }
-}
-
-/// The format of the page map and of the state, which includes the image and the inventory. Raise
-/// the version when any of their types changes.
-const FORMAT: Format = Format::new("process checkpoint", 14);
-/// Precedes an encoded value: the size of its pages in bytes, in little-endian order.
-type Length = [u8; 8];
-
-/// Encodes `value` as whole pages at `address`.
-pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
-    let mut bytes = FORMAT.encode(&(Length::default(), value))?;
-    let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
-    if address == TABLE && length > STATE - TABLE {
-        let text = "uses more than 2 TiB of memory";
-        return Err(Error::Unsupported(text.to_owned()));
-    }
-    bytes.resize(length as usize, 0);
-    let header = FORMAT.wrap(&length.to_le_bytes());
-    bytes[..header.len()].copy_from_slice(&header);
-    Ok(((address..address + length).into(), bytes.into()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checkpoint::page_source::FORMAT;
 
     /// Stores pages that are filled with `values`, and returns how many were uploaded.
     fn write(map: &mut PageMap, store: &mut BTreeMap<u32, u8>, values: [u8; 3]) -> usize {

@@ -1,0 +1,190 @@
+//! Builds the bundle on the submitting host: finds the interpreter, the loader and the libraries.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use object::read::elf::{ElfFile64, ProgramHeader as _};
+use plurix_checkpointer::CpuFeatures;
+use rustix::fs::Mode;
+use rustix::stdio::{stderr, stdout};
+
+use super::{
+    BundleError, BundleOptions, DynamicLoader, FORMAT, LOADER_CACHE, Manifest, Script,
+    StoredLibrary, TerminalSize, script,
+};
+
+/// Builds the bundle for `contents`, which are those of the ELF file or the script at `path`.
+///
+/// # Errors
+/// [`BundleError::Unsupported`] for a setuid executable, or a missing library or interpreter.
+pub fn bundle(
+    path: &Path,
+    contents: &[u8],
+    input: &crate::Input,
+    options: BundleOptions,
+) -> Result<Vec<u8>, BundleError> {
+    let interpreter = if script::is_script(contents) {
+        Some(script::resolve(path)?)
+    } else {
+        None
+    };
+    let (elf_path, elf) = match &interpreter {
+        Some(interpreter) => (Path::new(&interpreter.command[0]), &interpreter.elf[..]),
+        None => (path, contents),
+    };
+    reject_setuid(elf_path)?;
+    let loader_name = find_loader_name(elf_path, elf)?;
+
+    let mut files = elf.to_vec();
+    let mut manifest = Manifest {
+        executable: 0..elf.len(),
+        script: None,
+        loader: None,
+        libraries: Vec::new(),
+        options,
+        input: input.kind.clone(),
+        terminals: if options.is_attached {
+            [stdout(), stderr()].map(terminal_size)
+        } else {
+            [None, None]
+        },
+        limits: plurix_checkpointer::limits().map_err(file_error(elf_path))?,
+        umask: umask(),
+        cpu: CpuFeatures::of_host(),
+        directory_inode: fs::metadata(".").map_err(file_error(Path::new(".")))?.ino(),
+    };
+    if let Some(interpreter) = &interpreter {
+        manifest.script = Some(Script {
+            interpreter: elf_path
+                .canonicalize()
+                .map_err(file_error(elf_path))?
+                .into(),
+            command: interpreter.command.clone(),
+            contents: Some(append_file(&mut files, path)?),
+        });
+    }
+    if let Some(name) = loader_name {
+        let loader = Path::new(OsStr::from_bytes(&elf[name.clone()]));
+        let contents = append_file(&mut files, loader)?;
+        manifest.loader = Some(DynamicLoader { contents, name });
+        manifest.libraries = append_libraries(&mut files, loader, elf_path)?;
+    }
+
+    let manifest = FORMAT
+        .encode(&manifest)
+        .map_err(|error| unsupported(elf_path, error.to_string()))?;
+    // Inserting needs no second buffer, whose page faults would delay the start of the job.
+    let header = (manifest.len() as u64).to_le_bytes();
+    files.splice(..0, header.into_iter().chain(manifest));
+    Ok(files)
+}
+
+fn unsupported(path: &Path, reason: String) -> BundleError {
+    BundleError::Unsupported(path.to_owned(), reason)
+}
+
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> BundleError {
+    move |error| BundleError::File(path.to_owned(), error)
+}
+
+fn reject_setuid(path: &Path) -> Result<(), BundleError> {
+    let mode = fs::metadata(path).map_err(file_error(path))?.mode();
+    if mode & (Mode::SUID | Mode::SGID).bits() != 0 {
+        let reason = "is setuid or setgid, which has no effect under Plurix; run a copy without \
+                      those bits";
+        return Err(unsupported(path, reason.to_owned()));
+    }
+    Ok(())
+}
+
+/// Returns where the executable `contents` have the path of their dynamic loader, which is in the
+/// `PT_INTERP` segment. Returns `None` for a static executable.
+fn find_loader_name(path: &Path, contents: &[u8]) -> Result<Option<Range<usize>>, BundleError> {
+    let elf = ElfFile64::<object::Endianness>::parse(contents)
+        .map_err(|error| unsupported(path, format!("is not a valid executable: {error}")))?;
+    for header in elf.elf_program_headers() {
+        if let Ok(Some(name)) = header.interpreter(elf.endian(), contents) {
+            let start = header.p_offset(elf.endian()) as usize;
+            return Ok(Some(start..start + name.len()));
+        }
+    }
+    Ok(None)
+}
+
+/// Appends the file at `path` to `files`, and returns its range there.
+fn append_file(files: &mut Vec<u8>, path: &Path) -> Result<Range<usize>, BundleError> {
+    let start = files.len();
+    let mut file = File::open(path).map_err(file_error(path))?;
+    io::copy(&mut file, files).map_err(file_error(path))?;
+    Ok(start..files.len())
+}
+
+/// Appends the libraries that `loader` loads for `executable`, and the loader's cache, to `files`.
+fn append_libraries(
+    files: &mut Vec<u8>,
+    loader: &Path,
+    executable: &Path,
+) -> Result<Vec<StoredLibrary>, BundleError> {
+    let mut paths = list_libraries(loader, executable)
+        .map_err(|error| unsupported(executable, format!("cannot be loaded: {error}")))?;
+    paths.retain(|path| path != loader);
+    if Path::new(LOADER_CACHE).exists() {
+        paths.push(LOADER_CACHE.into());
+    }
+
+    let mut libraries = Vec::new();
+    for path in paths {
+        libraries.push(StoredLibrary {
+            contents: append_file(files, &path)?,
+            path: path.into(),
+        });
+    }
+    Ok(libraries)
+}
+
+/// Asks the dynamic loader which libraries it loads for the executable at `path`.
+fn list_libraries(loader: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
+    let path = path.canonicalize()?;
+    let output = Command::new(loader).arg("--list").arg(path).output()?;
+    if !output.status.success() {
+        let message = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(message.trim()));
+    }
+    let lines = output.stdout.split(|byte| *byte == b'\n');
+    // The vDSO is listed too, but is not a file.
+    let paths = lines.filter_map(library_path).filter(|path| path.is_file());
+    Ok(paths.collect())
+}
+
+/// Parses a line of `ld.so --list`, which is `NAME => PATH (ADDRESS)` or `PATH (ADDRESS)`.
+fn library_path(line: &[u8]) -> Option<PathBuf> {
+    const ARROW: &[u8] = b" => ";
+    let before_address = &line[..memchr::memrchr(b'(', line)?];
+    let path = match memchr::memmem::find(before_address, ARROW) {
+        Some(arrow) => &before_address[arrow + ARROW.len()..],
+        None => before_address,
+    };
+    Some(OsStr::from_bytes(path.trim_ascii()).into())
+}
+
+/// Returns the umask of this process, which the kernel reveals only when it is replaced.
+fn umask() -> u32 {
+    let mask = rustix::process::umask(Mode::RWXO);
+    rustix::process::umask(mask);
+    mask.as_raw_mode()
+}
+
+fn terminal_size(stream: BorrowedFd<'_>) -> Option<TerminalSize> {
+    let size = rustix::termios::tcgetwinsize(stream).ok()?;
+    Some(TerminalSize {
+        rows: size.ws_row,
+        columns: size.ws_col,
+    })
+}

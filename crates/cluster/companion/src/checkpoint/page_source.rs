@@ -1,0 +1,96 @@
+//! Reads pages from a stored checkpoint, and defines the format of the values that a checkpoint
+//! stores as further pages.
+
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+
+use bytes::Bytes;
+use plurix::checkpoint::CheckpointStore;
+use plurix::envelope::Format;
+use plurix_checkpointer::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
+use serde::Serialize;
+
+use super::page_map::{PageMap, STATE, TABLE};
+use crate::{CompanionError, host_error};
+
+/// The format of the page map and of the state, which includes the image and the inventory. Raise
+/// the version when any of their types changes.
+pub(super) const FORMAT: Format = Format::new("process checkpoint", 14);
+
+/// Precedes an encoded value: the size of its pages in bytes, in little-endian order.
+type Length = [u8; 8];
+
+/// The pages of the latest checkpoint, by address.
+pub(crate) struct Source<'a> {
+    pub(crate) store: &'a mut CheckpointStore,
+    pub(crate) map: &'a mut PageMap,
+}
+
+impl Source<'_> {
+    /// Reads a value that [`encode`] has produced.
+    pub(crate) fn decode<T: serde::de::DeserializeOwned>(&mut self, address: u64) -> Result<T> {
+        let mut bytes = self.read(address..address + PAGE_BYTES)?;
+        // The length is meaningful only in this version of the format.
+        let length = u64::from_le_bytes(FORMAT.decode(&bytes)?);
+        bytes.extend(self.read(address + PAGE_BYTES..address + length)?);
+        let (_, value): (Length, T) = FORMAT.decode(&bytes)?;
+        Ok(value)
+    }
+
+    /// Fetches the pages in `range`, and waits for all of them.
+    fn read(&mut self, range: Range<u64>) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let mut missing = bytes.len() as u64;
+        if missing > 0 {
+            self.request(range.clone())?;
+        }
+        while missing > 0 {
+            for (part, contents) in self.receive(&[])? {
+                // The contents of zero pages are empty.
+                let offset = (part.start - range.start) as usize;
+                bytes[offset..][..contents.len()].copy_from_slice(&contents);
+                missing -= part.end - part.start;
+            }
+        }
+        Ok(bytes)
+    }
+}
+
+impl PageSource for Source<'_> {
+    fn request(&mut self, range: Range<u64>) -> Result<()> {
+        let lost = || host_error(CompanionError::Lost("a page of the checkpoint"));
+        for numbers in self.map.locate(range).ok_or_else(lost)? {
+            self.store.request(&numbers);
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+        let mut pages = Vec::new();
+        for (numbers, bytes) in self.store.receive(wake).map_err(host_error)? {
+            // Each request lies within one chunk, and so does each reply.
+            let Some((_, Some(addresses))) = self.map.addresses(numbers).next() else {
+                continue;
+            };
+            // With these digests, the next checkpoint can skip the pages that do not change.
+            self.map.record_digests(addresses.clone(), &bytes);
+            pages.push((addresses, bytes));
+        }
+        Ok(pages)
+    }
+}
+
+/// Encodes `value` as whole pages at `address`.
+pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
+    let mut bytes = FORMAT.encode(&(Length::default(), value))?;
+    let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
+    if address == TABLE && length > STATE - TABLE {
+        let text = "uses more than 2 TiB of memory";
+        return Err(Error::Unsupported(text.to_owned()));
+    }
+    bytes.resize(length as usize, 0);
+    // Replace the placeholder for the length.
+    let header = FORMAT.wrap(&length.to_le_bytes());
+    bytes[..header.len()].copy_from_slice(&header);
+    Ok(((address..address + length).into(), bytes.into()))
+}

@@ -1,0 +1,97 @@
+//! What a checkpoint contains besides the program's pages, and how a new companion loads that.
+
+use plurix::checkpoint::CheckpointStore;
+use plurix_checkpointer::{Error, Image, PageIndex, Result};
+use plurix_jobs::unmodified::UnmodifiedState;
+use serde::{Deserialize, Serialize};
+
+use super::page_map::{PageMap, STATE, TABLE};
+use super::page_source::Source;
+use super::restore_fallback::Fallback;
+use crate::streams::output_queue::Output;
+
+/// A stored checkpoint, without the program's pages.
+pub(crate) struct Checkpoint {
+    pub(crate) map: PageMap,
+    pub(crate) state: State,
+}
+
+impl Checkpoint {
+    /// Loads the checkpoint from which `job` continues. Returns `None` if it has none yet.
+    ///
+    /// # Errors
+    /// [`Error::Incompatible`] if the job's files and input cannot return to that point.
+    pub(crate) fn load_latest(
+        store: &mut CheckpointStore,
+        job: &UnmodifiedState,
+    ) -> Result<Option<Self>> {
+        let mut latest = None;
+        let mut positions = Positions::default();
+        if store.count() > 0 {
+            let checkpoint = Self::load(store, job)?;
+            checkpoint.state.image.check_cpu()?;
+            positions = checkpoint.state.positions;
+            latest = Some(checkpoint);
+        }
+        if job.undo.start > positions.undo || job.input.start > positions.input {
+            let text = "the job's latest checkpoints are lost, and its files and input cannot be \
+                        rolled back to an earlier one; start over with a new --dir";
+            return Err(Error::Incompatible(text.to_owned()));
+        }
+        Ok(latest)
+    }
+
+    /// Loads the latest checkpoint, or its fallback if the program has failed since.
+    fn load(store: &mut CheckpointStore, job: &UnmodifiedState) -> Result<Self> {
+        // The table has fixed page numbers, which an empty map knows.
+        let empty = &mut PageMap::default();
+        let mut map: PageMap = Source { store, map: empty }.decode(TABLE)?;
+        let load_state = |store: &mut _, map: &mut _| Source { store, map }.decode::<State>(STATE);
+        let mut state = load_state(store, &mut map)?;
+
+        if let Some(fallback) = state.fallback {
+            if !fallback.positions.are_retained(job) {
+                // A full disk frees the journals even if no new checkpoint is possible.
+                state.fallback = None;
+            } else if fallback.is_needed(job) {
+                map.revert();
+                state = load_state(store, &mut map)?;
+                state.fallback = None;
+            }
+        }
+        Ok(Self { map, state })
+    }
+}
+
+/// What a checkpoint contains in addition to the program's pages.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct State {
+    pub(crate) image: Image,
+    pub(crate) index: PageIndex,
+    pub(crate) output: Output,
+    pub(crate) positions: Positions,
+    /// Counts the job's checkpoints from 1.
+    pub(crate) number: u64,
+    pub(crate) fallback: Option<Fallback>,
+}
+
+/// The positions in the job's journals before which a checkpoint needs no entries.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Positions {
+    pub(crate) undo: u64,
+    pub(crate) input: u64,
+    pub(super) output: u64,
+}
+
+impl Positions {
+    /// Returns whether the journals of `job` still have all entries from these positions on.
+    pub(crate) fn are_retained(self, job: &UnmodifiedState) -> bool {
+        job.undo.start <= self.undo
+            && job.input.start <= self.input
+            && job.output.start <= self.output
+    }
+
+    pub(crate) fn total(self) -> u64 {
+        self.undo + self.input + self.output
+    }
+}

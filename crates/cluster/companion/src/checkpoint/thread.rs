@@ -1,0 +1,318 @@
+//! The checkpoint thread, which decides when to take a checkpoint, and handles the outcome.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use plurix::checkpoint::latest_final_request;
+use plurix::platform::{IDLE_PERIOD, until_tick};
+use plurix_checkpointer::{Error, Loader, PAGE_BYTES, Result};
+use plurix_jobs::Job;
+use plurix_jobs::unmodified::{UnmodifiedState, tag};
+use tracing::debug;
+
+use super::obstacle_warnings::{ObstacleWarnings, WARN_AFTER};
+use super::{Checkpointer, Source};
+use crate::error::CheckpointError::{self, Process};
+use crate::process_stats::{self, JobMemory};
+use crate::{BundleOptions, host_error, lock};
+
+/// Interval between two checks whether a checkpoint is due, if one can become due quickly.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// Growth of the journals between two checks from which on they may fill quickly.
+const BUSY_JOURNAL_BYTES: u64 = 1 << 20;
+/// Minimum interval between two reports of the program's processes.
+const REPORT_PERIOD: Duration = Duration::from_secs(1);
+/// Time for which the program stays paused after a final checkpoint. It continues if the command
+/// that wanted to stop it has been killed.
+const FINAL_PAUSE: Duration = Duration::from_secs(15);
+
+/// The time between two measurements of the processes is this multiple of the duration of one,
+/// which grows with their number.
+const MEASUREMENT_COST_FACTOR: u32 = 500;
+/// A checkpoint follows early after the program has published changes to files under a lock, because
+/// other processes may rely on them. Such *output commits* take at most one part in this many of
+/// the time, averaged over [`OUTPUT_COMMIT_WINDOW`].
+const OUTPUT_COMMIT_SHARE: u32 = 30;
+const OUTPUT_COMMIT_WINDOW: Duration = Duration::from_secs(30);
+/// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
+/// program's memory.
+const JOURNAL_GROWTH_BYTES: u64 = 32 << 20;
+/// Replaces [`JOURNAL_GROWTH_BYTES`] if the streams are in files instead of the heap.
+const SPOOLED_JOURNAL_GROWTH_BYTES: u64 = 96 << 20;
+
+/// The state of the checkpoint thread.
+pub(crate) struct CheckpointThread {
+    checkpointer: Checkpointer,
+    obstacles: ObstacleWarnings,
+    /// Whether the job takes checkpoints at all.
+    is_enabled: bool,
+    /// Whether the schedule's interval is so short that the thread always polls quickly.
+    is_frequent: bool,
+    poll_period: Duration,
+    /// The total length of the journals at the latest poll.
+    polled_journal_bytes: u64,
+    /// The total length of the journals at the latest attempt to take a checkpoint.
+    attempted_journal_bytes: u64,
+    /// The time by which the output commits so far are within their share of the time.
+    output_commits_paid_at: Instant,
+    /// The number of the latest request for a final checkpoint that needs no further action.
+    served_final_request: u64,
+    /// The latest measurement of the program's resident pages, and the time of the next one.
+    resident_pages: u64,
+    measure_at: Instant,
+    report_at: Instant,
+}
+
+/// A decision to take a checkpoint.
+struct Due {
+    journal_bytes: u64,
+    is_output_commit: bool,
+}
+
+impl CheckpointThread {
+    pub(crate) fn new(checkpointer: Checkpointer, job: &Job, options: BundleOptions) -> Self {
+        let shortest_interval = checkpointer.policy.schedule.interval(Duration::ZERO);
+        Self {
+            obstacles: ObstacleWarnings::new(options.requires_checkpoints),
+            is_enabled: job.checkpoint_policy.is_some(),
+            is_frequent: shortest_interval < 10 * IDLE_PERIOD,
+            poll_period: POLL_PERIOD,
+            polled_journal_bytes: 0,
+            attempted_journal_bytes: checkpointer.positions.total(),
+            output_commits_paid_at: Instant::now(),
+            served_final_request: 0,
+            resident_pages: 0,
+            measure_at: Instant::now(),
+            report_at: Instant::now(),
+            checkpointer,
+        }
+    }
+
+    /// Loads the remaining pages of a restored program, which is already running.
+    pub(crate) fn load_pages(&mut self, loader: &mut Loader) -> Result<()> {
+        let Checkpointer { store, map, .. } = &mut self.checkpointer;
+        let start = Instant::now();
+        loader.run(&mut Source { store, map })?;
+        debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "all pages are loaded");
+        // Wait for one iteration of the tracer's loop.
+        self.checkpointer.tracer.call(|_, _| Ok(()))
+    }
+
+    /// Takes checkpoints until the program ends or the cluster fails.
+    pub(crate) fn run(&mut self) -> Result<()> {
+        self.checkpointer.retain_fallback()?;
+        self.served_final_request = self.latest_final_request()?;
+        loop {
+            self.idle(until_tick(self.poll_period))?;
+            let job = self.poll()?;
+            let now = Instant::now();
+            self.measure_memory(now);
+            self.report_program()?;
+
+            let shared = &self.checkpointer.shared;
+            let cached_pages = shared.modified_pages.load(Ordering::Relaxed);
+            let resident_pages = self.resident_pages.max(cached_pages);
+            if shared.needs_space.swap(false, Ordering::Relaxed) {
+                self.free_disk_space(resident_pages)?;
+            } else if let Some(due) = self.check_due(&job, resident_pages, now) {
+                self.take_checkpoint(&due, resident_pages, now)?;
+                self.poll_period = POLL_PERIOD;
+            }
+        }
+    }
+
+    /// Waits for `duration`, and meanwhile maintains the connections to the shard stores.
+    fn idle(&mut self, duration: Duration) -> Result<()> {
+        let store = &mut self.checkpointer.store;
+        store.idle(duration, &[]).map_err(host_error)
+    }
+
+    /// Looks for obstacles and for requested checkpoints. Returns the job's current state.
+    fn poll(&mut self) -> Result<UnmodifiedState> {
+        let heap = &self.checkpointer.shared.heap;
+        if self.is_enabled {
+            self.obstacles.poll(&self.checkpointer.tracer, heap)?;
+        }
+        heap.transaction(|tx, job| {
+            self.checkpointer.store.poll_requests(tx)?;
+            Ok(*job)
+        })
+    }
+
+    fn measure_memory(&mut self, now: Instant) {
+        if now >= self.measure_at {
+            self.resident_pages = JobMemory::measure().resident_bytes / PAGE_BYTES;
+            let delay = MEASUREMENT_COST_FACTOR * now.elapsed();
+            self.measure_at = now + delay.min(Duration::from_secs(1));
+        }
+    }
+
+    /// Publishes the obstacle and the processes for `plurix status` and `plurix top`.
+    fn report_program(&mut self) -> Result<()> {
+        let now = Instant::now();
+        if now < self.report_at {
+            return Ok(());
+        }
+        let ids = self.checkpointer.tracer.call(|tree, _| Ok(tree.ids()))?;
+        let start = Instant::now();
+        let processes = process_stats::largest(&ids);
+        let delay = MEASUREMENT_COST_FACTOR * start.elapsed();
+        self.report_at = now + delay.clamp(REPORT_PERIOD, 10 * REPORT_PERIOD);
+
+        let obstacle = self.obstacles.reported.clone();
+        let conflicts = self.checkpointer.recorder.find_conflicts();
+        self.checkpointer.store.report(|status| {
+            status.obstacle = obstacle;
+            status.conflicts = conflicts;
+            status.processes = processes;
+        });
+        Ok(())
+    }
+
+    /// Decides whether to take a checkpoint now, and when to check again. Besides the schedule, the
+    /// reasons are a retry, long journals, an output commit, and much held output.
+    fn check_due(
+        &mut self,
+        job: &UnmodifiedState,
+        resident_pages: u64,
+        now: Instant,
+    ) -> Option<Due> {
+        let checkpointer = &mut self.checkpointer;
+        let shared = &checkpointer.shared;
+        let saving_time = std::mem::take(&mut *lock(&shared.saving_time));
+        checkpointer.store.add_cost(saving_time);
+
+        let output_end = job.output.end + lock(&shared.output).queued();
+        let journal_bytes = job.undo.end + job.input_fetched + output_end;
+        let are_journals_long =
+            journal_bytes > self.attempted_journal_bytes + journal_growth_max(job, resident_pages);
+        let is_output_commit = self.output_commits_paid_at < now + OUTPUT_COMMIT_WINDOW
+            && checkpointer.recorder.has_published_changes();
+        let is_urgent = self.is_enabled
+            && (are_journals_long || is_output_commit || shared.has_much_held_output());
+
+        let is_busy = journal_bytes.abs_diff(self.polled_journal_bytes) >= BUSY_JOURNAL_BYTES;
+        self.polled_journal_bytes = journal_bytes;
+        self.poll_period = if self.is_frequent || is_busy {
+            POLL_PERIOD
+        } else {
+            IDLE_PERIOD
+        };
+
+        let expected_pages = checkpointer.expected_pages(resident_pages);
+        let is_overdue = self.obstacles.is_checkpoint_overdue();
+        let is_scheduled = checkpointer.store.is_due(expected_pages, is_overdue);
+        let is_due = is_scheduled || self.obstacles.wants_retry() || is_urgent;
+        is_due.then_some(Due {
+            journal_bytes,
+            is_output_commit,
+        })
+    }
+
+    /// Attempts the checkpoint that was found `due` at time `start`, and resumes the program.
+    fn take_checkpoint(&mut self, due: &Due, resident_pages: u64, start: Instant) -> Result<()> {
+        self.attempted_journal_bytes = due.journal_bytes;
+        self.checkpointer.expire_fallback(due.journal_bytes);
+        let is_final = self.latest_final_request()? > self.served_final_request;
+        self.checkpointer.is_final = is_final;
+        let result = self.checkpointer.checkpoint(resident_pages);
+        self.checkpointer.is_final = false;
+
+        if is_final && result.is_ok() {
+            self.await_stop()?;
+            self.served_final_request = self.latest_final_request()?;
+        }
+        if due.is_output_commit {
+            let charge = start.elapsed() * OUTPUT_COMMIT_SHARE;
+            self.output_commits_paid_at = self.output_commits_paid_at.max(start) + charge;
+        }
+        let is_fatal = matches!(&result, Err(Process(error)) if error.is_fatal());
+        if !is_fatal {
+            self.checkpointer.resume_program()?;
+        }
+
+        match result {
+            Ok(()) => {
+                let Checkpointer { shared, store, .. } = &mut self.checkpointer;
+                self.obstacles.on_checkpoint(&shared.heap)?;
+                store.report(|status| status.obstacle = None);
+                Ok(())
+            }
+            Err(Process(Error::Gone)) => Ok(()),
+            Err(Process(error)) if is_fatal => Err(error),
+            Err(error) => self.on_failed_attempt(&error),
+        }
+    }
+
+    fn latest_final_request(&self) -> Result<u64> {
+        let heap = &self.checkpointer.shared.heap;
+        heap.transaction(|tx, _| latest_final_request(tx))
+    }
+
+    /// Reports a final checkpoint, and waits for the end of this process.
+    fn await_stop(&mut self) -> Result<()> {
+        let start = Instant::now();
+        while start.elapsed() < FINAL_PAUSE {
+            self.checkpointer.store.report(|status| {
+                status.transfer = None;
+                status.obstacle = None;
+            });
+            self.idle(POLL_PERIOD)?;
+        }
+        Ok(())
+    }
+
+    /// Makes room for a program that waits for disk space. Takes a checkpoint if that is possible
+    /// soon, and deletes the backups that the latest checkpoint does not need.
+    fn free_disk_space(&mut self, resident_pages: u64) -> Result<()> {
+        self.checkpointer.drop_fallback();
+        let start = Instant::now();
+        let mut has_checkpoint = false;
+        let mut failure = None;
+        while self.is_enabled && !has_checkpoint && start.elapsed() < WARN_AFTER {
+            match self.checkpointer.checkpoint(resident_pages) {
+                Ok(()) => has_checkpoint = true,
+                Err(Process(error)) if error.is_fatal() => return Err(error),
+                Err(error) => {
+                    failure = Some(error);
+                    self.checkpointer.resume_program()?;
+                    self.idle(POLL_PERIOD)?;
+                }
+            }
+        }
+
+        self.checkpointer.retire(self.checkpointer.positions)?;
+        self.checkpointer.recorder.end_reclaim(has_checkpoint)?;
+        if !has_checkpoint && let Some(error) = failure {
+            // The checkpoint then follows as soon as it is possible.
+            self.on_failed_attempt(&error)?;
+        }
+        Ok(())
+    }
+
+    /// Records that `cause` has prevented a checkpoint, and waits before the next attempt.
+    fn on_failed_attempt(&mut self, cause: &CheckpointError) -> Result<()> {
+        let shared = &self.checkpointer.shared;
+        let failing_since = self.obstacles.on_failed_attempt(&shared.heap, cause)?;
+        if shared.has_much_held_output() && failing_since.elapsed() >= WARN_AFTER {
+            let text =
+                "warning: releasing held output without a checkpoint, because there is too much";
+            shared.heap.notify(tag::WARNING, text)?;
+            let mut output = lock(&shared.output);
+            let accepted = output.accepted();
+            output.release(accepted);
+        }
+        // Retry less often the longer the obstacle lasts.
+        self.idle((failing_since.elapsed() / 16).min(WARN_AFTER / 4))
+    }
+}
+
+/// Returns by how many bytes the journals of `job` may grow before a checkpoint is taken early.
+fn journal_growth_max(job: &UnmodifiedState, resident_pages: u64) -> u64 {
+    let base = if job.output.is_spooling() {
+        SPOOLED_JOURNAL_GROWTH_BYTES
+    } else {
+        JOURNAL_GROWTH_BYTES
+    };
+    base + resident_pages * PAGE_BYTES / 10
+}

@@ -1,0 +1,71 @@
+//! What the client does in a job's working directory: it follows a move, and deletes the backups.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use plurix::Station;
+use plurix_checkpointer::{Files, History, Root};
+use plurix_jobs::unmodified::UnmodifiedState;
+
+use super::ClientError;
+use crate::host_error;
+
+/// Lets a job continue in `current` if its directory has been moved there.
+///
+/// # Errors
+/// [`ClientError::Mismatch`] if the job's directory is elsewhere.
+pub fn adopt_directory(
+    station: &mut Station,
+    number: u64,
+    current: &Path,
+) -> Result<(), ClientError> {
+    let stored: PathBuf =
+        station.transaction(|tx| UnmodifiedState::get(tx, number)?.directory(tx))?;
+    if stored != current && stored.exists() {
+        let difference = format!("the working directory, {}", stored.display());
+        return Err(ClientError::Mismatch(difference));
+    }
+    let inode = fs::metadata(current).map_or(0, |it| it.ino());
+    Ok(station.transaction(|tx| {
+        UnmodifiedState::update(tx, number, |tx, state| {
+            state.directory_inode = inode;
+            state.set_directory(tx, current)
+        })
+    })?)
+}
+
+/// Deletes the backups of files that job `number` has deleted or overwritten. Call this for a job
+/// that will not be resumed. It does nothing for other kinds of job, or if this host lacks the
+/// job's directory.
+pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
+    if !station.transaction(|tx| UnmodifiedState::exists(tx, number))? {
+        return Ok(());
+    }
+    let directory = station.transaction(|tx| UnmodifiedState::get(tx, number)?.directory(tx))?;
+    let unknown_inodes = [0; 2];
+    let Ok(root) = Root::open(&directory, unknown_inodes) else {
+        return Ok(());
+    };
+    let state = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
+    let job = plurix_jobs::poll(station, number).map_err(host_error)?;
+    let root = root.with_history(history(&job, &state));
+
+    let mut undo_record_before = |end| {
+        let last =
+            station.transaction(|tx| UnmodifiedState::get(tx, number)?.undo.last(tx, 0..end));
+        last.map_err(|error| host_error(error).into())
+    };
+    Files::clean_up(&root, &mut undo_record_before).map_err(plurix_checkpointer::Error::from)?;
+    Ok(())
+}
+
+/// Returns what identifies a job and the length of its undo log. The time of submission serves as
+/// the id, because job numbers repeat in different heaps.
+pub(crate) fn history(job: &plurix_jobs::Job, state: &UnmodifiedState) -> History {
+    let submitted = job.submitted.duration_since(std::time::UNIX_EPOCH);
+    History {
+        job: submitted.unwrap_or_default().as_nanos() as u64,
+        log_end: state.undo.end,
+    }
+}

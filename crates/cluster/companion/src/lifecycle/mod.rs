@@ -1,0 +1,191 @@
+//! The entry point of the companion process. It joins the cluster, starts or restores the program,
+//! and ends the job when the program exits.
+//!
+//! A job has one companion in each of its worker slots. The one in slot 0, the *home*, has the
+//! program's processes. The others are *nodes*, which only run some of its threads.
+
+mod launch;
+mod program_exit;
+mod startup;
+
+use std::ffi::OsString;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use plurix::platform::IDLE_PERIOD;
+use plurix::team::job::WorkerEnvironment;
+use plurix::{Options, Station, Transaction};
+use plurix_checkpointer::distributed::{Link, preload_library};
+use plurix_checkpointer::{Error, Namespaces, Result};
+use plurix_jobs::unmodified::{Program, UnmodifiedState};
+use rustix::process::{Resource, getrlimit, setrlimit};
+use tracing::debug;
+
+use self::startup::Startup;
+use crate::failure::{Stage, fail};
+use crate::tracer_thread::TracerThread;
+use crate::{CompanionError, host_error, node_connections};
+
+/// Time, beyond the failure timeout, for the previous companion to notice its replacement and exit.
+const PREDECESSOR_GRACE: Duration = Duration::from_secs(30);
+/// Size of the companion's cache of heap pages.
+const CACHE_BYTES: u64 = 4 << 20;
+
+/// Runs the companion of the job that the [environment](plurix::team::job::environment) names, and
+/// exits. The process must have only one thread.
+pub fn run_companion() -> ! {
+    plurix::report_stop_signals();
+    let mut stage = Stage::Starting;
+    match run(&mut stage) {
+        Ok(()) => std::process::exit(0),
+        Err(error) => fail(&error, stage),
+    }
+}
+
+/// Enters the job's namespaces, joins the cluster, and acts as the home or as a node.
+fn run(stage: &mut Stage) -> Result<()> {
+    // This comes first, because the keys may be links into `/proc`, which the namespaces replace.
+    let environment = WorkerEnvironment::read()
+        .map_err(|error| host_error(CompanionError::Environment(error.to_string())))?;
+    let namespaces = plurix_checkpointer::enter_namespaces(environment.parent)?;
+    let start = Instant::now();
+    raise_descriptor_limit()?;
+
+    let number = environment.job;
+    let slot = environment.slot;
+    let Some(station) = join(environment, &namespaces)? else {
+        return Ok(());
+    };
+    // Pages pass through buffers that would otherwise be mapped and unmapped each time.
+    plurix::retain_freed_memory();
+    if slot > 0 {
+        let Err(error) = node_connections::run_node(station, &namespaces, number, slot);
+        return Err(error);
+    }
+    run_home(station, number, namespaces, || {
+        *stage = Stage::Running;
+        debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "the program is running");
+    })
+}
+
+/// Allows as many descriptors as possible, because the companion opens every unnamed file of the
+/// program.
+fn raise_descriptor_limit() -> Result<()> {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit).map_err(host_error)
+}
+
+/// Joins the cluster, and registers in the job's worker slot. Returns `None` if the job has ended.
+fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Option<Station>> {
+    let mut options = Options::default();
+    options.observer = true;
+    options.cache_bytes = CACHE_BYTES;
+    // The program occupies the cores, and a thread that sleeps gets one sooner than one that
+    // yields.
+    options.spin = Duration::ZERO;
+    options.service_period = IDLE_PERIOD;
+    options.credentials = environment.credentials;
+    // A full log must not cost the work since the checkpoint.
+    options.log_full_timeout = Duration::MAX;
+    let mut station = Station::join(&environment.address, options).map_err(host_error)?;
+
+    let slot = environment.slot;
+    let registered =
+        plurix_jobs::register_process(&mut station, environment.job, slot, namespaces.outer_pid);
+    let Some(predecessor) = registered.map_err(host_error)? else {
+        return Ok(None);
+    };
+    if slot == 0 {
+        // The previous home may still be changing the program's files.
+        let timeout = station.failure_timeout() + PREDECESSOR_GRACE;
+        plurix_jobs::await_predecessor(&mut station, predecessor, timeout).map_err(host_error)?;
+    }
+    Ok(Some(station))
+}
+
+/// Takes job `number` over from the previous companion, if it had one, and runs it to its end.
+fn run_home(
+    mut station: Station,
+    number: u64,
+    namespaces: Namespaces,
+    on_started: impl FnOnce(),
+) -> Result<()> {
+    let take_over = |_: &mut Transaction<'_>, state: &mut UnmodifiedState| {
+        state.output.fence();
+        Ok(*state)
+    };
+    let state = station
+        .transaction(|tx| UnmodifiedState::update(tx, number, take_over))
+        .map_err(host_error)?;
+    if state.exit != 0 {
+        // The previous companion has failed between the program's exit and the end of the job.
+        crate::clean_up(&mut station, number).map_err(host_error)?;
+        return program_exit::end_job(&mut station, number, state.exit);
+    }
+
+    let program = UnmodifiedState::program(&mut station, number).map_err(host_error)?;
+    let program = program.ok_or(Error::Gone)?;
+    let startup = Startup::load(station, number, state, &program)?;
+    run_program(startup, program, namespaces, on_started)
+}
+
+/// Starts or restores the program, calls `on_started`, and traces the program until it ends.
+fn run_program(
+    mut startup: Startup,
+    program: Program,
+    namespaces: Namespaces,
+    on_started: impl FnOnce(),
+) -> Result<()> {
+    let shared = Arc::clone(&startup.host.shared);
+    let slots = startup.job.workers;
+    let is_restore = startup.latest.is_some();
+    let (tracer, tracer_loop) = TracerThread::new()?;
+
+    // `home` is `None` if the program's threads all stay on this station.
+    let home = startup.create_home(&program)?;
+    let new_links = match &home {
+        Some(home) => node_connections::connect(&shared, &tracer, home.offer(), slots)?,
+        None => channel().1,
+    };
+    let (mut launch, _output_ends) = startup.prepare_launch(program, home.as_ref())?;
+    let mut links = Vec::new();
+    if home.is_some() {
+        if !is_restore {
+            links = node_connections::wait_for_all(&shared, &new_links, slots)?;
+        }
+        preload_library(&mut launch.environment)?;
+        set_default_thread_count(&mut launch.environment, &links);
+    }
+
+    let (mut tree, loader) = startup.start_program(namespaces, &mut launch)?;
+    if tree.has_unloaded_pages() {
+        // The program is larger than this host, so its restore needs the nodes.
+        links = node_connections::wait_for_all(&shared, &new_links, slots)?;
+    }
+    if let Some(home) = home {
+        tree.set_home(home);
+    }
+    for link in links {
+        tree.attach(link);
+    }
+    startup.load_on_nodes(&mut tree)?;
+    on_started();
+    startup.record_start()?;
+
+    let restored_at = is_restore.then(Instant::now);
+    let recorder = Arc::clone(&tree.files().recorder);
+    let mut host = startup.spawn_threads(&tracer, recorder, loader)?;
+    let exit = tracer_loop.run(&mut tree, &mut host, &new_links)?;
+    program_exit::finish(&mut tree, &host, exit, restored_at)
+}
+
+/// Makes OpenMP use the CPUs of all stations, unless the user has chosen a number of threads.
+fn set_default_thread_count(environment: &mut Vec<OsString>, links: &[Link]) {
+    const PREFIX: &str = "OMP_NUM_THREADS=";
+    let is_count = |variable: &OsString| variable.as_encoded_bytes().starts_with(PREFIX.as_bytes());
+    if !environment.iter().any(is_count) {
+        environment.push(format!("{PREFIX}{}", Link::total_cpus(links)).into());
+    }
+}

@@ -1,0 +1,247 @@
+//! Ends the job after the program has exited, or suspends it if Plurix may have caused a failure.
+
+use std::io::{ErrorKind, Write as _};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use plurix::Station;
+use plurix_checkpointer::{CpuFeatures, Error, Exit, ProcessTree, Result, Root};
+use plurix_jobs::JobExit;
+use rustix::process::Signal;
+
+use crate::file_settings::FileSettings;
+use crate::job_heap::JobHeap;
+use crate::streams::output_queue;
+use crate::tracer_host::JobHost;
+use crate::{host_error, lock, profile};
+
+/// Time after a restore during which an error exit is not final.
+const SUSPECT_PERIOD: Duration = Duration::from_secs(600);
+/// On a disk with less free space, `--dir` may occupy the space that the program needs.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+
+/// Added to the program's exit code in the heap. Smaller values are the numbers of fatal signals.
+const EXITED: u64 = 256;
+
+/// Stores the remaining output and the result of a program that has ended, and exits the companion.
+/// `restored_at` is the time at which this companion has restored the program, if it has.
+pub(super) fn finish(
+    tree: &mut ProcessTree,
+    host: &JobHost,
+    exit: Exit,
+    restored_at: Option<Instant>,
+) -> Result<()> {
+    let shared = &host.shared;
+    let heap = &shared.heap;
+    let options = host.bundle.manifest.options;
+    let suspicion = find_suspicion(tree, heap, exit, restored_at)?;
+    let status = encode_exit(exit, &host.bundle.manifest.cpu)?;
+
+    let mut unsynced = tree.files().finish()?;
+    // A job that is recorded as finished does not run again after a power failure.
+    if !options.is_temporary {
+        unsynced.sync()?;
+    }
+
+    let _publisher = lock(&shared.publisher);
+    let replayed = lock(&shared.output).finish();
+    // A program that has failed early need not have repeated all of its output.
+    if suspicion.is_none() {
+        replayed?;
+    }
+    while !lock(&shared.output).is_published() {
+        output_queue::publish(&shared.output, heap)?;
+    }
+    if options.is_profiling {
+        profile::print(&tree.take_profile(), &host.bundle, heap)?;
+    }
+
+    if let Some(circumstance) = suspicion
+        && try_suspend(host, Ending::decode(status), circumstance)?
+    {
+        std::process::exit(0);
+    }
+
+    retain_outputs(heap, tree.files().root())?;
+    heap.update(|_, state| {
+        state.exit = status;
+        Ok(())
+    })?;
+    // The backups are deleted next, so the program must not run again.
+    if !options.is_temporary {
+        heap.sync()?;
+    }
+    tree.files().clean_up_own();
+    // The other threads stop at this lock, so that they do not mistake the end for a failure.
+    let mut station = heap.station();
+    end_job(&mut station, heap.number, status)?;
+    station.leave_handle().leave();
+    std::process::exit(0)
+}
+
+/// Ends the job of a program whose exit `status` is recorded in the heap.
+pub(super) fn end_job(station: &mut Station, number: u64, status: u64) -> Result<()> {
+    let ending = Ending::decode(status);
+    let exit = JobExit {
+        observer: station.incarnation(),
+        exit_code: ending.code,
+        failure: ending.crash.as_deref(),
+        output_tail: &[],
+    };
+    plurix_jobs::finish(station, number, &exit).map_err(host_error)?;
+    Ok(())
+}
+
+/// Returns the status that the heap records for `exit`. Fails if the program should run again,
+/// because it was killed, or because this host lacks features of the submitting host's `cpu`.
+fn encode_exit(exit: Exit, cpu: &CpuFeatures) -> Result<u64> {
+    match exit {
+        Exit::Code(code) => Ok(EXITED + code as u64),
+        Exit::Signal(signal) => match cpu.missing_on_host() {
+            Some(missing) if signal == Signal::ILL.as_raw() => Err(Error::Incompatible(format!(
+                "the program uses an instruction that this CPU lacks ({missing}); use a host with \
+                 the CPU of the submitting host, or compile it without -march=native"
+            ))),
+            _ => Ok(signal as u64),
+        },
+        Exit::Killed(_) => Err(Error::Gone),
+    }
+}
+
+/// The end of a program, as the user sees it.
+struct Ending {
+    /// The exit code, or 128 plus the number of a fatal signal, as in a shell.
+    code: i32,
+    /// The description of a fatal signal.
+    crash: Option<String>,
+}
+
+impl Ending {
+    /// Decodes a result of [`encode_exit`].
+    fn decode(status: u64) -> Self {
+        if status >= EXITED {
+            return Self {
+                code: (status - EXITED) as i32,
+                crash: None,
+            };
+        }
+        let signal = status as i32;
+        let name = plurix_checkpointer::signal_name(signal);
+        Self {
+            code: 128 + signal,
+            crash: Some(format!(
+                "the program was terminated by signal {signal} ({name})"
+            )),
+        }
+    }
+}
+
+/// If Plurix may have caused the program's failure, returns a phrase that names the circumstance.
+fn find_suspicion(
+    tree: &mut ProcessTree,
+    heap: &JobHeap,
+    exit: Exit,
+    restored_at: Option<Instant>,
+) -> Result<Option<&'static str>> {
+    let has_failed = !matches!(exit, Exit::Code(0) | Exit::Killed(_));
+    if has_failed && (tree.files().recorder.was_short_of_space() || is_disk_full(heap)?) {
+        return Ok(Some("while its disk was short of space"));
+    }
+    if restored_at.is_some_and(|time| is_restore_suspect(exit, time)) {
+        return Ok(Some("after it was restored from a checkpoint"));
+    }
+    Ok(None)
+}
+
+/// Returns whether a restore may have caused `exit`. A crash is suspect at any time, because code
+/// that depends on the host may run rarely.
+fn is_restore_suspect(exit: Exit, restored_at: Instant) -> bool {
+    match exit {
+        Exit::Code(code) => code != 0 && restored_at.elapsed() < SUSPECT_PERIOD,
+        _ => true,
+    }
+}
+
+/// Returns whether the disk or the quota of a resumable job's directory is nearly exhausted.
+fn is_disk_full(heap: &JobHeap) -> Result<bool> {
+    let (dir, job) = heap.transaction(|tx, job| Ok((job.directory(tx)?, *job)))?;
+    let is_nearly_full = rustix::fs::statvfs(&dir).is_ok_and(|disk| {
+        disk.f_blocks > 0 && disk.f_bavail < FREE_BYTES_MIN / disk.f_frsize.max(1)
+    });
+    // Only a write reveals a quota.
+    let probe = dir.join(format!(".plurix-space-{:x}", job.team));
+    let is_out_of_space = |kind| matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    let is_write_refused = || write_probe(&probe).is_err_and(|error| is_out_of_space(error.kind()));
+    Ok(job.is_resumable != 0 && (is_nearly_full || is_write_refused()))
+}
+
+/// Writes and syncs 1 MiB in a file that is deleted as soon as it has been created at `path`.
+fn write_probe(path: &Path) -> std::io::Result<()> {
+    let mut file = plurix::private::create(path)?;
+    std::fs::remove_file(path)?;
+    file.write_all(&vec![1; 1 << 20]).and(file.sync_data())
+}
+
+/// What becomes of a job whose program has failed in a suspicious circumstance.
+enum Verdict {
+    /// Another station restores the program.
+    Move,
+    /// The job keeps its checkpoint until the user resumes it, or starts a new station.
+    Suspend,
+    /// The failure is the job's result.
+    End,
+}
+
+/// Suspends a job whose program has failed in a suspicious `circumstance`. Returns `false` if the
+/// job must end instead, because it is temporary, or because it was submitted and has not crashed.
+///
+/// # Errors
+/// [`Error::Incompatible`] if another station should try first.
+fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<bool> {
+    let heap = &host.shared.heap;
+    let has_crashed = ending.crash.is_some();
+    let can_wait_for_station = has_crashed && !host.bundle.manifest.options.is_temporary;
+    let can_move = has_crashed && heap.station().members() > 1;
+    let reason = match ending.crash {
+        Some(crash) => format!("{crash} {circumstance}"),
+        None => format!(
+            "the program exited with code {} {circumstance}",
+            ending.code
+        ),
+    };
+
+    let verdict = heap.update(|tx, job| {
+        let is_first_failure = job.failed_execution == 0;
+        // The next restore uses the fallback, which invalidates the later checkpoints.
+        job.failed_execution = job.starts;
+        tx.durable();
+        if can_move && is_first_failure {
+            Ok(Verdict::Move)
+        } else if job.is_resumable != 0 || can_wait_for_station {
+            job.suspend(tx, ending.code, &reason)?;
+            Ok(Verdict::Suspend)
+        } else {
+            Ok(Verdict::End)
+        }
+    })?;
+    match verdict {
+        Verdict::Move => Err(Error::Incompatible(reason)),
+        Verdict::Suspend => Ok(true),
+        Verdict::End => Ok(false),
+    }
+}
+
+/// Copies the output files of a job that has ended to its `--dir`.
+fn retain_outputs(heap: &JobHeap, root: &Root) -> Result<()> {
+    let settings = heap.transaction(|tx, state| FileSettings::load(tx, state))?;
+    let Some(dir) = settings.job_directory() else {
+        return Ok(());
+    };
+    for (index, output) in settings.distinct_outputs() {
+        if let Some(file) = root.output_file(index) {
+            // A command that needs a missing copy reports that.
+            let _ = output.retain(file, dir, index);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,290 @@
+//! The stages from a job in the heap to a running program.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use plurix::checkpoint::CheckpointStore;
+use plurix::{Station, Transfer};
+use plurix_checkpointer::distributed::{Home, HomeOptions};
+use plurix_checkpointer::{
+    Error, Files, Host as _, Launch, Loader, Namespaces, ProcessTree, Result, Root, roll_back_files,
+};
+use plurix_jobs::Job;
+use plurix_jobs::unmodified::{Program, UnmodifiedState, tag};
+
+use super::launch;
+use crate::bundle::Bundle;
+use crate::checkpoint::{Checkpoint, CheckpointThread, Checkpointer, Source};
+use crate::failure::{Stage, fail, spawn};
+use crate::file_settings::FileSettings;
+use crate::job_heap::JobHeap;
+use crate::shared_state::Shared;
+use crate::streams::output_queue::Output;
+use crate::tracer_host::JobHost;
+use crate::tracer_thread::TracerThread;
+use crate::{blocked_signals, client, host_error, node_connections, streams};
+
+/// A job as a new companion has found it.
+pub(super) struct Startup {
+    pub(super) job: Job,
+    state: UnmodifiedState,
+    pub(super) host: JobHost,
+    store: CheckpointStore,
+    /// The checkpoint to restore, or `None` if the program starts from its beginning.
+    pub(super) latest: Option<Checkpoint>,
+}
+
+impl Startup {
+    /// Loads job `number` and its latest checkpoint, without the program's pages.
+    pub(super) fn load(
+        mut station: Station,
+        number: u64,
+        state: UnmodifiedState,
+        program: &Program,
+    ) -> Result<Self> {
+        let job = plurix_jobs::poll(&mut station, number).map_err(host_error)?;
+        let mut store = CheckpointStore::open(&mut station, state.team, job.checkpoint_policy)
+            .map_err(host_error)?;
+        let bundle = Bundle::open(&mut station, program.bundle)?;
+        let heap = JobHeap::new(station, number, store.failure_timeout());
+
+        let latest = Checkpoint::load_latest(&mut store, &state)?;
+        let transfer = latest.as_ref().map(|checkpoint| Transfer {
+            is_restore: true,
+            bytes: 0,
+            expected_bytes: checkpoint.state.index.pages.len(),
+        });
+        store.report(|status| status.transfer = transfer);
+
+        let options = bundle.manifest.options;
+        let output = match &latest {
+            Some(checkpoint) => checkpoint.state.output.clone(),
+            None => Output::default(),
+        };
+        let mut output = output.resume(&heap)?;
+        if options.holds_output && job.checkpoint_policy.is_some() {
+            output.hold();
+        }
+        let shared = Arc::new(Shared::new(heap, output, !options.is_temporary)?);
+        Ok(Self {
+            job,
+            state,
+            host: JobHost { shared, bundle },
+            store,
+            latest,
+        })
+    }
+
+    /// Prepares to distribute the program's threads. Returns `None` if the job has only one
+    /// station, or, after a warning, if this host cannot distribute threads.
+    pub(super) fn create_home(&mut self, program: &Program) -> Result<Option<Home>> {
+        if self.job.workers == 1 {
+            return Ok(None);
+        }
+        let job_options = self.host.bundle.manifest.options;
+        let options = HomeOptions {
+            name: node_connections::slot_name(0),
+            team_size: program.environment.iter().find_map(openmp_team_size),
+            modified_pages: Arc::clone(&self.host.shared.modified_pages),
+            is_profiling: job_options.is_profiling,
+            always_distributes: job_options.always_distributes,
+            invalidation: job_options.invalidation,
+        };
+        let image = self.latest.as_ref().map(|latest| &latest.state.image);
+        match Home::new(options, image) {
+            Ok(home) => Ok(Some(home)),
+            Err(Error::Incompatible(reason)) => {
+                let warning = format!("the program runs on one station: {reason}");
+                self.host.warn(warning);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// See [`launch::prepare`].
+    pub(super) fn prepare_launch(
+        &mut self,
+        program: Program,
+        home: Option<&Home>,
+    ) -> Result<(Launch, [OwnedFd; 2])> {
+        let saved = self.latest.as_ref().map(|latest| &latest.state);
+        launch::prepare(
+            &self.host.shared,
+            &mut self.host.bundle,
+            program,
+            saved,
+            home,
+        )
+    }
+
+    /// Rolls the files back, and restores the program, or starts it if it has no checkpoint. Also
+    /// returns the loader of the pages that a restored program still lacks.
+    pub(super) fn start_program(
+        &mut self,
+        namespaces: Namespaces,
+        launch: &mut Launch,
+    ) -> Result<(ProcessTree, Option<Loader>)> {
+        if let Some(checkpoint) = &self.latest {
+            for warning in checkpoint.state.image.check_limits()? {
+                self.host.warn(warning);
+            }
+        }
+        let shared = Arc::clone(&self.host.shared);
+        spawn("plurix-watchdog", move || shared.watchdog.run(&shared.heap))?;
+        self.host.set_waiting(true);
+
+        let files = self.prepare_files(launch)?;
+        let (tree, loader) = if let Some(Checkpoint { map, state }) = &mut self.latest {
+            let store = &mut self.store;
+            let source = &mut Source { store, map };
+            let image = &state.image;
+            image.restore(namespaces, launch, files, &state.index, source)?
+        } else {
+            let input = &self.host.bundle.manifest.input;
+            let is_restart = self.state.starts > 0;
+            if let Some(warning) = launch::open_input(launch, input, files.root(), is_restart)? {
+                self.host.warn(warning);
+            }
+            (ProcessTree::start(namespaces, launch, files)?, None)
+        };
+        for warning in tree.warnings() {
+            self.host.warn(warning);
+        }
+        self.host.set_waiting(false);
+        Ok((tree, loader))
+    }
+
+    /// Rolls the program's files back to the checkpoint, or to the start of the job, and adds the
+    /// output files to `launch`.
+    fn prepare_files(&mut self, launch: &mut Launch) -> Result<Files> {
+        let (settings, outputs) = open_outputs(&self.host.shared.heap)?;
+        let root = open_root(&mut self.host)?
+            .with_outputs(outputs)?
+            .with_history(client::history(&self.job, &self.state));
+
+        let store = &mut self.store;
+        let mut saved = self
+            .latest
+            .as_mut()
+            .map(|Checkpoint { map, state }| (&state.image, Source { store, map }));
+        let files = roll_back_files(
+            root,
+            Arc::clone(&self.host.shared),
+            &settings.policy,
+            saved.as_mut().map(|(image, source)| (*image, source as _)),
+            &launch.environment,
+        )?;
+
+        let is_start = self.latest.is_none();
+        launch::pass_outputs(launch, &settings, files.root(), is_start).map_err(host_error)?;
+        Ok(files)
+    }
+
+    /// Completes the restore of a program that is larger than this host.
+    pub(super) fn load_on_nodes(&mut self, tree: &mut ProcessTree) -> Result<()> {
+        let Some(Checkpoint { map, .. }) = &mut self.latest else {
+            return Ok(());
+        };
+        let store = &mut self.store;
+        tree.load_on_nodes(&mut self.host, &mut Source { store, map })
+    }
+
+    /// Counts this start of the program, and notifies the user unless it is the first.
+    pub(super) fn record_start(&mut self) -> Result<()> {
+        let heap = &self.host.shared.heap;
+        heap.update(|_, job| {
+            job.starts += 1;
+            Ok(())
+        })?;
+        let is_first_start = self.state.starts == 0;
+        if is_first_start {
+            return Ok(());
+        }
+
+        self.store.on_restart();
+        // The text must suit a deliberate stop as well as a failure.
+        let text = match &self.latest {
+            Some(Checkpoint { state, .. }) => {
+                format!("restored the program from checkpoint {}", state.number)
+            }
+            None => "restarted the program, which had no checkpoint yet".to_owned(),
+        };
+        heap.notify(tag::RECOVERY, &text)
+    }
+
+    /// Starts the threads that serve the program. Returns the state that the tracer thread keeps.
+    pub(super) fn spawn_threads(
+        self,
+        tracer: &TracerThread,
+        recorder: Arc<plurix_undo::Recorder>,
+        loader: Option<Loader>,
+    ) -> Result<JobHost> {
+        let options = self.host.bundle.manifest.options;
+        let checkpointer = Checkpointer::new(
+            Arc::clone(&self.host.shared),
+            tracer.clone(),
+            recorder,
+            self.store,
+            &self.job,
+            self.latest,
+        );
+        let mut thread = CheckpointThread::new(checkpointer, &self.job, options);
+        spawn("plurix-checkpoint", move || {
+            // A failure must end the process while the loader exists, or missing pages become zero.
+            if let Some(mut loader) = loader
+                && let Err(error) = thread.load_pages(&mut loader)
+                && !matches!(error, Error::Gone)
+            {
+                fail(&error, Stage::Running);
+            }
+            thread.run()
+        })?;
+
+        let shared = Arc::clone(&self.host.shared);
+        let stream_tracer = tracer.clone();
+        spawn("plurix-streams", move || {
+            streams::run(&shared, &stream_tracer, options.is_attached)
+        })?;
+        blocked_signals::watch(tracer.clone())?;
+        Ok(self.host)
+    }
+}
+
+/// If `variable` is `OMP_NUM_THREADS=…`, returns the size that it gives to the outermost team.
+fn openmp_team_size<T: std::str::FromStr>(variable: &OsString) -> Option<T> {
+    let sizes = variable.to_str()?.strip_prefix("OMP_NUM_THREADS=")?;
+    sizes.split(',').next()?.trim().parse().ok()
+}
+
+/// Returns the job's settings, and the files on its standard output and standard error. A stream
+/// whose file this companion cannot open passes through the heap from now on.
+fn open_outputs(heap: &JobHeap) -> Result<(FileSettings, [Option<File>; 2])> {
+    let mut settings = heap.transaction(|tx, state| FileSettings::load(tx, state))?;
+    let files = settings.outputs.each_ref().map(|it| it.as_ref()?.open());
+    for (index, file) in files.iter().enumerate() {
+        if file.is_none() && settings.outputs[index].is_some() {
+            settings.abandon_output(index);
+            heap.update(|tx, state| settings.store(tx, state))?;
+        }
+    }
+    Ok((settings, files))
+}
+
+/// Opens the job's working directory. If this host lacks it, warns and substitutes a deleted one.
+fn open_root(host: &mut JobHost) -> Result<Root> {
+    let heap = &host.shared.heap;
+    let (path, inode_at_resume) =
+        heap.transaction(|tx, state| Ok((state.directory(tx)?, state.directory_inode)))?;
+    let inode_at_submission = host.bundle.manifest.directory_inode;
+    Root::open(&path, [inode_at_submission, inode_at_resume]).or_else(|error| {
+        host.warn(format!(
+            "cannot open the working directory {} on this host, so relative paths will fail: \
+             {error}",
+            path.display()
+        ));
+        Ok(Root::deleted()?)
+    })
+}

@@ -1,0 +1,261 @@
+//! The connections between the home, which is the companion that has the program's process, and the
+//! nodes, which are the companions that run its threads on other stations.
+//!
+//! Each companion publishes its address in the heap, and the home connects to the nodes whenever
+//! they appear. Both sides close the connection once the cluster has declared the other side
+//! failed, because a host that crashes sends no TCP reset.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix::Station;
+use plurix::checkpoint::CheckpointStore;
+use plurix::platform::until_tick;
+use plurix::team::job::WorkerEndpoint;
+use plurix_checkpointer::distributed::{Link, Offer, serve};
+use plurix_checkpointer::{Error, Namespaces, Result};
+use plurix_jobs::unmodified::{Contact, UnmodifiedState, tag};
+use rustix::net::{Shutdown, shutdown};
+
+use crate::checkpoint::ShardUploader;
+use crate::failure::spawn;
+use crate::host_error;
+use crate::shared_state::Shared;
+use crate::tracer_thread::TracerThread;
+
+/// Interval between two checks of the other companions. Each check interrupts a thread of the program.
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+/// Time allowed for connecting to a node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a node that could not be reached is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A new program waits this long for all nodes, so that even a short run uses all stations.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the name that messages use for the companion in worker slot `slot` on this host.
+pub(crate) fn slot_name(slot: usize) -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    format!("worker {slot} on {}", host.trim())
+}
+
+/// Opens the endpoint of the companion in `slot` of job `number`, and publishes its address. A node
+/// passes its `home`, which must be able to reach the endpoint.
+fn open_endpoint(
+    station: &mut Station,
+    number: u64,
+    slot: usize,
+    home: Option<&Contact>,
+) -> plurix::Result<WorkerEndpoint> {
+    let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
+    let endpoint = WorkerEndpoint::open(station, job.team, home.map(|it| &it.address))?;
+    let contact = Contact {
+        incarnation: station.incarnation(),
+        address: endpoint.address().clone(),
+        name: slot_name(slot),
+    };
+    station.transaction(|tx| contact.publish(tx, number, slot))?;
+    Ok(endpoint)
+}
+
+fn duplicate(connection: &impl AsFd) -> Result<OwnedFd> {
+    connection.as_fd().try_clone_to_owned().map_err(host_error)
+}
+
+/// Waits until `is_alive` returns `false`, and then shuts `socket` down.
+fn shut_down_on_failure(socket: &OwnedFd, mut is_alive: impl FnMut() -> bool) {
+    while is_alive() {
+        std::thread::sleep(until_tick(POLL_PERIOD));
+    }
+    // This fails if the connection has already ended.
+    let _ = shutdown(socket, Shutdown::Both);
+}
+
+/// Waits until the home of job `number` has published its address.
+fn await_home(station: &mut Station, number: u64) -> plurix::Result<Contact> {
+    loop {
+        if let Some(home) = station.transaction(|tx| Contact::find(tx, number, 0))? {
+            return Ok(home);
+        }
+        station.wait_for_update(POLL_PERIOD)?;
+    }
+}
+
+/// Runs threads of job `number` as the node in `slot`, until the connection to the home ends.
+pub(crate) fn run_node(
+    mut station: Station,
+    namespaces: &Namespaces,
+    number: u64,
+    slot: usize,
+) -> Result<Infallible> {
+    let home = await_home(&mut station, number).map_err(host_error)?;
+    let endpoint = open_endpoint(&mut station, number, slot, Some(&home)).map_err(host_error)?;
+    let job = station
+        .transaction(|tx| UnmodifiedState::get(tx, number))
+        .map_err(host_error)?;
+    let store = CheckpointStore::for_shards(&station, job.team).map_err(host_error)?;
+    let uploader = ShardUploader::start(store)?;
+
+    // Without an address, `connect` waits for the other side to connect.
+    let failure_timeout = station.failure_timeout();
+    let mut is_home_alive = move || {
+        let is_alive = station.transaction(|tx| Ok(tx.is_alive(home.incarnation)));
+        is_alive.unwrap_or(false)
+    };
+    let never = Instant::now() + plurix::net::MAX_TIMEOUT;
+    let home_connection = endpoint
+        .connect(None, never, &mut is_home_alive)
+        .map_err(host_error)?
+        .ok_or_else(|| Error::NodeLost(home.name.clone()))?;
+    let socket = duplicate(&home_connection)?;
+    spawn("plurix-peer", move || {
+        shut_down_on_failure(&socket, is_home_alive);
+        Ok(())
+    })?;
+
+    let connect_to_node = |address: Option<&str>| {
+        let lost = |cause: &dyn Display| Error::NodeLost(cause.to_string());
+        let address = address.map(str::parse).transpose();
+        let address = address.map_err(|error| lost(&error))?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        let connection = endpoint
+            .connect(address.as_ref(), deadline, || true)
+            .map_err(|error| lost(&error))?
+            .ok_or_else(|| lost(&"it does not answer"))?;
+        connection
+            .detect_host_failure(failure_timeout)
+            .map_err(host_error)?;
+        Ok(connection)
+    };
+    serve(namespaces, home_connection, &connect_to_node, &uploader)
+}
+
+/// Connects the home to the nodes.
+struct Connector {
+    shared: Arc<Shared>,
+    endpoint: WorkerEndpoint,
+    offer: Offer,
+    /// Gets the outcome of each attempt, which is `None` for a failure.
+    outcomes: Sender<Option<Link>>,
+    tracer: TracerThread,
+}
+
+/// Starts to connect the home to the nodes of a job with this many `slots`, now and whenever a node
+/// is replaced. Returns the outcomes of the attempts, each of which wakes the `tracer` thread.
+pub(crate) fn connect(
+    shared: &Arc<Shared>,
+    tracer: &TracerThread,
+    offer: &Offer,
+    slots: usize,
+) -> Result<Receiver<Option<Link>>> {
+    let heap = &shared.heap;
+    let endpoint = open_endpoint(&mut heap.station(), heap.number, 0, None).map_err(host_error)?;
+    let (sender, outcomes) = channel();
+    let connector = Arc::new(Connector {
+        endpoint,
+        shared: Arc::clone(shared),
+        offer: offer.clone(),
+        outcomes: sender,
+        tracer: tracer.clone(),
+    });
+    spawn("plurix-peers", move || connector.discover_nodes(slots))?;
+    Ok(outcomes)
+}
+
+/// Waits until the nodes of a job with this many `slots` have connected or failed to, and returns
+/// the connections. Warns if some are missing.
+pub(crate) fn wait_for_all(
+    shared: &Shared,
+    outcomes: &Receiver<Option<Link>>,
+    slots: usize,
+) -> Result<Vec<Link>> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut links = Vec::new();
+    for _ in 1..slots {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if let Ok(Some(link)) = outcomes.recv_timeout(remaining) {
+            links.push(link);
+        }
+    }
+
+    let stations = links.len() + 1;
+    if stations < slots {
+        let text = format!(
+            "warning: the program starts on {stations} of {slots} stations; it uses the others \
+             once they are available"
+        );
+        shared.heap.notify(tag::WARNING, &text)?;
+    }
+    Ok(links)
+}
+
+impl Connector {
+    /// Polls the heap for new nodes, and starts a thread for each.
+    fn discover_nodes(self: Arc<Self>, slots: usize) -> Result<()> {
+        let heap = &self.shared.heap;
+        let start = Instant::now();
+        let mut known = BTreeSet::new();
+        loop {
+            let contacts: Vec<_> = heap.transaction(|tx, _| {
+                let find = |slot| Contact::find(tx, heap.number, slot);
+                (1..slots).map(find).collect()
+            })?;
+            for node in contacts.into_iter().flatten() {
+                if known.insert(node.incarnation) {
+                    let connector = Arc::clone(&self);
+                    spawn("plurix-peer", move || connector.follow(&node))?;
+                }
+            }
+            // Poll often at first, while the program waits for its nodes.
+            std::thread::sleep((start.elapsed() / 16).min(until_tick(POLL_PERIOD)));
+        }
+    }
+
+    /// Connects to one node, with retries, and watches it until it has failed.
+    fn follow(&self, node: &Contact) -> Result<()> {
+        let heap = &self.shared.heap;
+        let Contact { name, address, .. } = node;
+        let is_alive = || {
+            let is_alive = heap.transaction(|tx, _| Ok(tx.is_alive(node.incarnation)));
+            is_alive.unwrap_or(false)
+        };
+        let mut deadline = Instant::now() + CONNECT_TIMEOUT;
+        while is_alive() {
+            let reason = match self.endpoint.connect(Some(address), deadline, is_alive) {
+                Ok(Some(connection)) => {
+                    // The connection can also break while both hosts still reach the page servers.
+                    connection
+                        .detect_host_failure(heap.failure_timeout)
+                        .map_err(host_error)?;
+                    let socket = duplicate(&connection)?;
+                    // A node that refuses the offer reports the reason itself.
+                    let names = [name.clone(), address.to_string()];
+                    self.report(Link::open(connection, &self.offer, names).ok());
+                    shut_down_on_failure(&socket, is_alive);
+                    return Ok(());
+                }
+                Ok(None) => "it does not answer".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            if Instant::now() >= deadline && is_alive() {
+                let text = format!("warning: cannot use {name} at {address}: {reason}");
+                heap.notify(tag::WARNING, &text)?;
+                self.report(None);
+                std::thread::sleep(RETRY_DELAY);
+                deadline = Instant::now() + CONNECT_TIMEOUT;
+            }
+            std::thread::sleep(POLL_PERIOD / 10);
+        }
+        Ok(())
+    }
+
+    fn report(&self, link: Option<Link>) {
+        // The send fails only while the companion exits.
+        let _ = self.outcomes.send(link);
+        self.tracer.wake();
+    }
+}

@@ -1,0 +1,74 @@
+//! The state that the companion's threads share.
+
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use plurix_checkpointer::Result;
+
+use crate::file_watchdog::FileWatchdog;
+use crate::job_heap::JobHeap;
+use crate::lock;
+use crate::streams::BACKLOG_BYTES;
+use crate::streams::output_queue::{self, Output};
+use crate::streams::stdin_feeder::Feeder;
+use crate::waker::Waker;
+
+/// The state of the job that the tracer, checkpoint, stream and I/O threads all use.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) heap: JobHeap,
+    /// Whether the job outlasts a power failure.
+    pub(crate) is_resumable: bool,
+    pub(crate) output: Mutex<Output>,
+    /// `None` unless standard input is a stream.
+    pub(crate) input: Mutex<Option<Feeder>>,
+    /// Number of modified pages that are in the caches of the stations, and not in the process.
+    pub(crate) modified_pages: Arc<AtomicU64>,
+    /// Set if the program waits for disk space that backups occupy.
+    pub(crate) needs_space: AtomicBool,
+    /// Time spent on backing up files that has not been added to the cost of checkpoints yet.
+    pub(crate) saving_time: Mutex<Duration>,
+    pub(crate) watchdog: FileWatchdog,
+    /// Held while output is being published.
+    pub(crate) publisher: Mutex<()>,
+    /// Set while `plurix run` is far behind with printing.
+    pub(crate) is_backlogged: AtomicBool,
+    /// Set while the stream thread must be woken for new output.
+    pub(crate) are_streams_idle: AtomicBool,
+    pub(crate) stream_waker: Waker,
+}
+
+impl Shared {
+    pub(crate) fn new(heap: JobHeap, output: Output, is_resumable: bool) -> Result<Self> {
+        Ok(Self {
+            heap,
+            is_resumable,
+            output: Mutex::new(output),
+            input: Mutex::default(),
+            modified_pages: Arc::default(),
+            needs_space: AtomicBool::new(false),
+            saving_time: Mutex::default(),
+            watchdog: FileWatchdog::default(),
+            publisher: Mutex::default(),
+            is_backlogged: AtomicBool::new(false),
+            are_streams_idle: AtomicBool::new(false),
+            stream_waker: Waker::new()?,
+        })
+    }
+
+    /// Returns whether a checkpoint should be taken early, in order to release output.
+    pub(crate) fn has_much_held_output(&self) -> bool {
+        let output = lock(&self.output);
+        output.is_held() && output.queued() >= BACKLOG_BYTES / 2
+    }
+
+    /// Moves one batch of output to the heap, and wakes the stream thread if more remains.
+    pub(crate) fn publish_output(&self) -> Result<()> {
+        let _publisher = lock(&self.publisher);
+        if output_queue::publish(&self.output, &self.heap)? {
+            self.stream_waker.wake();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,144 @@
+//! The stream thread, which moves output, input and signals between the program and the heap.
+
+pub(crate) mod output_file;
+pub(crate) mod output_queue;
+pub(crate) mod stdin_feeder;
+
+use std::io::PipeWriter;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use plurix::platform::{IDLE_PERIOD, until_tick};
+use plurix_checkpointer::Result;
+use plurix_jobs::RETAINED_BYTES;
+use plurix_jobs::unmodified::UnmodifiedState;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::Signal;
+
+use self::stdin_feeder::PIPE_DELAY;
+use crate::job_heap::JobHeap;
+use crate::shared_state::Shared;
+use crate::tracer_thread::TracerThread;
+use crate::{CompanionError, host_error, lock};
+
+/// Maximum delay of output, and of input while it is flowing.
+const STREAM_PERIOD: Duration = Duration::from_millis(20);
+/// Time after the latest input at which it no longer counts as flowing.
+const INPUT_IDLE_AFTER: Duration = Duration::from_millis(500);
+/// The program's writes wait while this many bytes are not published, or not printed.
+pub(crate) const BACKLOG_BYTES: u64 = 16 << 20;
+/// The limit for unprinted bytes that are in files. It covers several time slices of bulk output.
+const SPOOLED_BACKLOG_BYTES: u64 = 48 << 20;
+
+/// The body of the stream thread. The job `is_attached` if `plurix run` prints its output.
+pub(crate) fn run(shared: &Shared, tracer: &TracerThread, is_attached: bool) -> Result<()> {
+    let heap = &shared.heap;
+    let mut activity = ClientActivity::new();
+    loop {
+        shared.stream_waker.reset();
+        let has_output = !lock(&shared.output).is_published();
+        shared.publish_output()?;
+        let full_pipe = match lock(&shared.input).as_mut() {
+            Some(feeder) => feeder.feed(heap)?,
+            None => None,
+        };
+
+        let job = heap.state()?;
+        let unprinted = job.output.end - job.output_printed;
+        let is_backlogged = is_attached && unprinted >= backlog_limit(&job);
+        shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
+        if !is_attached && unprinted > RETAINED_BYTES {
+            return Err(host_error(CompanionError::TooMuchOutput));
+        }
+        if job.signals != [0, 0] {
+            deliver_signals(heap, tracer)?;
+        }
+
+        // Commits do not wake this thread, so it polls more often while data is flowing.
+        activity.observe(&job);
+        let period = if activity.is_busy() {
+            STREAM_PERIOD / 10
+        } else if has_output || is_backlogged || activity.has_recent_input() {
+            STREAM_PERIOD
+        } else {
+            IDLE_PERIOD
+        };
+        let is_idle = period == IDLE_PERIOD;
+        shared.are_streams_idle.store(is_idle, Ordering::Relaxed);
+        wait(shared, full_pipe.as_ref(), period);
+    }
+}
+
+/// Returns the number of unprinted bytes at which the program's writes start to wait.
+fn backlog_limit(job: &UnmodifiedState) -> u64 {
+    if job.output.is_spooling() {
+        SPOOLED_BACKLOG_BYTES
+    } else {
+        BACKLOG_BYTES
+    }
+}
+
+/// Sends the program the signals that the client has forwarded through the heap.
+fn deliver_signals(heap: &JobHeap, tracer: &TracerThread) -> Result<()> {
+    let counts = heap.update(|_, job| Ok(std::mem::take(&mut job.signals)))?;
+    tracer.call(move |tree, _| {
+        for (signal, count) in [Signal::USR1, Signal::USR2].into_iter().zip(counts) {
+            if count > 0 {
+                tree.signal(signal.as_raw());
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Waits for up to `period`, until the thread is woken or the `full_pipe` of the input has room.
+fn wait(shared: &Shared, full_pipe: Option<&PipeWriter>, period: Duration) {
+    let timeout = Timespec::try_from(until_tick(period)).expect("the period is short");
+    let mut fds = vec![PollFd::new(&shared.stream_waker, PollFlags::IN)];
+    if let Some(pipe) = full_pipe {
+        std::thread::sleep(PIPE_DELAY);
+        fds.push(PollFd::new(pipe, PollFlags::OUT));
+    }
+    // The result is irrelevant, because the caller checks all conditions again.
+    let _ = poll(&mut fds, Some(&timeout));
+}
+
+/// Tracks when the client has last supplied input or printed output.
+struct ClientActivity {
+    /// Number of bytes that the client has supplied or printed.
+    transferred: u64,
+    busy_until: Instant,
+    input_end: u64,
+    input_at: Instant,
+}
+
+impl ClientActivity {
+    fn new() -> Self {
+        Self {
+            transferred: 0,
+            busy_until: Instant::now(),
+            input_end: 0,
+            input_at: Instant::now(),
+        }
+    }
+
+    fn observe(&mut self, job: &UnmodifiedState) {
+        let transferred = job.input.end + job.output_printed;
+        if transferred != self.transferred {
+            self.transferred = transferred;
+            self.busy_until = Instant::now() + STREAM_PERIOD;
+        }
+        if job.input.end != self.input_end {
+            self.input_end = job.input.end;
+            self.input_at = Instant::now();
+        }
+    }
+
+    fn is_busy(&self) -> bool {
+        Instant::now() < self.busy_until
+    }
+
+    fn has_recent_input(&self) -> bool {
+        self.input_at.elapsed() < INPUT_IDLE_AFTER
+    }
+}

@@ -1,0 +1,159 @@
+//! Feeds a stream from the heap to the program's standard input.
+//!
+//! The heap keeps the input from the previous checkpoint on, so a restored program reads the same
+//! bytes again.
+
+use std::fs::File;
+use std::io::{self, PipeReader, PipeWriter};
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use plurix_checkpointer::Result;
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::Errno;
+use rustix::pipe::{SpliceFlags, splice};
+
+use super::output_queue::ENTRY_BYTES;
+use crate::client::WINDOW_BYTES;
+use crate::job_heap::JobHeap;
+use crate::{CompanionError, host_error};
+
+/// Time for the other side of a pipe to move many bytes. Otherwise each of its calls would cause a
+/// wake-up.
+pub(crate) const PIPE_DELAY: Duration = Duration::from_micros(800);
+
+/// The pipe from which the program reads its input.
+#[derive(Debug)]
+pub(crate) struct Feeder {
+    reader: PipeReader,
+    /// `None` after the end of the input.
+    writer: Option<PipeWriter>,
+    /// The position that follows the bytes in the pipe.
+    position: u64,
+    /// The latest entry, and its part from `position` on.
+    source: Source,
+    remaining: Range<u64>,
+    /// Entries before this position may have survived a failure, so their checksums are verified.
+    verified_end: Option<u64>,
+}
+
+#[derive(Debug)]
+enum Source {
+    Memory(Vec<u8>),
+    /// A spool file, whose pages enter the pipe without a copy.
+    File(File),
+}
+
+impl Source {
+    /// Writes as much of `range` to `pipe` as fits without blocking.
+    fn write_to(&self, pipe: &PipeWriter, range: Range<u64>) -> rustix::io::Result<usize> {
+        match self {
+            Self::Memory(bytes) => rustix::io::write(pipe, &bytes[range.start as usize..]),
+            Self::File(file) => {
+                let mut offset = range.start;
+                let length = (range.end - range.start) as usize;
+                splice(
+                    file,
+                    Some(&mut offset),
+                    pipe,
+                    None,
+                    length,
+                    SpliceFlags::NONBLOCK,
+                )
+            }
+        }
+    }
+}
+
+impl Feeder {
+    /// Creates a pipe for the input from `position` on. Also returns the program's end of it.
+    pub(crate) fn new(position: u64) -> io::Result<(Self, OwnedFd)> {
+        let (reader, writer) = io::pipe()?;
+        fcntl_setfl(&writer, OFlags::NONBLOCK)?;
+        let stream = reader.try_clone()?.into();
+        let feeder = Self {
+            reader,
+            writer: Some(writer),
+            position,
+            source: Source::Memory(Vec::new()),
+            remaining: 0..0,
+            verified_end: None,
+        };
+        Ok((feeder, stream))
+    }
+
+    /// Returns the number of bytes that the program has read.
+    pub(crate) fn consumed(&self) -> Result<u64> {
+        Ok(self.position - rustix::io::ioctl_fionread(&self.reader).map_err(host_error)?)
+    }
+
+    /// Writes as much input as possible. If the pipe is full, returns it for polling.
+    pub(crate) fn feed(&mut self, heap: &JobHeap) -> Result<Option<PipeWriter>> {
+        while let Some(writer) = &self.writer {
+            if self.remaining.is_empty() {
+                if !self.fetch_entry(heap)? {
+                    break;
+                }
+                continue;
+            }
+            match self.source.write_to(writer, self.remaining.clone()) {
+                Err(Errno::AGAIN) => return writer.try_clone().map(Some).map_err(host_error),
+                Ok(0) | Err(_) if matches!(self.source, Source::File(_)) => {
+                    // Reading the entry instead either succeeds or explains the failure.
+                    self.remaining = 0..0;
+                    self.verified_end = Some(u64::MAX);
+                }
+                Ok(count) => {
+                    self.remaining.start += count as u64;
+                    self.position += count as u64;
+                }
+                Err(error) => return Err(host_error(error)),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Makes the journal entry at the current position the source. Returns `false` if there is none
+    /// yet, and also closes the pipe if the input has ended.
+    fn fetch_entry(&mut self, heap: &JobHeap) -> Result<bool> {
+        let position = self.position;
+        let job = heap.state()?;
+        let needs_checksum = position < *self.verified_end.get_or_insert(job.input.end);
+        if position >= job.input.end {
+            if job.is_input_complete != 0 {
+                self.writer = None;
+            }
+            return Ok(false);
+        }
+        if position >= job.input_fetched + WINDOW_BYTES / 4 {
+            // Let the client upload more.
+            heap.update(|_, job| {
+                job.input_fetched = position;
+                Ok(())
+            })?;
+        }
+
+        let entry = heap.transaction(|tx, job| {
+            if !needs_checksum && let Some((file, range)) = job.input.locate(tx, position)? {
+                return Ok(Some((Source::File(file), range)));
+            }
+            let entry = job.input.last(tx, 0..position + 1)?;
+            Ok(entry.map(|(start, bytes)| {
+                let range = position - start..bytes.len() as u64;
+                (Source::Memory(bytes), range)
+            }))
+        })?;
+        let lost = || host_error(CompanionError::Lost("the job's input"));
+        let (source, range) = entry.ok_or_else(lost)?;
+        let is_bulk = range.end - range.start >= ENTRY_BYTES as u64 / 2;
+        self.source = source;
+        self.remaining = range;
+
+        if is_bulk && let Some(writer) = &self.writer {
+            // This fails for a user who has reached the limit on pipe buffers.
+            let _ = rustix::pipe::fcntl_setpipe_size(writer, ENTRY_BYTES);
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,85 @@
+//! The event loop of the companion's main thread, and the calls that other threads make to it.
+//!
+//! The kernel accepts `ptrace` requests only from the thread that has attached to the program.
+
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+
+use plurix_checkpointer::distributed::Link;
+use plurix_checkpointer::{Error, Exit, Host, ProcessTree, Result};
+
+use crate::waker::Waker;
+
+type Call = Box<dyn FnOnce(&mut ProcessTree, &mut dyn Host) + Send>;
+
+/// A handle through which other threads run functions on the tracer thread.
+#[derive(Debug, Clone)]
+pub(crate) struct TracerThread {
+    calls: Sender<Call>,
+    waker: Arc<Waker>,
+}
+
+impl TracerThread {
+    /// Returns a handle, and the loop that executes its calls.
+    pub(crate) fn new() -> Result<(Self, TracerLoop)> {
+        let (sender, receiver) = channel();
+        let waker = Arc::new(Waker::new()?);
+        let handle = Self {
+            calls: sender,
+            waker: Arc::clone(&waker),
+        };
+        let event_loop = TracerLoop {
+            calls: receiver,
+            waker,
+        };
+        Ok((handle, event_loop))
+    }
+
+    /// Makes the tracer thread look for new connections.
+    pub(crate) fn wake(&self) {
+        self.waker.wake();
+    }
+
+    /// Runs `function` and returns its result, or [`Error::Gone`] once the program has ended.
+    pub(crate) fn call<T: Send + 'static>(
+        &self,
+        function: impl FnOnce(&mut ProcessTree, &mut dyn Host) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (reply, result) = channel();
+        let call: Call = Box::new(move |tree, host| drop(reply.send(function(tree, host))));
+        self.calls.send(call).map_err(|_| Error::Gone)?;
+        self.waker.wake();
+        result.recv().unwrap_or(Err(Error::Gone))
+    }
+}
+
+/// The receiving end of a [`TracerThread`].
+pub(crate) struct TracerLoop {
+    calls: Receiver<Call>,
+    waker: Arc<Waker>,
+}
+
+impl TracerLoop {
+    /// Handles the program's events, new connections to other stations, and the calls of other
+    /// threads, until the program ends.
+    pub(crate) fn run(
+        self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        new_links: &Receiver<Option<Link>>,
+    ) -> Result<Exit> {
+        loop {
+            if let Some(exit) = tree.run(host, self.waker.as_fd())? {
+                return Ok(exit);
+            }
+            self.waker.reset();
+            for link in new_links.try_iter().flatten() {
+                tree.attach(link);
+            }
+            for call in self.calls.try_iter() {
+                call(tree, host);
+            }
+        }
+    }
+}
