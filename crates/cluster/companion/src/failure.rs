@@ -1,9 +1,11 @@
-//! Ends the companion after an error in any of its threads.
+//! Ends the companion after an error or a violated assertion in any of its threads.
 //!
 //! The companion never recovers by itself. It exits, which kills the program, and its exit code
-//! tells the station whether and where to start a new companion.
+//! tells the station whether and where to start a new companion. The last line that it prints
+//! becomes the error that the user sees.
 
 use std::io::Write as _;
+use std::panic::PanicHookInfo;
 
 use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY};
 use plurix_checkpointer::{Error, Namespaces, Result};
@@ -20,9 +22,42 @@ pub(crate) enum Stage {
 
 /// Reports `error` to the station, and exits with the code that selects the station's reaction.
 pub(crate) fn fail(error: &Error, stage: Stage) -> ! {
+    exit_with(&error.to_string(), exit_code(error, stage))
+}
+
+/// Makes a panic in any thread end the companion immediately, so that the job keeps its latest
+/// checkpoint. The station restores that checkpoint, and reports the panic if it recurs.
+///
+/// The stack is not unwound. Unwinding would release locks on inconsistent state, which another
+/// thread could then store in a checkpoint. It could also drop the loader of a restored program,
+/// whose missing pages would become zero.
+pub(crate) fn exit_on_panic() {
+    let print_backtrace = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print_backtrace(panic);
+        exit_with(&describe_panic(panic), EXIT_RETRY)
+    }));
+}
+
+/// Describes a panic of the current thread for the user, in one line.
+fn describe_panic(panic: &PanicHookInfo<'_>) -> String {
+    let thread = std::thread::current();
+    let thread_name = thread.name().unwrap_or("unnamed");
+    // The panic's text has the source location and the message, on several lines.
+    let details = panic.to_string().replace('\n', " ");
+    format!(
+        "internal error, please report it as a bug in Plurix: thread '{thread_name}' {details}; \
+         the job's latest checkpoint is not affected"
+    )
+}
+
+/// Sends `message` to the station as the companion's last line, and exits with `code`.
+fn exit_with(message: &str, code: i32) -> ! {
+    // The lock is never released, so that no other thread prints a later line.
+    let mut stderr = std::io::stderr().lock();
     // `eprintln!` would panic if the station has closed the pipe.
-    let _ = writeln!(std::io::stderr(), "{error}");
-    std::process::exit(exit_code(error, stage))
+    let _ = writeln!(stderr, "{message}");
+    std::process::exit(code)
 }
 
 /// Returns the companion's exit code after `error`. [`plurix::team::job`] explains the codes.
@@ -40,13 +75,67 @@ fn exit_code(error: &Error, stage: Stage) -> i32 {
 
 /// Starts a thread whose failure ends the companion.
 pub(crate) fn spawn(name: &str, body: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
-    let run = || match std::panic::catch_unwind(std::panic::AssertUnwindSafe(body)) {
+    let run = || match body() {
         // The tracer thread handles the end of the program.
-        Ok(Ok(()) | Err(Error::Gone)) => {}
-        Ok(Err(error)) => fail(&error, Stage::Running),
-        Err(_) => std::process::exit(EXIT_RETRY),
+        Ok(()) | Err(Error::Gone) => {}
+        Err(error) => fail(&error, Stage::Running),
     };
     let builder = std::thread::Builder::new().name(name.to_owned());
     builder.spawn(run).map_err(host_error)?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Names the thread that panics in a copy of the test process.
+    const THREAD_VARIABLE: &str = "COMPANION_TEST_THREAD";
+
+    /// Changes the exit code if the stack is unwound.
+    struct ExitOnDrop;
+
+    impl Drop for ExitOnDrop {
+        fn drop(&mut self) {
+            std::process::exit(1);
+        }
+    }
+
+    fn violate_an_assertion() -> Result<()> {
+        let _guard = ExitOnDrop;
+        assert_eq!(std::hint::black_box(2), 1, "each page has one owner");
+        Ok(())
+    }
+
+    #[test]
+    fn a_panic_in_any_thread_requests_a_retry_without_unwinding() {
+        const TEST: &str = "a_panic_in_any_thread_requests_a_retry_without_unwinding";
+        if let Ok(thread) = std::env::var(THREAD_VARIABLE) {
+            exit_on_panic();
+            match thread.as_str() {
+                "calling" => violate_an_assertion().unwrap(),
+                "companion" => spawn("plurix-test", violate_an_assertion).unwrap(),
+                _ => drop(std::thread::spawn(violate_an_assertion)),
+            }
+            loop {
+                std::thread::park();
+            }
+        }
+
+        for thread in ["calling", "companion", "library"] {
+            let output = Command::new(std::env::current_exe().unwrap())
+                .arg(TEST)
+                .env(THREAD_VARIABLE, thread)
+                .output()
+                .unwrap();
+            let log = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(EXIT_RETRY), "{log}");
+            let last_line = log.lines().last().unwrap();
+            for part in ["internal error", "failure.rs", "one owner", "checkpoint"] {
+                assert!(last_line.contains(part), "{log}");
+            }
+        }
+    }
 }

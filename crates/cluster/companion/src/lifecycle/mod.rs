@@ -23,7 +23,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tracing::debug;
 
 use self::startup::Startup;
-use crate::failure::{Stage, fail};
+use crate::failure::{Stage, exit_on_panic, fail};
 use crate::tracer_thread::TracerThread;
 use crate::{CompanionError, host_error, node_connections};
 
@@ -35,6 +35,7 @@ const CACHE_BYTES: u64 = 4 << 20;
 /// Runs the companion of the job that the [environment](plurix::team::job::environment) names, and
 /// exits. The process must have only one thread.
 pub fn run_companion() -> ! {
+    exit_on_panic();
     plurix::report_stop_signals();
     let mut stage = Stage::Starting;
     match run(&mut stage) {
