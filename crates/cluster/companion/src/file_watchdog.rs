@@ -1,5 +1,6 @@
 //! Reports operations on the program's files that take long.
 
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,9 @@ use crate::lock;
 /// Time until the first report. It triples with each report.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
 const POLL_PERIOD: Duration = Duration::from_secs(1);
+/// Explains the most common cause of a long wait on NFS.
+const NFS_HINT: &str = "; if another host has crashed while it was using them, the NFS server \
+                        releases them when that host's lease expires, usually after 90 s";
 
 /// Warns the user while the companion waits for the program's files.
 #[derive(Debug, Default)]
@@ -27,11 +31,16 @@ struct Wait {
 }
 
 impl FileWatchdog {
+    /// Records that a wait for the program's files starts now, or that none is in progress.
     pub(crate) fn set_waiting(&self, is_waiting: bool) {
-        *lock(&self.wait) = is_waiting.then(|| Wait {
-            start: Instant::now(),
-            report_after: REPORT_AFTER,
-        });
+        *lock(&self.wait) = if is_waiting {
+            Some(Wait {
+                start: Instant::now(),
+                report_after: REPORT_AFTER,
+            })
+        } else {
+            None
+        };
     }
 
     /// The body of the watchdog's thread. Runs until the session fails.
@@ -42,11 +51,14 @@ impl FileWatchdog {
                 continue;
             };
             let seconds = waited.as_secs();
-            let text = format!(
-                "still waiting for the program's files or file locks after {seconds} s; if they are \
-                 on NFS and a host has failed, the server releases them when its lease expires, \
-                 usually after 90 s"
-            );
+            let mut text =
+                format!("still waiting for the program's files or file locks after {seconds} s");
+            // Unlike `statfs`, reading the mount table cannot block on the file server.
+            let mounts = std::fs::read("/proc/self/mounts").unwrap_or_default();
+            let directory = heap.transaction(|tx, job| job.directory(tx))?;
+            if is_on_nfs(&directory, &String::from_utf8_lossy(&mounts)) {
+                text += NFS_HINT;
+            }
             heap.notify(tag::WARNING, &text)?;
         }
     }
@@ -61,5 +73,48 @@ impl FileWatchdog {
         }
         wait.report_after = waited * 3;
         Some(waited)
+    }
+}
+
+/// Returns whether the canonical `path` is on NFS, according to `mounts`, which is the text of
+/// `/proc/self/mounts`.
+fn is_on_nfs(path: &Path, mounts: &str) -> bool {
+    let mut innermost_length = 0;
+    let mut is_nfs = false;
+    for line in mounts.lines() {
+        let mut fields = line.split(' ').skip(1);
+        let (Some(mount_point), Some(file_system)) = (fields.next(), fields.next()) else {
+            continue;
+        };
+        let mount_point = mount_point.replace(r"\040", " ");
+        // A later mount hides an earlier one at the same place.
+        if path.starts_with(&mount_point) && mount_point.len() >= innermost_length {
+            innermost_length = mount_point.len();
+            is_nfs = matches!(file_system, "nfs" | "nfs4");
+        }
+    }
+    is_nfs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_innermost_mount_decides_whether_a_path_is_on_nfs() {
+        let mounts = "/dev/sda1 / ext4 rw 0 0\n\
+                      auto /home autofs rw 0 0\n\
+                      server:/home /home nfs4 rw 0 0\n\
+                      tmpfs /home/a/tmp tmpfs rw 0 0\n\
+                      server:/data /my\\040data nfs rw 0 0\n";
+        for (path, expected) in [
+            ("/tmp", false),
+            ("/home/a", true),
+            ("/homework", false),
+            ("/home/a/tmp/job", false),
+            ("/my data/job", true),
+        ] {
+            assert_eq!(is_on_nfs(Path::new(path), mounts), expected, "{path}");
+        }
     }
 }

@@ -190,9 +190,9 @@ impl Output {
         // Standard error usually has timings, which always differ.
         if stream.replay.take_difference() && index == STDOUT {
             let text = format!(
-                "plurix: warning: after the rollback, the program printed different text than \
-                 before the failure; the earlier text stands, and lines that differ only in \
-                 numbers or in their order are not printed again; {HOLD_OUTPUT_REMEDY}\n"
+                "plurix: warning: the program has repeated some of its output with different \
+                 text; the earlier text stands, and lines that differ only in numbers or in their \
+                 order are not printed again; {HOLD_OUTPUT_REMEDY}\n"
             );
             self.push(tag::WARNING.into(), text.as_bytes());
         }
