@@ -28,6 +28,7 @@ pub(crate) struct FileSettings {
 }
 
 impl FileSettings {
+    /// Reads the settings of the job with this `state` from the heap.
     pub(crate) fn load(tx: &Transaction<'_>, state: &UnmodifiedState) -> plurix::Result<Self> {
         if state.file_policy.is_null() {
             return Ok(Self::default());
@@ -36,6 +37,7 @@ impl FileSettings {
         POLICY.decode(bytes).map_err(|error| tx.abort(error))
     }
 
+    /// Replaces the settings of the job with this `state` in the heap.
     pub(crate) fn store(
         &self,
         tx: &mut Transaction<'_>,

@@ -28,7 +28,8 @@ use crate::host_error;
 use crate::shared_state::Shared;
 use crate::tracer_thread::TracerThread;
 
-/// Interval between two checks of the other companions. Each check interrupts a thread of the program.
+/// Interval between two checks of the other companions. Each check interrupts a thread of the
+/// program.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// Time allowed for connecting to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -253,6 +254,8 @@ impl Connector {
         Ok(())
     }
 
+    /// Passes the outcome of an attempt to connect, which is `None` for a failure, to the tracer
+    /// thread.
     fn report(&self, link: Option<Link>) {
         // The send fails only while the companion exits.
         let _ = self.outcomes.send(link);

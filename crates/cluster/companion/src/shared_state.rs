@@ -40,6 +40,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    /// Creates the state for a program that has printed `output` so far.
     pub(crate) fn new(heap: JobHeap, output: Output, is_resumable: bool) -> Result<Self> {
         Ok(Self {
             heap,

@@ -22,6 +22,7 @@ pub(crate) struct JobHost {
 }
 
 impl undo::Host for Shared {
+    /// Adds `entry` to the job's undo log, and returns the new end of the log.
     fn append(&self, entry: &[u8], is_durable: bool) -> undo::Result<u64> {
         Ok(self.heap.update(|tx, state| {
             if is_durable && self.is_resumable {
@@ -54,6 +55,7 @@ impl undo::Host for Shared {
         self.needs_space.store(true, Ordering::Relaxed);
     }
 
+    /// Records durably that the job's working directory has moved to `path`.
     fn set_directory(&self, path: &Path) -> undo::Result<()> {
         Ok(self.heap.update(|tx, state| {
             if state.directory(tx)? == path {
@@ -80,11 +82,15 @@ impl Host for JobHost {
         self.shared.watchdog.set_waiting(is_waiting);
     }
 
+    /// Returns whether the program's writes must wait, because too much output is unpublished or
+    /// unprinted.
     fn is_congested(&mut self) -> bool {
         self.shared.is_backlogged.load(Ordering::Relaxed)
             || lock(&self.shared.output).queued() >= BACKLOG_BYTES
     }
 
+    /// Queues what the program has written to a standard `stream`, and makes sure that the queue is
+    /// published before it grows too long.
     fn write_output(&mut self, stream: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
         let shared = &self.shared;
         let mut output = lock(&shared.output);

@@ -38,9 +38,12 @@ pub(crate) struct Block {
     since: u64,
 }
 
-fn read<T: Plain>(tx: &Transaction<'_>, name: &str) -> Result<Option<Vec<T>>> {
-    let found = tx.find_root::<[T]>(name)?;
-    found.map(|list| Ok(tx.get(list)?.to_vec())).transpose()
+/// Returns the list under the heap root `name`, which is empty if that root does not exist.
+fn read<T: Plain>(tx: &Transaction<'_>, name: &str) -> Result<Vec<T>> {
+    match tx.find_root::<[T]>(name)? {
+        Some(list) => Ok(tx.get(list)?.to_vec()),
+        None => Ok(Vec::new()),
+    }
 }
 
 /// Replaces the list under the heap root `name` with `values`.
@@ -55,12 +58,12 @@ pub(crate) fn write<T: Plain>(tx: &mut Transaction<'_>, name: &str, values: &[T]
 /// Returns the numbers of the jobs that are running or whose memory has not been garbage-collected
 /// yet, in ascending order.
 pub(crate) fn active(tx: &Transaction<'_>) -> Result<Vec<u64>> {
-    Ok(read(tx, ACTIVE)?.unwrap_or_default())
+    read(tx, ACTIVE)
 }
 
 /// Returns the finished jobs that have not expired, in the order in which they were collected.
 pub(crate) fn retained(tx: &Transaction<'_>) -> Result<Vec<Retained>> {
-    Ok(read(tx, RETAINED)?.unwrap_or_default())
+    read(tx, RETAINED)
 }
 
 /// Returns the numbers of all jobs that have not expired, in ascending order.
@@ -71,8 +74,9 @@ pub(crate) fn all(tx: &Transaction<'_>) -> Result<Vec<u64>> {
     Ok(numbers)
 }
 
+/// Returns the large blocks that belong to no job record: uploads in progress, and garbage.
 pub(crate) fn blocks(tx: &Transaction<'_>) -> Result<Vec<Block>> {
-    Ok(read(tx, BLOCKS)?.unwrap_or_default())
+    read(tx, BLOCKS)
 }
 
 /// Returns the first unreferenced block that no live session can still write to.
@@ -89,6 +93,8 @@ pub(crate) fn release(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>) -> Result<()> 
 }
 
 impl Block {
+    /// Adds `bytes` to the list of unreferenced blocks. They are not freed while the session
+    /// `owner` is alive; zero means that they are garbage already.
     fn list(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>, owner: u64) -> Result<Self> {
         let since = tx.snapshot().0;
         let block = Self {
@@ -151,9 +157,11 @@ impl Block {
             return Ok(false);
         };
         blocks.remove(index);
-        write(tx, BLOCKS, &blocks).map(|()| true)
+        write(tx, BLOCKS, &blocks)?;
+        Ok(true)
     }
 
+    /// Returns whether the session that is filling the block is still alive.
     fn has_owner(self, tx: &Transaction<'_>) -> bool {
         self.owner != 0 && tx.is_alive(Incarnation(self.owner))
     }

@@ -17,8 +17,8 @@ use plurix::net::Address;
 use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
 
 use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
+use crate::invocation::Invocation;
 use crate::record::{Record, load, record, root, team_name};
-use crate::submit::Invocation;
 use crate::{SlotRunnerOptions, slots, unmodified};
 
 /// Number of finished jobs whose records and output are retained.
@@ -43,8 +43,15 @@ const BACKOFF_MAX: Duration = Duration::from_secs(300);
 #[derive(Debug, Default)]
 pub(crate) struct Collector {
     thread: Option<JoinHandle<Result<()>>>,
-    /// When the last collection failed, and how long to wait after that.
-    backoff: Option<(Instant, Duration)>,
+    /// `None` unless the last collection has failed.
+    backoff: Option<Backoff>,
+}
+
+/// The pause after a collection has failed.
+#[derive(Debug, Clone, Copy)]
+struct Backoff {
+    failed_at: Instant,
+    delay: Duration,
 }
 
 impl Collector {
@@ -62,7 +69,9 @@ impl Collector {
                 Err(_) => return self.fail(station, &"the thread panicked"),
             }
         }
-        let is_waiting = self.backoff.is_some_and(|(at, delay)| at.elapsed() < delay);
+        let is_waiting = self
+            .backoff
+            .is_some_and(|it| it.failed_at.elapsed() < it.delay);
         if self.thread.is_some() || is_waiting {
             return Ok(None);
         }
@@ -85,9 +94,12 @@ impl Collector {
     /// Delays the next collection and gives up the collector role, so that another station can take
     /// it. Returns a warning that contains `error`.
     fn fail(&mut self, station: &mut Station, error: &dyn Display) -> Result<Option<String>> {
-        let doubled = |(_, last): (_, Duration)| BACKOFF_MAX.min(last * 2);
-        let delay = self.backoff.map_or(BACKOFF_MIN, doubled);
-        self.backoff = Some((Instant::now(), delay));
+        let delay = match self.backoff {
+            Some(previous) => BACKOFF_MAX.min(previous.delay * 2),
+            None => BACKOFF_MIN,
+        };
+        let failed_at = Instant::now();
+        self.backoff = Some(Backoff { failed_at, delay });
         station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
         Ok(Some(format!(
             "cannot free the memory of finished jobs, retrying in {} s: {error}",
@@ -117,20 +129,24 @@ fn claim(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     take_role(tx)
 }
 
-/// Like [`claim`], even if there is nothing to collect.
+/// Makes this station the collector and returns its incarnation, unless another live station is
+/// collecting.
 fn take_role(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     let own = tx.incarnation();
     let Some(claim) = tx.find_root::<u64>(CLAIM)? else {
         let claim = tx.alloc(own.0)?;
-        return tx.set_root(CLAIM, claim).map(|()| Some(own));
+        tx.set_root(CLAIM, claim)?;
+        return Ok(Some(own));
     };
     let holder = Incarnation(*tx.get(claim)?);
     if holder.0 != 0 && holder != own && tx.is_alive(holder) {
         return Ok(None);
     }
-    tx.set(claim, own.0).map(|()| Some(own))
+    tx.set(claim, own.0)?;
+    Ok(Some(own))
 }
 
+/// Gives up the collector role, if the station `holder` has it.
 fn unclaim(tx: &mut Transaction<'_>, holder: Incarnation) -> Result<()> {
     match tx.find_root::<u64>(CLAIM)? {
         Some(claim) if *tx.get(claim)? == holder.0 => tx.set(claim, 0),
@@ -138,6 +154,8 @@ fn unclaim(tx: &mut Transaction<'_>, holder: Incarnation) -> Result<()> {
     }
 }
 
+/// The body of the collector thread. Collects in a new session, and then gives up the role that its
+/// station has taken as `claim`.
 fn run(address: &Address, options: Options, claim: Incarnation) -> Result<()> {
     let mut station = Station::join(address, options)?;
     collect(&mut station)?;
@@ -158,11 +176,16 @@ pub fn cancel_with<T>(
         Some(job) if was_running => Ok(!slots::has_live_worker(tx, &job)?),
         _ => Ok(true),
     })?;
-    let result = was_running.then(|| clean_up(station));
+    let result = if was_running {
+        Some(clean_up(station))
+    } else {
+        None
+    };
     station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
     Ok(result)
 }
 
+/// Waits until `is_done` returns `true`, but at most for [`CANCEL_GRACE`].
 fn wait_briefly(
     station: &mut Station,
     is_done: impl Fn(&mut Transaction<'_>) -> Result<bool>,
@@ -218,6 +241,7 @@ fn finished(tx: &Transaction<'_>) -> Result<Option<Record>> {
     Ok(None)
 }
 
+/// Discards the pages of a garbage `block`, and then frees it, unless another station already has.
 fn free(station: &mut Station, block: Block) -> Result<()> {
     if station.discard(block.bytes, |tx| Ok(catalog::blocks(tx)?.contains(&block)))? {
         station.transaction(|tx| {
@@ -238,30 +262,45 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
         let index = active.iter().position(|other| *other == number);
-        let Some((index, at)) = index.zip(record(tx, number)?) else {
+        let (Some(index), Some(at)) = (index, record(tx, number)?) else {
+            // Another station has retired the job.
             return Ok(());
         };
         active.remove(index);
         catalog::write(tx, ACTIVE, &active)?;
         slots::remove(tx, number)?;
-        let mut job = *tx.get(at)?;
-        let command = Invocation::without_environment(tx.get(job.invocation)?);
-        for bytes in [job.executable, job.input, job.invocation] {
-            catalog::release(tx, bytes)?;
-        }
-        (job.executable, job.input) = (Ptr::null(), Ptr::null());
-        job.invocation = tx.alloc_slice_from(&command)?;
-        tx.set(at, job)?;
-        let mut retained = catalog::retained(tx)?;
-        let bytes = job.output_tail.len() as u64
-            + team::job::State::output_bytes(tx, number)?
-            + unmodified::output_bytes(tx, number)?;
-        retained.push(Retained { number, bytes });
-        for expired in retained.drain(..excess(&retained)) {
-            expire(tx, expired.number)?;
-        }
-        catalog::write(tx, RETAINED, &retained)
+        let job = release_uploads(tx, at)?;
+        add_to_retained(tx, &job)
     })
+}
+
+/// Turns the executable, the input and the environment of the job `at` into garbage. Returns the
+/// updated record.
+fn release_uploads(tx: &mut Transaction<'_>, at: Ptr<Record>) -> Result<Record> {
+    let mut job = *tx.get(at)?;
+    let command = Invocation::without_environment(tx.get(job.invocation)?);
+    for bytes in [job.executable, job.input, job.invocation] {
+        catalog::release(tx, bytes)?;
+    }
+    job.executable = Ptr::null();
+    job.input = Ptr::null();
+    job.invocation = tx.alloc_slice_from(&command)?;
+    tx.set(at, job)?;
+    Ok(job)
+}
+
+/// Appends `job` to the retained jobs, and removes the oldest ones if that exceeds a limit.
+fn add_to_retained(tx: &mut Transaction<'_>, job: &Record) -> Result<()> {
+    let number = job.number;
+    let mut retained = catalog::retained(tx)?;
+    let bytes = job.output_tail.len() as u64
+        + team::job::State::output_bytes(tx, number)?
+        + unmodified::output_bytes(tx, number)?;
+    retained.push(Retained { number, bytes });
+    for expired in retained.drain(..excess(&retained)) {
+        expire(tx, expired.number)?;
+    }
+    catalog::write(tx, RETAINED, &retained)
 }
 
 /// Returns how many of the oldest retained jobs must expire to meet the retention limits.
@@ -275,6 +314,7 @@ fn excess(retained: &[Retained]) -> usize {
     retained.len().saturating_sub(retained_jobs.count().max(1))
 }
 
+/// Frees the record and the output of a retired job, which are all that remains of it.
 fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     let Some(at) = record(tx, number)? else {
         return Ok(());

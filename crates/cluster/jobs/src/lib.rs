@@ -13,16 +13,19 @@
 //! ```
 //!
 //! A job runs as one process per *worker slot*. A Rust program forms its team by calling
-//! [`plurix::team::launch`]. Any other executable runs as an [`unmodified`] job.
+//! [`plurix::team::launch`]. Any other executable runs as an [`unmodified`] job, whose worker
+//! processes are *companions*. A job is identified by its `number`.
 
 pub mod app;
 mod catalog;
+mod claim_policy;
 mod collector;
 mod error;
-mod executable;
+mod executable_check;
+mod host_obstacle;
+mod invocation;
 mod journal;
-mod obstacle;
-mod output;
+mod output_reader;
 mod record;
 pub mod restart;
 mod rust_job;
@@ -31,22 +34,25 @@ mod slots;
 mod submit;
 mod supervisor;
 pub mod unmodified;
-mod worker;
+mod wait_reason;
+mod worker_command;
+mod worker_exit;
 
 pub use collector::{RETAINED_BYTES, RETAINED_JOBS, cancel_with, collect_now};
 pub use error::JobError;
-pub use executable::{INTERFACE, Language, check as check_executable};
-pub use obstacle::Obstacle;
-pub use output::{Entry, OutputReader, Stream};
+pub use executable_check::{INTERFACE, Language, check as check_executable};
+pub use host_obstacle::Obstacle;
+pub use output_reader::{Entry, OutputReader, Stream};
 pub use plurix::cgroup::OomWatch;
 pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
 pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, set_checkpoint_policy,
 };
 pub use slot_runner::{SlotRunner, SlotRunnerOptions, rebalance};
-pub use slots::{WaitReporter, await_predecessor, is_registered, register_process};
+pub use slots::{await_predecessor, is_registered, register_process};
 pub use submit::{Submission, submit};
 pub use supervisor::is_suspended;
+pub use wait_reason::WaitReporter;
 
 /// The environment variable with the path of the file that reserves the `--dir` of a run. Once
 /// another run has removed that file, the processes of this run must not write anything.

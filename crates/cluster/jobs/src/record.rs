@@ -15,7 +15,7 @@ use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
-use crate::submit::Invocation;
+use crate::invocation::Invocation;
 use crate::{JobError, Language};
 
 /// Maximum number of workers in a job, which is the maximum number of stations in a team.
@@ -163,8 +163,11 @@ impl Record {
 
     /// Frees the worker slots that `owner` has claimed.
     pub(crate) fn release_claims(&mut self, owner: Incarnation) {
-        let claims = self.claims.iter_mut();
-        claims.filter(|it| **it == owner.0).for_each(|it| *it = 0);
+        for claim in &mut self.claims {
+            if *claim == owner.0 {
+                *claim = 0;
+            }
+        }
     }
 
     /// Returns the settings with which the worker processes of a Rust job form their team.
@@ -179,6 +182,7 @@ impl Record {
     }
 }
 
+/// Returns the name of the heap root of the record of job `number`.
 pub(crate) fn root(number: u64) -> String {
     format!("program/{number}")
 }
@@ -190,8 +194,10 @@ pub(crate) fn team_name(number: u64) -> String {
 
 /// Returns the directory, or `None` if no job was ever submitted.
 pub(crate) fn directory(tx: &Transaction<'_>) -> Result<Option<Directory>> {
-    let found = tx.find_root::<Directory>(DIRECTORY)?;
-    found.map(|directory| Ok(*tx.get(directory)?)).transpose()
+    match tx.find_root::<Directory>(DIRECTORY)? {
+        Some(directory) => Ok(Some(*tx.get(directory)?)),
+        None => Ok(None),
+    }
 }
 
 /// Returns the directory for writing, and creates it if necessary.
@@ -211,7 +217,10 @@ pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Rec
 
 /// Returns a copy of the record of job `number`, if it exists.
 pub(crate) fn load(tx: &Transaction<'_>, number: u64) -> Result<Option<Record>> {
-    record(tx, number)?.map(|at| Ok(*tx.get(at)?)).transpose()
+    match record(tx, number)? {
+        Some(at) => Ok(Some(*tx.get(at)?)),
+        None => Ok(None),
+    }
 }
 
 /// Returns a pointer to the record of job `number`, if that job is running.
@@ -232,19 +241,31 @@ pub fn find(station: &mut Station, number: u64) -> Result<Job, JobError> {
 pub fn list(station: &mut Station) -> Result<Vec<Job>> {
     station.latest()?;
     station.transaction(|tx| {
-        let numbers = catalog::all(tx)?.into_iter();
-        let records = numbers.filter_map(|number| record(tx, number).transpose());
-        records.map(|found| describe(tx, found?)).collect()
+        let mut jobs = Vec::new();
+        for number in catalog::all(tx)? {
+            if let Some(at) = record(tx, number)? {
+                jobs.push(describe(tx, at)?);
+            }
+        }
+        Ok(jobs)
     })
 }
 
+/// Returns the settings and the status of the job whose record is `at`.
 fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
     let record = *tx.get(at)?;
-    let bytes = |ptr: Ptr<[u8]>| (!ptr.is_null()).then(|| tx.get(ptr)).transpose();
-    let invocation = Invocation::decode(bytes(record.invocation)?.unwrap_or_default());
-    let failure = bytes(record.failure)?.map(|text| String::from_utf8_lossy(text).into_owned());
+    let invocation = if record.invocation.is_null() {
+        Invocation::default()
+    } else {
+        Invocation::decode(tx.get(record.invocation)?)
+    };
+    let failure = if record.failure.is_null() {
+        None
+    } else {
+        Some(String::from_utf8_lossy(tx.get(record.failure)?).into_owned())
+    };
     let workers = (record.workers as usize).min(SLOTS_MAX);
-    let now = match record.ended_ns {
+    let end_ns = match record.ended_ns {
         0 => since_epoch().as_nanos() as u64,
         ended => ended,
     };
@@ -257,16 +278,17 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         },
         exit_code: record.exit_code as i32,
         failure,
-        waiting: crate::slots::waiting(tx, &record)?,
+        waiting: crate::wait_reason::wait_reason(tx, &record)?,
         workers,
-        live_workers: match record.is_running() {
-            true => workers - record.free_slots(tx).len(),
-            false => 0,
+        live_workers: if record.is_running() {
+            workers - record.free_slots(tx).len()
+        } else {
+            0
         },
         progress_count: *tx.get(record.progress)?,
         command: invocation.command(),
         submitted: UNIX_EPOCH + Duration::from_nanos(record.submitted_ns),
-        elapsed: Duration::from_nanos(now.saturating_sub(record.submitted_ns)),
+        elapsed: Duration::from_nanos(end_ns.saturating_sub(record.submitted_ns)),
         checkpoint_policy: CheckpointPolicy::from_words(record.checkpoint_policy),
         progress: record.progress,
     })
@@ -313,7 +335,8 @@ pub fn finish(station: &mut Station, number: u64, exit: &JobExit<'_>) -> Result<
         }
         Ok(())
     });
-    if let Some(output_tail) = output_tail.filter(|_| !matches!(ended, Ok(true))) {
+    let is_tail_adopted = matches!(ended, Ok(true));
+    if !is_tail_adopted && let Some(output_tail) = output_tail {
         // Ignore a failure, because the collector also frees the block once this session has ended.
         let _ = station.transaction(|tx| output_tail.abandon(tx));
     }
@@ -326,6 +349,8 @@ pub fn cancel(station: &mut Station, number: u64) -> Result<bool> {
     end(station, number, State::Cancelled, |_, _| Ok(()))
 }
 
+/// Moves job `number` to its final `state`, and lets `change` add the result to its record in the
+/// same transaction. Returns `false` if the job was not running.
 fn end(
     station: &mut Station,
     number: u64,

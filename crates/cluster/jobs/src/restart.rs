@@ -8,6 +8,8 @@ use std::time::Duration;
 /// in a row have each ended within [`QUICK`] of starting.
 const IMMEDIATE_RESTARTS: u32 = 10;
 const QUICK: Duration = Duration::from_secs(1);
+/// Maximum number of interruptions that one recovery normally causes.
+const ORDINARY_INTERRUPTIONS: u32 = 2;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -61,22 +63,27 @@ impl Restarts {
         self.failures.iter().sum()
     }
 
-    /// Whether the failures look like a loop rather than an ordinary recovery.
+    /// Whether the failures look like a loop. An ordinary recovery has only a few interruptions.
     pub(crate) fn is_looping(&self) -> bool {
-        self.count() > self.failures[Cause::Interrupted as usize].min(2)
+        let interruptions = self.failures[Cause::Interrupted as usize];
+        self.count() > interruptions.min(ORDINARY_INTERRUPTIONS)
     }
 
-    /// Records a failure. Returns the delay before the restart, or `None` if the job must fail.
+    /// Records the failure of a process that has run for `lifetime`. Returns the delay before the
+    /// restart, or `None` if the job must fail.
     pub fn fail(&mut self, cause: Cause, lifetime: Duration) -> Option<Duration> {
         self.quick = if lifetime < QUICK { self.quick + 1 } else { 0 };
-        let failures = &mut self.failures[cause as usize];
-        *failures += 1;
+        self.failures[cause as usize] += 1;
+        let failures = self.failures[cause as usize];
+        if failures >= cause.limit() {
+            return None;
+        }
         let doublings = match cause {
-            Cause::Interrupted => self.quick.checked_sub(IMMEDIATE_RESTARTS + 1),
-            Cause::Error | Cause::OutOfMemory => Some(*failures - 1),
+            Cause::Interrupted if self.quick <= IMMEDIATE_RESTARTS => return Some(Duration::ZERO),
+            Cause::Interrupted => self.quick - IMMEDIATE_RESTARTS - 1,
+            Cause::Error | Cause::OutOfMemory => failures - 1,
         };
-        let backoff = |doublings: u32| BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings.min(8)));
-        (*failures < cause.limit()).then(|| doublings.map_or(Duration::ZERO, backoff))
+        Some(BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings.min(8))))
     }
 }
 

@@ -10,7 +10,7 @@ use plurix::team::job::{OUTPUT_BYTES_MAX, State, environment};
 use plurix::{Result, Station};
 use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 
-use crate::worker::path_of;
+use crate::worker_command::path_of;
 use crate::{Entry, Stream};
 
 /// In-memory files that receive a worker process's output, and its reason for requesting a restart.
@@ -58,6 +58,7 @@ impl Capture {
     }
 }
 
+/// Reads all of `file`. Fails if it is larger than the output that a job may have.
 fn contents(file: &File) -> io::Result<Vec<u8>> {
     let length = file.metadata()?.len();
     if length > OUTPUT_BYTES_MAX {
@@ -94,7 +95,7 @@ pub(crate) fn read_output(
             };
             Ok(Some(Entry {
                 sequence,
-                stream: [Stream::Stdout, Stream::Stderr][usize::from(chunk.stream != 0)],
+                stream: Stream::decode(chunk.stream),
                 is_diagnostic: false,
                 bytes: tx.get(chunk.bytes)?.to_vec(),
             }))

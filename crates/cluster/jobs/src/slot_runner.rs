@@ -5,9 +5,6 @@
 //!     ▲                                        │
 //!     └── the job has ended: kill the worker ◄─┴──► it cannot be restarted: the job fails
 //! ```
-//!
-//! Stations claim free slots without coordination. Each one raises its [quota] the longer a slot
-//! stays free, which spreads the workers evenly and moves a failed station's workers within 0.3 s.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,33 +14,20 @@ use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
 use plurix::team::job;
-use plurix::{ErrorKind, Incarnation, Result, Station};
+use plurix::{ErrorKind, Result, Station, Transaction};
 
+use crate::claim_policy::{Candidate, PREFERENCE_DELAY, Vacancy, claimable_slots, surplus_slots};
 use crate::collector::Collector;
 use crate::record::{Record, record, running_record};
 use crate::supervisor::{Exit, Supervisor};
 use crate::unmodified::{UnmodifiedState, retry_submitted, suspension};
-use crate::worker::Executable;
+use crate::worker_command::WorkerCommand;
+use crate::worker_exit::{Preserved, WorkerExit};
 use crate::{EXIT_EXCLUDED, JobExit, Obstacle, catalog, finish, slots};
 
-/// Delays after a station failure at which each surviving station's quota of a job's worker slots
-/// rises: first to an even share rounded down, then rounded up, and finally to all slots. The first
-/// delay gives a restarted station time to take its slots back.
-const TAKEOVER_DELAYS_MS: [u128; 3] = [150, 200, 300];
-/// Like [`TAKEOVER_DELAYS_MS`], for a new job whose stations may still be starting.
-const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
-/// How long a worker slot must be free before a station that was excluded from the job takes it.
-/// After this delay, no other station is assumed to be available.
-const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
 /// A host that is excluded twice within this time has not advanced the job. The checkpoints in
 /// between prove nothing, because a program may be checkpointed just before it fails again.
 const RELAPSE_PERIOD: Duration = Duration::from_secs(60);
-/// Stations take an unmodified job in the order of their load, and station 1 before others of the
-/// same load. Each rank in that order waits this much longer.
-const UNMODIFIED_STAGGER: Duration = Duration::from_millis(30);
-const UNMODIFIED_RANK_MAX: u32 = 32;
-/// How long the other stations wait if station 1 is preferred. Less than [`EXCLUDED_DELAY`].
-const PREFERENCE_DELAY: Duration = Duration::from_secs(3);
 /// Maximum time to wait for killed workers.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between calls of [`SlotRunner::poll`] while a deadline is pending.
@@ -67,67 +51,28 @@ pub struct SlotRunnerOptions {
 #[derive(Debug)]
 pub struct SlotRunner {
     options: SlotRunnerOptions,
+    /// This station's workers, by the number of the job and the index of the slot.
     running: BTreeMap<(u64, usize), Arc<Supervisor>>,
     /// For each job with a free slot, the time at which this station first saw one.
     understaffed_since: BTreeMap<u64, Instant>,
-    /// The jobs from which this host was excluded, each with its progress counter and the time.
-    excluded: BTreeMap<u64, (u64, Instant)>,
+    /// The jobs from which this host was excluded.
+    excluded: BTreeMap<u64, Exclusion>,
+    /// The jobs that this station has given up, until the caller takes them.
     obstacles: Vec<(u64, Obstacle, String)>,
-    files: BTreeMap<u64, Arc<Executable>>,
+    /// How to start the workers of each job that this station has run.
+    commands: BTreeMap<u64, Arc<WorkerCommand>>,
     events: Sender<WorkerExit>,
     exits: Receiver<WorkerExit>,
     collector: Collector,
     has_polled: bool,
 }
 
-/// A worker process has exited and will not be restarted on this host.
-#[derive(Debug)]
-struct WorkerExit {
-    /// The incarnation of this station that claimed the slot.
-    owner: Incarnation,
-    number: u64,
-    slot_index: usize,
-    exit: Exit,
-}
-
-/// How a job survives a worker that cannot be restarted.
-enum Preserved {
-    /// The job waits until the user resumes it.
-    Suspended,
-    /// The job waits for a host that can run it.
-    Moved,
-    No,
-}
-
-impl WorkerExit {
-    fn failure(&self) -> Option<String> {
-        let text = self.exit.failure.as_ref()?;
-        Some(format!("worker {}: {text}", self.slot_index))
-    }
-
-    /// Keeps the checkpoints of an unmodified job. Its worker records the program's end itself, so
-    /// any other exit is a failure of Plurix or of the host.
-    fn preserve_job(&self, tx: &mut plurix::Transaction<'_>) -> Result<Preserved> {
-        let (number, exit) = (self.number, &self.exit);
-        let Some(at) = running_record(tx, number)? else {
-            return Ok(Preserved::No);
-        };
-        if Obstacle::of_exit(exit.code).is_some()
-            || !tx.is_alive(self.owner)
-            || !UnmodifiedState::exists(tx, number)?
-        {
-            return Ok(Preserved::No);
-        }
-        let reason = &self.failure().unwrap_or_default();
-        if UnmodifiedState::get(tx, number)?.is_resumable != 0 {
-            UnmodifiedState::update(tx, number, |tx, it| it.suspend(tx, exit.code, reason))?;
-            return Ok(Preserved::Suspended);
-        }
-        if exit.is_restart_limit && *tx.get(tx.get(at)?.progress)? > 0 {
-            return Ok(Preserved::Moved);
-        }
-        Ok(Preserved::No)
-    }
+/// The latest time that this host was excluded from a job.
+#[derive(Debug, Clone, Copy)]
+struct Exclusion {
+    /// The job's progress counter at that time.
+    progress: u64,
+    at: Instant,
 }
 
 impl SlotRunner {
@@ -143,7 +88,7 @@ impl SlotRunner {
             understaffed_since: BTreeMap::new(),
             excluded: BTreeMap::new(),
             obstacles: Vec::new(),
-            files: BTreeMap::new(),
+            commands: BTreeMap::new(),
             events,
             exits,
             collector: Collector::default(),
@@ -155,36 +100,33 @@ impl SlotRunner {
     /// least once per [`poll_interval`](Self::poll_interval), with a station that receives updates
     /// in between. Returns a warning for the operator, if there is one.
     pub fn poll(&mut self, station: &mut Station) -> Result<Option<String>> {
-        if !std::mem::replace(&mut self.has_polled, true) {
-            for number in station.transaction(|tx| catalog::active(tx))? {
-                // Claim the job before the stations on which it has failed.
-                if station.transaction(|tx| retry_submitted(tx, number))?
-                    && let Some(since) = Instant::now().checked_sub(PREFERENCE_DELAY)
-                {
-                    self.understaffed_since.insert(number, since);
-                }
-            }
+        if !self.has_polled {
+            self.has_polled = true;
+            self.retry_suspended_jobs(station)?;
         }
         while let Ok(event) = self.exits.try_recv() {
             self.handle_exit(station, event)?;
         }
-        let running = station.transaction(|tx| {
-            let mut running = Vec::new();
-            for number in catalog::active(tx)? {
-                if let Some(at) = running_record(tx, number)?
-                    && suspension(tx, number)?.is_none()
-                {
-                    running.push(*tx.get(at)?);
-                }
-            }
-            Ok(running)
-        })?;
+        let running = station.transaction(|tx| runnable_jobs(tx))?;
         self.stop_stale_workers(station, &running);
         for record in &running {
             self.claim_slots(station, record)?;
             self.check_workers(station, record.number)?;
         }
         self.collector.poll(station, &self.options)
+    }
+
+    /// Lets the submitted jobs that wait for a new station run again, because this is one.
+    fn retry_suspended_jobs(&mut self, station: &mut Station) -> Result<()> {
+        for number in station.transaction(|tx| catalog::active(tx))? {
+            // Backdate the vacancy, to claim the job before the stations on which it has failed.
+            if station.transaction(|tx| retry_submitted(tx, number))?
+                && let Some(since) = Instant::now().checked_sub(PREFERENCE_DELAY)
+            {
+                self.understaffed_since.insert(number, since);
+            }
+        }
+        Ok(())
     }
 
     /// Handles the exit of a worker that is not restarted. Ends its job or, if this host was
@@ -195,17 +137,20 @@ impl SlotRunner {
             Preserved::Moved => event.exit.code = EXIT_EXCLUDED,
             Preserved::No => {}
         }
-        let (number, exit, failure) = (event.number, &event.exit, event.failure());
-        if let Some((obstacle, reason)) = Obstacle::of_exit(exit.code).zip(exit.failure.clone()) {
+        let exit = &event.exit;
+        if let Some(obstacle) = Obstacle::of_exit(exit.code)
+            && let Some(reason) = exit.failure.clone()
+        {
             return self.exclude(station, &event, obstacle, reason);
         }
+        let failure = event.failure();
         let job_exit = JobExit {
             observer: event.owner,
             exit_code: exit.code,
             failure: failure.as_deref(),
             output_tail: &exit.output_tail,
         };
-        match finish(station, number, &job_exit) {
+        match finish(station, event.number, &job_exit) {
             // Ignore the exit: the worker failed while this host was partitioned from the cluster,
             // and the job has continued elsewhere.
             Err(error) if matches!(error.kind(), ErrorKind::Team(_)) => Ok(()),
@@ -213,7 +158,8 @@ impl SlotRunner {
         }
     }
 
-    /// Releases this station's slots in a job. `stop_stale_workers` then kills their workers.
+    /// Releases this station's slots in a job after one of its workers has reported an `obstacle`,
+    /// and records the `reason` for the user. `stop_stale_workers` then kills the other workers.
     fn exclude(
         &mut self,
         station: &mut Station,
@@ -231,9 +177,11 @@ impl SlotRunner {
         })?;
         // An unmodified job returns to an excluded host without progress only if no other can run
         // it.
-        let previous = self.excluded.insert(number, (progress, Instant::now()));
-        let is_repeated =
-            previous.is_some_and(|(count, at)| count >= progress || at.elapsed() < RELAPSE_PERIOD);
+        let at = Instant::now();
+        let previous = self.excluded.insert(number, Exclusion { progress, at });
+        let is_repeated = previous.is_some_and(|previous| {
+            previous.progress >= progress || previous.at.elapsed() < RELAPSE_PERIOD
+        });
         let is_last_host =
             is_unmodified && event.slot_index == 0 && (is_repeated || station.members() == 1);
         if is_last_host && obstacle != Obstacle::CheckpointUnavailable {
@@ -291,7 +239,7 @@ impl SlotRunner {
         for (slot_index, worker) in self.workers(number) {
             let found = station.transaction(|tx| {
                 let slot = slots::slots(tx, number)?.get(slot_index);
-                let Some((at, slot)) = record(tx, number)?.zip(slot) else {
+                let (Some(at), Some(slot)) = (record(tx, number)?, slot) else {
                     return Ok(None);
                 };
                 let progress = *tx.get(tx.get(at)?.progress)?;
@@ -325,74 +273,73 @@ impl SlotRunner {
             is_ours
         });
         let is_known = |number: &u64| running.iter().any(|record| record.number == *number);
-        self.files.retain(|number, _| is_known(number));
+        self.commands.retain(|number, _| is_known(number));
         self.excluded.retain(|number, _| is_known(number));
         self.understaffed_since.retain(|number, _| is_known(number));
     }
 
-    /// Claims free slots of a job up to this station's quota, and starts their workers.
-    fn claim_slots(&mut self, station: &mut Station, record: &Record) -> Result<()> {
-        let number = record.number;
+    /// Claims as many free slots of `job` as the [policy](crate::claim_policy) allows, and starts
+    /// their workers.
+    fn claim_slots(&mut self, station: &mut Station, job: &Record) -> Result<()> {
+        let number = job.number;
         let is_unmodified = station.transaction(|tx| UnmodifiedState::exists(tx, number))?;
-        let free = station.transaction(|tx| Ok(record.free_slots(tx)))?;
+        let free = station.transaction(|tx| Ok(job.free_slots(tx)))?;
+        let job_workers = self.workers(number).count();
         // An unmodified job needs only its first worker, and gains nothing from two on one station.
-        let takes_only_first = is_unmodified && self.workers(number).next().is_some();
-        let is_suitable = |slot_index: &usize| *slot_index == 0 || !takes_only_first;
-        let Some(first) = free.first().filter(|it| is_suitable(it)) else {
-            self.understaffed_since.remove(&number);
-            return Ok(());
+        let trades_for_first = is_unmodified && job_workers > 0;
+        let slot_index = match free.first() {
+            Some(&slot_index) if slot_index == 0 || !trades_for_first => slot_index,
+            _ => {
+                self.understaffed_since.remove(&number);
+                return Ok(());
+            }
         };
-        let delays = match record.claims[*first] {
-            0 => START_DELAYS_MS,
-            _ => TAKEOVER_DELAYS_MS,
-        };
+
         let since = self.understaffed_since.entry(number);
-        let since = *since.or_insert_with(Instant::now);
-        if self.excluded.contains_key(&number) && since.elapsed() < EXCLUDED_DELAY {
-            return Ok(());
-        }
-        if is_unmodified && *first == 0 {
-            let defers = self.options.prefers_first_station && station.number() > 1;
-            if defers && record.claims[0] == 0 && since.elapsed() < PREFERENCE_DELAY {
-                return Ok(());
-            }
-            let rank = 2 * self.running.len() as u32 + u32::from(station.number() > 1);
-            if station.members() > 1
-                && since.elapsed() < UNMODIFIED_STAGGER * rank.min(UNMODIFIED_RANK_MAX)
-            {
-                return Ok(());
-            }
-        }
-        let workers = record.workers as usize;
-        let quota = quota(workers, station.members(), since.elapsed(), delays);
-        let wanted = match is_unmodified {
-            true => 1,
-            false => quota.saturating_sub(self.workers(number).count()),
+        let vacancy = Vacancy {
+            slot_index,
+            is_takeover: job.claims[slot_index] != 0,
+            age: since.or_insert_with(Instant::now).elapsed(),
+            is_unmodified,
+            job_slots: job.workers as usize,
         };
-        let claimed = station.transaction(|tx| {
-            let Some(at) = crate::record::record(tx, number)? else {
-                return Ok(Vec::new());
-            };
-            let mut claimed = Vec::new();
-            let free = tx.get(at)?.free_slots(tx).into_iter();
-            for slot_index in free.filter(is_suitable).take(wanted) {
-                if takes_only_first {
-                    let own = tx.incarnation();
-                    tx.get_mut(at)?.release_claims(own);
-                }
-                if let Some(slot) = slots::slot(tx, number, slot_index)? {
-                    tx.get_mut(slot)?.pid = 0;
-                    job::State::set_session(tx, number, slot_index, job::Session::default())?;
-                    tx.get_mut(at)?.claims[slot_index] = tx.incarnation().0;
-                    claimed.push(slot_index);
-                }
-            }
-            Ok(claimed)
-        })?;
+        let candidate = Candidate {
+            is_first_station: station.number() <= 1,
+            prefers_first_station: self.options.prefers_first_station,
+            was_excluded: self.excluded.contains_key(&number),
+            all_workers: self.running.len(),
+            job_workers,
+            stations: station.members(),
+        };
+        let claimed = match claimable_slots(vacancy, candidate) {
+            0 => return Ok(()),
+            _ if trades_for_first => station.transaction(|tx| trade_for_first_slot(tx, number))?,
+            count => station.transaction(|tx| claim_free_slots(tx, number, count))?,
+        };
         for slot_index in claimed {
-            self.spawn_worker(station, record, slot_index)?;
+            self.spawn_worker(station, job, slot_index)?;
         }
         Ok(())
+    }
+
+    /// Returns the command that starts the workers of `job`, and loads it on the first call.
+    /// Returns `None` if the job has ended meanwhile.
+    fn command(
+        &mut self,
+        station: &mut Station,
+        job: &Record,
+    ) -> Result<Option<Arc<WorkerCommand>>> {
+        if let Some(command) = self.commands.get(&job.number) {
+            return Ok(Some(Arc::clone(command)));
+        }
+        let command = Arc::new(WorkerCommand::load(station, job)?);
+        // If the job has ended, the collector may have freed its executable during the download.
+        let running = station.transaction(|tx| running_record(tx, job.number))?;
+        if running.is_none() {
+            return Ok(None);
+        }
+        self.commands.insert(job.number, Arc::clone(&command));
+        Ok(Some(command))
     }
 
     /// Starts a supervisor thread that keeps a worker process running for a slot.
@@ -403,25 +350,17 @@ impl SlotRunner {
         slot_index: usize,
     ) -> Result<()> {
         let number = record.number;
-        let file = match self.files.get(&number) {
-            Some(file) => Arc::clone(file),
-            None => {
-                let file = Arc::new(Executable::load(station, record)?);
-                // Check that the job is still running. Otherwise the collector may have freed the
-                // executable while it was being read.
-                let running = station.transaction(|tx| running_record(tx, number))?;
-                if running.is_none() {
-                    return Ok(());
-                }
-                self.files.insert(number, Arc::clone(&file));
-                file
-            }
+        let Some(command) = self.command(station, record)? else {
+            return Ok(());
         };
         let supervisor = Arc::new(Supervisor::default());
         self.running
             .insert((number, slot_index), Arc::clone(&supervisor));
-        let (options, events) = (self.options.clone(), self.events.clone());
-        let (owner, poller) = (station.incarnation(), std::thread::current());
+
+        let options = self.options.clone();
+        let events = self.events.clone();
+        let owner = station.incarnation();
+        let poller = std::thread::current();
         let report = move |exit| WorkerExit {
             owner,
             number,
@@ -429,7 +368,7 @@ impl SlotRunner {
             exit,
         };
         let supervise = move || {
-            let start = || file.start(&options, (number, slot_index));
+            let start = || command.start(&options, number, slot_index);
             if let Some(exit) = supervisor.run(start) {
                 // The send only fails if the slot runner has been dropped.
                 let _ = events.send(report(exit));
@@ -447,27 +386,60 @@ impl SlotRunner {
 
 impl Drop for SlotRunner {
     fn drop(&mut self) {
-        self.running.values().for_each(|it| it.stop());
+        for supervisor in self.running.values() {
+            supervisor.stop();
+        }
         // If the page server stopped first, a resumed job would wait for these sessions to time
         // out.
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        self.running.values().for_each(|it| it.await_exit(deadline));
+        for supervisor in self.running.values() {
+            supervisor.await_exit(deadline);
+        }
     }
 }
 
-/// Returns how many of a job's `slots` one of `stations` may hold after a slot has been free for
-/// `free_for`. After the last delay, one station may hold all slots, in case the other stations are
-/// busy or run no jobs.
-fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]) -> usize {
-    let stations = stations.max(1);
-    let stages = [
-        1,
-        (slots / stations).max(1),
-        slots.div_ceil(stations),
-        slots,
-    ];
-    let passed = delays_ms.iter().filter(|ms| free_for.as_millis() >= **ms);
-    stages[passed.count()]
+/// Returns the records of the jobs that are running and not suspended.
+fn runnable_jobs(tx: &Transaction<'_>) -> Result<Vec<Record>> {
+    let mut jobs = Vec::new();
+    for number in catalog::active(tx)? {
+        if let Some(at) = running_record(tx, number)?
+            && suspension(tx, number)?.is_none()
+        {
+            jobs.push(*tx.get(at)?);
+        }
+    }
+    Ok(jobs)
+}
+
+/// Claims up to `count` free slots of job `number` for this station, and returns their indices.
+fn claim_free_slots(tx: &mut Transaction<'_>, number: u64, count: usize) -> Result<Vec<usize>> {
+    let Some(at) = record(tx, number)? else {
+        return Ok(Vec::new());
+    };
+    let mut claimed = Vec::new();
+    for slot_index in tx.get(at)?.free_slots(tx).into_iter().take(count) {
+        if let Some(slot) = slots::slot(tx, number, slot_index)? {
+            tx.get_mut(slot)?.pid = 0;
+            job::State::set_session(tx, number, slot_index, job::Session::default())?;
+            tx.get_mut(at)?.claims[slot_index] = tx.incarnation().0;
+            claimed.push(slot_index);
+        }
+    }
+    Ok(claimed)
+}
+
+/// If slot 0 of job `number` is still free, releases this station's other slots of the job, and
+/// claims slot 0 instead. Returns the indices of the claimed slots.
+fn trade_for_first_slot(tx: &mut Transaction<'_>, number: u64) -> Result<Vec<usize>> {
+    let Some(at) = record(tx, number)? else {
+        return Ok(Vec::new());
+    };
+    if !tx.get(at)?.free_slots(tx).contains(&0) {
+        return Ok(Vec::new());
+    }
+    let own = tx.incarnation();
+    tx.get_mut(at)?.release_claims(own);
+    claim_free_slots(tx, number, 1)
 }
 
 /// Releases the worker slots that stations hold beyond an even share, so that stations with fewer
@@ -486,43 +458,4 @@ pub fn rebalance(station: &mut Station) -> Result<()> {
         }
         Ok(())
     })
-}
-
-/// Returns the indices of the `claims` that exceed their owner's even share among `stations`.
-fn surplus_slots(claims: &[u64], stations: usize) -> Vec<usize> {
-    let mut owned = BTreeMap::<u64, Vec<usize>>::new();
-    for (slot_index, owner) in claims.iter().enumerate().filter(|(_, it)| **it != 0) {
-        owned.entry(*owner).or_default().push(slot_index);
-    }
-    let mut owned: Vec<_> = owned.into_values().collect();
-    owned.sort_by_key(|slots| std::cmp::Reverse(slots.len()));
-    let stations = stations.max(1);
-    let share = |rank| claims.len() / stations + usize::from(rank < claims.len() % stations);
-    let ranked = owned.into_iter().enumerate();
-    let surplus = ranked.flat_map(|(rank, slots)| slots.into_iter().skip(share(rank)));
-    surplus.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_slots_beyond_an_even_share_are_released() {
-        assert_eq!(surplus_slots(&[7, 8, 7], 3), [2]);
-        assert_eq!(surplus_slots(&[7, 8, 7, 8], 3), [3]);
-        assert!(surplus_slots(&[7, 8, 7], 2).is_empty());
-        assert!(surplus_slots(&[7, 0, 0], 5).is_empty());
-    }
-
-    #[test]
-    fn survivors_take_over_equal_shares_before_any_takes_more() {
-        let quotas = |slots, stations| {
-            let times = [0, 150, 200, 300].map(Duration::from_millis);
-            times.map(|time| quota(slots, stations, time, TAKEOVER_DELAYS_MS))
-        };
-        assert_eq!(quotas(64, 3), [1, 21, 22, 64]);
-        assert_eq!(quotas(2, 3), [1, 1, 1, 2]);
-        assert_eq!(quotas(8, 1), [1, 8, 8, 8]);
-    }
 }

@@ -15,10 +15,6 @@ use crate::{JobError, Obstacle, SLOTS_MAX};
 
 /// Maximum length, in bytes, of the note that explains why a slot's worker is not running.
 const NOTE_BYTES_MAX: usize = 1000;
-/// Minimum duration of a job's wait before it is reported, and minimum time between two reports.
-const REPORT_AFTER: Duration = Duration::from_secs(3);
-/// An unchanged report is repeated at this interval.
-const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The persistent state of one worker slot of a job.
 #[plain]
@@ -48,11 +44,14 @@ fn slots_root(number: u64) -> String {
 
 /// Returns the worker slots of a job. The slice is empty until a station has claimed a slot.
 pub(crate) fn slots<'t>(tx: &'t Transaction<'_>, number: u64) -> Result<&'t [Slot]> {
-    let found = tx.find_root::<[Slot]>(&slots_root(number))?;
-    found.map_or(Ok(&[]), |slots| tx.get(slots))
+    match tx.find_root::<[Slot]>(&slots_root(number))? {
+        Some(slots) => tx.get(slots),
+        None => Ok(&[]),
+    }
 }
 
-/// Returns a pointer to a slot, or `None` if the job is not running.
+/// Returns a pointer to a slot, or `None` if the job is not running. Creates the job's slots if
+/// necessary.
 pub(crate) fn slot(
     tx: &mut Transaction<'_>,
     number: u64,
@@ -71,6 +70,12 @@ pub(crate) fn slot(
 }
 
 impl Slot {
+    /// Returns whether the slot's station has given up because of `obstacle`.
+    pub(crate) fn has_obstacle(&self, obstacle: Obstacle) -> bool {
+        self.obstacle == obstacle as u64
+    }
+
+    /// Returns why the station cannot keep the worker running. The text is empty if it can.
     pub(crate) fn note(&self, tx: &Transaction<'_>) -> Result<String> {
         if self.note.is_null() {
             return Ok(String::new());
@@ -81,17 +86,20 @@ impl Slot {
 
 /// Returns the session of the latest worker process in slot `slot_index` of a job.
 pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<Session> {
+    // A Rust job has its sessions in its own state.
     if let Some(session) = job::State::session(tx, number, slot_index)? {
         return Ok(Session {
             pid: session.pid,
             is_alive: session.is_alive(tx),
         });
     }
-    let slot = slots(tx, number)?.get(slot_index);
-    Ok(slot.map_or_else(Session::default, |slot| Session {
+    let Some(slot) = slots(tx, number)?.get(slot_index) else {
+        return Ok(Session::default());
+    };
+    Ok(Session {
         pid: slot.pid,
         is_alive: slot.incarnation != 0 && tx.is_alive(Incarnation(slot.incarnation)),
-    }))
+    })
 }
 
 /// Truncates a note to the maximum length that a slot stores.
@@ -136,7 +144,8 @@ pub fn register_process(
         if !is_awaited {
             slot.predecessor = slot.incarnation;
         }
-        (slot.incarnation, slot.pid) = (incarnation, pid.into());
+        slot.incarnation = incarnation;
+        slot.pid = pid.into();
         Ok(Some(Incarnation(slot.predecessor)))
     })
 }
@@ -160,12 +169,13 @@ pub fn await_predecessor(
 /// `slot_index`. A worker that was declared failed must not touch the job's memory, which may have
 /// been reused.
 pub fn is_registered(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<bool> {
-    let Some((at, slot)) = record(tx, number)?.zip(slots(tx, number)?.get(slot_index)) else {
+    let (Some(at), Some(slot)) = (record(tx, number)?, slots(tx, number)?.get(slot_index)) else {
         return Ok(false);
     };
     Ok(tx.get(at)?.is_running() && slot.incarnation == tx.incarnation().0)
 }
 
+/// Returns whether any worker process of `job` is still a member of the cluster.
 pub(crate) fn has_live_worker(tx: &Transaction<'_>, job: &Record) -> Result<bool> {
     for slot_index in 0..(job.workers as usize).min(SLOTS_MAX) {
         if session(tx, job.number, slot_index)?.is_alive {
@@ -186,108 +196,4 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     }
     tx.free(at)?;
     tx.remove_root(&name)
-}
-
-/// Returns what a job is waiting for, if anything, phrased to follow "the job is waiting for".
-pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<String>> {
-    if !record.is_running() {
-        return Ok(None);
-    }
-    if crate::unmodified::awaits_station(tx, record.number)? {
-        return Ok(Some(crate::unmodified::NEW_STATION.to_owned()));
-    }
-    for slot in slots(tx, record.number)? {
-        let note = slot.note(tx)?;
-        if slot.obstacle == Obstacle::CheckpointUnavailable as u64 {
-            return Ok(Some(format!(
-                "its checkpoint, and retries every few seconds; to give up, run 'plurix cluster \
-                 cancel {}' ({note})",
-                record.number
-            )));
-        }
-    }
-    if let Some(slot) = slots(tx, record.number)?.first()
-        && slot.obstacle == Obstacle::NoHost as u64
-    {
-        let (number, reason) = (record.number, slot.note(tx)?);
-        return Ok(Some(format!(
-            "a suitable host; to give up, run 'plurix cluster cancel {number}': {reason}"
-        )));
-    }
-    let mut free = record.free_slots(tx);
-    if crate::unmodified::UnmodifiedState::exists(tx, record.number)? {
-        free.retain(|slot_index| *slot_index == 0);
-    }
-    let free = free.len();
-    if free > 0 {
-        return Ok(Some(format!(
-            "a station to run {free} of its {} workers; start one with 'plurix cluster station'",
-            record.workers
-        )));
-    }
-    let mut notes = Vec::new();
-    for (slot_index, slot) in slots(tx, record.number)?.iter().enumerate() {
-        let note = slot.note(tx)?;
-        if !note.is_empty() {
-            notes.push(format!("worker {slot_index}, which {note}"));
-        }
-    }
-    // Show the notes of several slots, because a worker that restarts after a peer's failure does
-    // not know the original cause.
-    notes.truncate(4);
-    Ok((!notes.is_empty()).then(|| notes.join("; and for ")))
-}
-
-/// Rate limit for the messages of a client that follows a job and reports what it is waiting for.
-#[derive(Debug, Default)]
-pub struct WaitReporter {
-    since: Option<Instant>,
-    reported: Option<(Instant, String)>,
-}
-
-impl WaitReporter {
-    /// Takes [`Job::waiting`](crate::Job::waiting) of job `number`. Returns a message when the job
-    /// has waited for 3 s, when the reason changes, and once a minute.
-    pub fn report(&mut self, number: u64, waiting: Option<&str>) -> Option<String> {
-        self.report_at(Instant::now(), number, waiting)
-    }
-
-    fn report_at(&mut self, now: Instant, number: u64, waiting: Option<&str>) -> Option<String> {
-        let Some(reason) = waiting else {
-            *self = Self::default();
-            return None;
-        };
-        let due = match &self.reported {
-            Some((at, reported)) if reported == reason => *at + REPEAT_AFTER,
-            Some((at, _)) => *at + REPORT_AFTER,
-            None => *self.since.get_or_insert(now) + REPORT_AFTER,
-        };
-        (now >= due).then(|| {
-            self.reported = Some((now, reason.to_owned()));
-            format!("job {number} is waiting for {reason}")
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_lasting_waits_are_reported_and_not_too_often() {
-        let (mut reporter, start) = (WaitReporter::default(), Instant::now());
-        for (second, waiting, is_reported) in [
-            (0, Some("a"), false),
-            (2, None, false),
-            (4, Some("a"), false),
-            (7, Some("a"), true),
-            (8, Some("b"), false),
-            (10, Some("b"), true),
-            (30, Some("b"), false),
-            (70, Some("b"), true),
-        ] {
-            let report = reporter.report_at(start + Duration::from_secs(second), 1, waiting);
-            assert_eq!(report.is_some(), is_reported, "at {second} s");
-        }
-    }
 }

@@ -1,18 +1,18 @@
 //! Job submission: validates an executable and uploads it to the heap.
 
 use std::borrow::Cow;
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::PathBuf;
 
 use plurix::team::{CheckpointPolicy, Consistency, job};
 use plurix::zerocopy::FromZeros;
 use plurix::{ErrorKind, Result, Station, Transaction};
 
 use crate::catalog::{self, ACTIVE, Block};
+use crate::invocation::Invocation;
 use crate::record::{Record, directory_mut, root, since_epoch};
 use crate::unmodified::UnmodifiedState;
-use crate::{JobError, Language, SLOTS_MAX, executable};
+use crate::{JobError, Language, SLOTS_MAX, executable_check};
 
 /// Maximum number of sessions in which a submission is attempted.
 const ATTEMPTS_MAX: u32 = 5;
@@ -42,66 +42,12 @@ pub struct Submission {
     pub checkpoints: Option<CheckpointPolicy>,
 }
 
-/// A job's command line and environment. It is stored in the heap as NUL-terminated strings.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Invocation {
-    pub(crate) path: OsString,
-    /// The path as the user gave it, which becomes `argv[0]`.
-    pub(crate) name: OsString,
-    pub(crate) directory: OsString,
-    pub(crate) arguments: Vec<OsString>,
-    /// The environment variables, as `NAME=value`.
-    pub(crate) environment: Vec<OsString>,
-}
-
-impl Invocation {
-    fn encode(submission: &Submission, path: &Path) -> Vec<u8> {
-        let count = submission.arguments.len().to_string();
-        let mut bytes = Vec::new();
-        let mut put = |text: &OsStr| {
-            bytes.extend_from_slice(text.as_bytes());
-            bytes.push(0);
-        };
-        put(path.as_os_str());
-        put(&submission.name);
-        put(submission.directory.as_os_str());
-        put(OsStr::new(&count));
-        submission.arguments.iter().for_each(|text| put(text));
-        for (name, value) in &submission.environment {
-            put(&[name.as_os_str(), value].join(OsStr::new("=")));
-        }
-        bytes
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
-        let texts = bytes.split(|byte| *byte == 0);
-        let mut texts = texts.map(|text| OsString::from_vec(text.to_vec()));
-        let mut next = || texts.next().unwrap_or_default();
-        let (path, name, directory) = (next(), next(), next());
-        let count = next().to_str().and_then(|count| count.parse().ok());
-        let arguments = texts.by_ref().take(count.unwrap_or(0)).collect();
-        Self {
-            path,
-            name,
-            directory,
-            arguments,
-            environment: texts.filter(|text| !text.is_empty()).collect(),
-        }
-    }
-
-    /// Removes the environment from an encoded invocation. A finished job retains only its command.
-    pub(crate) fn without_environment(bytes: &[u8]) -> Vec<u8> {
-        let count = 4 + Self::decode(bytes).arguments.len();
-        let texts = bytes.split_inclusive(|byte| *byte == 0);
-        texts.take(count).flatten().copied().collect()
-    }
-
-    /// Returns the executable's file name and its arguments, for display.
-    pub(crate) fn command(&self) -> Vec<String> {
-        let name = Path::new(&self.path).file_name().unwrap_or(&self.path);
-        let words = std::iter::once(name).chain(self.arguments.iter().map(OsString::as_os_str));
-        words.map(|word| word.display().to_string()).collect()
-    }
+/// The large parts of a job, which are uploaded before its record is created.
+#[derive(Clone, Copy)]
+pub(crate) struct JobFiles<'a> {
+    pub(crate) executable: &'a [u8],
+    pub(crate) invocation: &'a [u8],
+    pub(crate) input: &'a [u8],
 }
 
 /// Uploads a job to the heap, where stations will find it, and returns its number. After this
@@ -128,7 +74,7 @@ pub fn submit(
         Some(bundle) => (Cow::Borrowed(&bundle[..]), Language::Unmodified),
         None => {
             let bytes = std::fs::read(&path).map_err(file_error)?;
-            let language = executable::check(&submission.path, &bytes)?;
+            let language = executable_check::check(&submission.path, &bytes)?;
             (Cow::Owned(bytes), language)
         }
     };
@@ -136,6 +82,9 @@ pub fn submit(
     record.workers = workers as u64;
     record.executable_crc = crc32fast::hash(&bytes).into();
     record.model = submission.model.map_or(u64::MAX, |model| model as u64);
+    record.checkpoint_policy = CheckpointPolicy::to_words(submission.checkpoints);
+    record.submitted_ns = since_epoch().as_nanos() as u64;
+
     let on_create = |tx: &mut Transaction<'_>, number| {
         match language {
             Language::Rust => job::State::create(tx, number, workers)?,
@@ -143,10 +92,12 @@ pub fn submit(
         }
         on_create(tx, number)
     };
-    record.checkpoint_policy = CheckpointPolicy::to_words(submission.checkpoints);
-    record.submitted_ns = since_epoch().as_nanos() as u64;
     let invocation = Invocation::encode(submission, &path);
-    let files = [&bytes[..], &invocation, &submission.input];
+    let files = JobFiles {
+        executable: &bytes,
+        invocation: &invocation,
+        input: &submission.input,
+    };
     Ok(create(station, record, files, on_create)?)
 }
 
@@ -154,7 +105,7 @@ pub fn submit(
 pub(crate) fn create(
     station: &mut Station,
     record: Record,
-    files: [&[u8]; 3],
+    files: JobFiles<'_>,
     mut on_create: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
 ) -> Result<u64> {
     for _ in 1..ATTEMPTS_MAX {
@@ -166,23 +117,26 @@ pub(crate) fn create(
         // Check whether the attempt created the job. Its session has ended, so its last commit has
         // either taken effect or never will.
         station.latest()?;
-        let found = station.transaction(|tx| {
-            for number in catalog::all(tx)? {
-                if let Some(at) = crate::record::record(tx, number)?
-                    && tx.get(at)?.submitted_ns == record.submitted_ns
-                    && tx.get(at)?.executable_crc == record.executable_crc
-                {
-                    tx.durable();
-                    return Ok(Some(number));
-                }
-            }
-            Ok(None)
-        })?;
-        if let Some(number) = found {
+        if let Some(number) = station.transaction(|tx| find_submitted(tx, &record))? {
             return Ok(number);
         }
     }
     try_create(station, record, files, on_create)
+}
+
+/// Returns the number of the job that has been created from `submitted`, if there is one, and makes
+/// that job durable. The time of submission and the executable's checksum identify it.
+fn find_submitted(tx: &mut Transaction<'_>, submitted: &Record) -> Result<Option<u64>> {
+    for number in catalog::all(tx)? {
+        if let Some(at) = crate::record::record(tx, number)?
+            && tx.get(at)?.submitted_ns == submitted.submitted_ns
+            && tx.get(at)?.executable_crc == submitted.executable_crc
+        {
+            tx.durable();
+            return Ok(Some(number));
+        }
+    }
+    Ok(None)
 }
 
 /// Uploads a job's executable, invocation and input, then publishes its record under the next
@@ -190,12 +144,12 @@ pub(crate) fn create(
 fn try_create(
     station: &mut Station,
     record: Record,
-    files: [&[u8]; 3],
+    files: JobFiles<'_>,
     mut on_create: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
 ) -> Result<u64> {
-    let executable = Block::upload(station, files[0])?;
-    let invocation = Block::upload(station, files[1])?;
-    let input = Block::upload(station, files[2])?;
+    let executable = Block::upload(station, files.executable)?;
+    let invocation = Block::upload(station, files.invocation)?;
+    let input = Block::upload(station, files.input)?;
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
         let directory = directory_mut(tx)?;
@@ -215,31 +169,4 @@ fn try_create(
         tx.durable();
         Ok(number)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn invocation_round_trips() {
-        let submission = Submission {
-            path: "/bin/fft".into(),
-            name: "fft".into(),
-            bundle: None,
-            arguments: ["-p4", "", "a b"].map(OsString::from).to_vec(),
-            environment: vec![("HOME".into(), "/root".into()), ("EMPTY".into(), "".into())],
-            directory: "/tmp".into(),
-            input: Vec::new(),
-            workers: 1,
-            model: None,
-            checkpoints: None,
-        };
-        let invocation = Invocation::decode(&Invocation::encode(&submission, &submission.path));
-        assert_eq!(invocation.path, "/bin/fft");
-        assert_eq!(invocation.directory, "/tmp");
-        assert_eq!(invocation.arguments, submission.arguments);
-        assert_eq!(invocation.environment, ["HOME=/root", "EMPTY="]);
-        assert_eq!(invocation.command(), ["fft", "-p4", "", "a b"]);
-    }
 }

@@ -34,6 +34,16 @@ use crate::{EXIT_RESTART, EXIT_RETRY, Obstacle, OomWatch};
 const MESSAGES_BYTES_MAX: usize = 16 << 10;
 /// A process that a signal terminated is reported with this exit code plus the signal number.
 const SIGNAL_EXIT_BASE: i32 = 128;
+/// The exit code for a process that cannot be started, as in a shell.
+const EXIT_CANNOT_RUN: i32 = 127;
+/// The signals that come from outside a process, and therefore do not mean that it has crashed.
+const EXTERNAL_SIGNALS: [Signal; 5] = [
+    Signal::KILL,
+    Signal::TERM,
+    Signal::INT,
+    Signal::HUP,
+    Signal::QUIT,
+];
 /// Time allowed for a process to exit on its own after it has left the cluster.
 const EXIT_GRACE: Duration = Duration::from_millis(100);
 /// Time after which a worker process that has not joined the cluster is reported as slow to start.
@@ -83,6 +93,7 @@ pub(crate) struct Supervisor {
 #[derive(Debug, Default)]
 struct State {
     is_stopped: bool,
+    /// Set once the process has exited for good, without a result for the job.
     has_exited: bool,
     process: Option<Process>,
     restarts: Restarts,
@@ -93,11 +104,12 @@ struct State {
 struct Process {
     pid: Pid,
     started: Instant,
+    /// The latest messages of a companion, or why a Rust process has asked for a restart.
     messages: Vec<u8>,
     /// The remaining output of a Rust process that has ended without asking for a restart.
     output_tail: Option<Vec<u8>>,
     /// When the station first saw that the process's session had ended.
-    dropped: Option<Instant>,
+    session_ended_at: Option<Instant>,
     is_declared_failed: bool,
 }
 
@@ -110,15 +122,20 @@ impl Supervisor {
     pub(crate) fn stop(&self) {
         let mut state = self.state();
         state.is_stopped = true;
-        state.process.iter().for_each(Process::kill);
+        if let Some(process) = &state.process {
+            process.kill();
+        }
         self.stopped.notify_all();
     }
 
     /// Waits until the process has exited after [`stop`](Self::stop), or until `deadline`.
     pub(crate) fn await_exit(&self, deadline: Instant) {
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let (state, is_alive) = (self.state(), |it: &mut State| it.process.is_some());
-        drop(self.stopped.wait_timeout_while(state, timeout, is_alive));
+        let is_alive = |state: &mut State| state.process.is_some();
+        drop(
+            self.stopped
+                .wait_timeout_while(self.state(), timeout, is_alive),
+        );
     }
 
     /// Takes the job's progress counter and the slot's latest session, and kills a process that the
@@ -134,8 +151,7 @@ impl Supervisor {
             let has_joined = session.pid == process.pid.as_raw_nonzero().get() as u64;
             let age = process.started.elapsed();
             let has_failed = if has_joined {
-                !session.is_alive
-                    && process.dropped.get_or_insert_with(Instant::now).elapsed() >= EXIT_GRACE
+                !session.is_alive && process.on_session_ended() >= EXIT_GRACE
             } else {
                 // The cluster's failure detector does not cover a process that has not joined, so
                 // check locally whether the process is suspended.
@@ -152,17 +168,23 @@ impl Supervisor {
             }
             is_recovered = age >= STABLE;
         }
-        (state.restarts.is_looping() && !is_recovered).then(|| {
-            let (count, cause) = (state.restarts.count(), &state.last_failure);
-            format!("is restarting (failures without progress: {count}): {cause}")
-        })
+        if is_recovered || !state.restarts.is_looping() {
+            return None;
+        }
+        let count = state.restarts.count();
+        let cause = &state.last_failure;
+        Some(format!(
+            "is restarting (failures without progress: {count}): {cause}"
+        ))
     }
 
     /// Whether [`check`](Self::check) is about to kill the process.
     pub(crate) fn is_failing(&self) -> bool {
         let state = self.state();
         let process = state.process.as_ref();
-        process.is_some_and(|process| process.dropped.is_some() && !process.is_declared_failed)
+        process.is_some_and(|process| {
+            process.session_ended_at.is_some() && !process.is_declared_failed
+        })
     }
 
     /// Starts the worker process and restarts it after failures. Returns the exit that ends the
@@ -171,8 +193,9 @@ impl Supervisor {
         loop {
             let oom = OomWatch::start();
             let (status, mut process) = match self.run_once(&start) {
-                Ok(ended) => ended?,
-                Err(error) => return Some(Exit::failed(127, error.to_string())),
+                Ok(Some(ended)) => ended,
+                Ok(None) => return None,
+                Err(error) => return Some(Exit::failed(EXIT_CANNOT_RUN, error.to_string())),
             };
             let mut state = self.state();
             if let Some(code) = status.code()
@@ -188,12 +211,9 @@ impl Supervisor {
                 state.has_exited = true;
                 return None;
             }
-            let (cause, text) = process.diagnose(status, oom);
-            let code = match status.code() {
-                Some(EXIT_RESTART | EXIT_RETRY) => 1,
-                Some(code) => code,
-                None => SIGNAL_EXIT_BASE + status.signal().unwrap_or(0),
-            };
+
+            let Diagnosis { cause, text } = process.diagnose(status, oom);
+            let code = job_exit_code(status);
             let Some(cause) = cause else {
                 let output_tail = process.output_tail.unwrap_or_default();
                 return Some(Exit {
@@ -231,20 +251,12 @@ impl Supervisor {
             started: Instant::now(),
             messages: Vec::new(),
             output_tail: None,
-            dropped: None,
+            session_ended_at: None,
             is_declared_failed: false,
         });
         drop(state);
-        let mut buffer = [0; 4096];
-        while let Channel::Pipe(pipe) = &mut channel
-            && let Ok(count @ 1..) = pipe.read(&mut buffer)
-        {
-            let text = String::from_utf8_lossy(&buffer[..count]);
-            debug!(target: "plurix::jobs", "{}", text.trim_end());
-            if let Some(Process { messages, .. }) = &mut self.state().process {
-                messages.extend_from_slice(&buffer[..count]);
-                messages.drain(..messages.len().saturating_sub(MESSAGES_BYTES_MAX));
-            }
+        if let Channel::Pipe(pipe) = &mut channel {
+            self.collect_messages(pipe);
         }
         let status = child.wait();
         let mut process = self.state().process.take();
@@ -255,7 +267,30 @@ impl Supervisor {
                 process.output_tail = Some(capture.output_tail()?);
             }
         }
-        Ok(Some(status?).zip(process))
+        let status = status?;
+        Ok(process.map(|process| (status, process)))
+    }
+
+    /// Logs what the running process writes to `pipe`, and retains the end, until the pipe closes.
+    fn collect_messages(&self, pipe: &mut PipeReader) {
+        let mut buffer = [0; 4096];
+        while let Ok(count @ 1..) = pipe.read(&mut buffer) {
+            let text = String::from_utf8_lossy(&buffer[..count]);
+            debug!(target: "plurix::jobs", "{}", text.trim_end());
+            if let Some(Process { messages, .. }) = &mut self.state().process {
+                messages.extend_from_slice(&buffer[..count]);
+                messages.drain(..messages.len().saturating_sub(MESSAGES_BYTES_MAX));
+            }
+        }
+    }
+}
+
+/// Returns the exit code of a job that fails because its worker has ended with `status`.
+fn job_exit_code(status: ExitStatus) -> i32 {
+    match status.code() {
+        Some(EXIT_RESTART | EXIT_RETRY) => 1,
+        Some(code) => code,
+        None => SIGNAL_EXIT_BASE + status.signal().unwrap_or(0),
     }
 }
 
@@ -264,11 +299,27 @@ impl Supervisor {
 pub fn is_suspended(pid: Pid) -> bool {
     let stat = std::fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     let stat = stat.unwrap_or_default();
+    // The state follows the process's name, which is in parentheses.
     let mut fields = stat.rsplit(|byte| *byte == b')');
     fields.next().is_some_and(|rest| rest.starts_with(b" T"))
 }
 
+/// Why a worker process has failed.
+struct Diagnosis {
+    /// `None` if a restart on this host cannot help.
+    cause: Option<Cause>,
+    /// The description for the user.
+    text: String,
+}
+
 impl Process {
+    /// Records that the process's session has ended, and returns for how long that has been known.
+    fn on_session_ended(&mut self) -> Duration {
+        self.session_ended_at
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+    }
+
     fn kill(&self) {
         // Ignore errors, because the process may have exited already.
         let _ = kill_process_group(self.pid, Signal::KILL);
@@ -282,44 +333,55 @@ impl Process {
         self.messages().lines().last().map(str::to_owned)
     }
 
-    /// Returns the cause of the exit and a description. The cause is `None` if a restart cannot
-    /// help.
-    fn diagnose(&self, status: ExitStatus, oom: OomWatch) -> (Option<Cause>, String) {
-        let last = |default: &str| self.last_message().unwrap_or_else(|| default.to_owned());
-        let all = |default: String| match self.messages() {
-            messages if messages.is_empty() => default,
-            messages => messages,
+    /// Explains why the process has ended with `status`. `oom` has watched it since its start.
+    fn diagnose(&self, status: ExitStatus, oom: OomWatch) -> Diagnosis {
+        let Some(code) = status.code() else {
+            return self.diagnose_signal(status.signal().unwrap_or(0), oom);
         };
-        let interrupted = Some(Cause::Interrupted);
-        let signal = match status.code() {
-            Some(EXIT_RESTART) => return (interrupted, last("another worker was lost")),
-            Some(EXIT_RETRY) => return (Some(Cause::Error), last("it reported no cause")),
-            Some(code) if Obstacle::of_exit(code).is_some() => {
-                return (None, last("this host was excluded from the job"));
-            }
-            Some(code) => return (None, all(format!("exit code {code}"))),
-            None => status.signal().unwrap_or(0),
+        let (cause, default_text) = match code {
+            EXIT_RESTART => (Some(Cause::Interrupted), "another worker was lost"),
+            EXIT_RETRY => (Some(Cause::Error), "it reported no cause"),
+            _ if Obstacle::of_exit(code).is_some() => (None, "this host was excluded from the job"),
+            _ => return self.diagnose_crash(format!("exit code {code}")),
         };
+        let text = self
+            .last_message()
+            .unwrap_or_else(|| default_text.to_owned());
+        Diagnosis { cause, text }
+    }
+
+    /// Explains why `signal` has ended the process. Only a crash rules out a restart.
+    fn diagnose_signal(&self, signal: i32, oom: OomWatch) -> Diagnosis {
         if signal == Signal::KILL.as_raw()
-            && let Some(text) = oom.cause()
+            && let Some(shortage) = oom.cause()
         {
-            let text = format!("{text}; give the job more memory or more hosts");
-            return (Some(Cause::OutOfMemory), text);
+            return Diagnosis {
+                cause: Some(Cause::OutOfMemory),
+                text: format!("{shortage}; give the job more memory or more hosts"),
+            };
         }
-        let external = [
-            Signal::KILL,
-            Signal::TERM,
-            Signal::INT,
-            Signal::HUP,
-            Signal::QUIT,
-        ];
-        if external.iter().all(|other| other.as_raw() != signal) {
-            (None, all(format!("ended by signal {signal}")))
-        } else if self.is_declared_failed {
-            (interrupted, "it stopped responding".to_owned())
+        let is_external = EXTERNAL_SIGNALS.iter().any(|it| it.as_raw() == signal);
+        if !is_external {
+            return self.diagnose_crash(format!("ended by signal {signal}"));
+        }
+        let text = if self.is_declared_failed {
+            "it stopped responding".to_owned()
         } else {
-            (interrupted, format!("killed by signal {signal}"))
-        }
+            format!("killed by signal {signal}")
+        };
+        let cause = Some(Cause::Interrupted);
+        Diagnosis { cause, text }
+    }
+
+    /// Describes a crash by all messages of the process, or by `default_text` if it has left none.
+    fn diagnose_crash(&self, default_text: String) -> Diagnosis {
+        let messages = self.messages();
+        let text = if messages.is_empty() {
+            default_text
+        } else {
+            messages
+        };
+        Diagnosis { cause: None, text }
     }
 }
 

@@ -94,6 +94,7 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> BundleError {
     move |error| BundleError::File(path.to_owned(), error)
 }
 
+/// Fails if the executable at `path` is setuid or setgid, because its copy would not be.
 fn reject_setuid(path: &Path) -> Result<(), BundleError> {
     let mode = fs::metadata(path).map_err(file_error(path))?.mode();
     if mode & (Mode::SUID | Mode::SGID).bits() != 0 {
@@ -181,6 +182,7 @@ fn umask() -> u32 {
     mask.as_raw_mode()
 }
 
+/// Returns the size of the terminal `stream`, or `None` if it is not a terminal.
 fn terminal_size(stream: BorrowedFd<'_>) -> Option<TerminalSize> {
     let size = rustix::termios::tcgetwinsize(stream).ok()?;
     Some(TerminalSize {

@@ -76,6 +76,7 @@ impl Bundle {
         Ok(None)
     }
 
+    /// Copies the file at `range` of the bundle to an in-memory file, which is called like `name`.
     fn fetch(&self, station: &mut Station, name: &Path, range: Range<usize>) -> Result<File> {
         let bytes = self.files.range(range).ok_or_else(truncated)?;
         memory_file(station, name.file_name().unwrap_or_default(), bytes)

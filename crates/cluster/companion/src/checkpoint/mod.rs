@@ -118,7 +118,8 @@ impl Checkpointer {
         checkpointer
     }
 
-    /// Makes the next checkpoints retain the one that was restored. All pages must be loaded.
+    /// Makes the next checkpoints retain the one that was restored as their *fallback*, in case the
+    /// restore has damaged the program. All pages must be loaded.
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored {
             let execution = self.shared.heap.state()?.starts;

@@ -218,6 +218,7 @@ impl Uploader for ShardUploader {
     }
 }
 
+/// The state of the thread that uploads a node's shards.
 struct UploadThread {
     store: CheckpointStore,
     requests: Sender<(u64, UploadRequest)>,
@@ -334,12 +335,14 @@ impl UploadThread {
         self.report(&Report::End(is_complete))
     }
 
+    /// Sends `report` to the home's checkpoint thread.
     fn report(&self, report: &Report) -> Result<()> {
         let is_last = matches!(report, Report::End(_));
         self.request(UploadRequest::Report(MESSAGE.encode(report)?, is_last));
         Ok(())
     }
 
+    /// Passes `request` to the node's event loop, and wakes that.
     fn request(&self, request: UploadRequest) {
         // The send fails only while the companion exits.
         let _ = self.requests.send((self.number, request));

@@ -3,8 +3,8 @@
 //! Page numbers have 32 bits, so they are assigned to aligned *chunks* of 2 MiB when those are
 //! first used. The first chunks hold the table itself.
 //!
-//! While the chunks are *pinned* for a [fallback](super::restore_fallback), changed pages are stored in a
-//! second set of chunks, the *overlay*.
+//! While the chunks are *pinned* for a [fallback](super::restore_fallback), changed pages are
+//! stored in a second set of chunks, the *overlay*.
 //!
 //! **Invariant**: if an address has a digest, its page number has those contents in the checkpoint
 //! that is being uploaded, or else in the latest one.
@@ -168,6 +168,7 @@ impl PageMap {
         Ok(chunk)
     }
 
+    /// Records that the page numbers of `chunk` hold the chunk at `address`.
     fn insert(&mut self, address: u64, chunk: u32) {
         let length = self.addresses.len().max(chunk as usize + 1);
         self.addresses.resize(length, None);

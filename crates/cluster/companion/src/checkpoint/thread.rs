@@ -29,9 +29,9 @@ const FINAL_PAUSE: Duration = Duration::from_secs(15);
 /// The time between two measurements of the processes is this multiple of the duration of one,
 /// which grows with their number.
 const MEASUREMENT_COST_FACTOR: u32 = 500;
-/// A checkpoint follows early after the program has published changes to files under a lock, because
-/// other processes may rely on them. Such *output commits* take at most one part in this many of
-/// the time, averaged over [`OUTPUT_COMMIT_WINDOW`].
+/// A checkpoint follows early after the program has published changes to files under a lock,
+/// because other processes may rely on them. Such *output commits* take at most one part in this
+/// many of the time, averaged over [`OUTPUT_COMMIT_WINDOW`].
 const OUTPUT_COMMIT_SHARE: u32 = 30;
 const OUTPUT_COMMIT_WINDOW: Duration = Duration::from_secs(30);
 /// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
@@ -70,6 +70,7 @@ struct Due {
 }
 
 impl CheckpointThread {
+    /// Prepares the schedule of `job`. The caller runs it on a new thread.
     pub(crate) fn new(checkpointer: Checkpointer, job: &Job, options: BundleOptions) -> Self {
         let shortest_interval = checkpointer.policy.schedule.interval(Duration::ZERO);
         Self {
@@ -139,6 +140,7 @@ impl CheckpointThread {
         })
     }
 
+    /// Updates the number of the program's resident pages, if a measurement is due at `now`.
     fn measure_memory(&mut self, now: Instant) {
         if now >= self.measure_at {
             self.resident_pages = JobMemory::measure().resident_bytes / PAGE_BYTES;

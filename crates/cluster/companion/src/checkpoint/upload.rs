@@ -183,11 +183,13 @@ impl Checkpointer {
         total
     }
 
+    /// Measures how much memory the copies of a checkpoint may use now.
     fn budget(&self) -> MemoryBudget {
         let memory = JobMemory::measure();
         MemoryBudget::measure(self.policy, memory.resident_bytes, memory.peak_bytes)
     }
 
+    /// Returns the tracker of modified pages, which is missing only if the program has ended.
     pub(super) fn tracker(&mut self) -> Result<&mut Tracker> {
         self.tracker.as_mut().ok_or(Error::Gone)
     }

@@ -25,8 +25,8 @@ pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of an entry of the input journal.
 const ENTRY_BYTES: usize = 1 << 20;
-/// The values of [`UnmodifiedState::is_input_piped`]: no stream, a stream that the client has merely
-/// inherited, and a pipe that the user has set up for the job.
+/// The values of [`UnmodifiedState::is_input_piped`]: no stream, a stream that the client has
+/// merely inherited, and a pipe that the user has set up for the job.
 const NOT_PIPED: u64 = 0;
 const INHERITED_PIPE: u64 = 1;
 const IN_PIPELINE: u64 = 2;
@@ -317,7 +317,7 @@ impl Input {
         number: u64,
         job: &UnmodifiedState,
     ) -> plurix::Result<()> {
-        let mut spool = station.transaction(|tx| job.input.spool(tx, job.is_resumable != 0))?;
+        let mut spool = station.transaction(|tx| job.spool_of(tx, &job.input))?;
         if self.kind == InputKind::Stream {
             // Resuming the job supplies the stream again.
             spool.relax_durability(plurix_undo::is_on_file_server);
@@ -413,6 +413,7 @@ fn read_from(file: &File, offset: u64, end: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Records that job `number` has received all of its input.
 fn complete_input(tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {
     UnmodifiedState::update(tx, number, |_, state| {
         state.is_input_complete = 1;

@@ -94,6 +94,7 @@ pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Resul
     heap.notify(tag::WARNING, &report(profile, &Symbols(modules.collect())))
 }
 
+/// Formats the whole report: the table of times, the table of data, and their legends.
 fn report(profile: &Profile, symbols: &Symbols<'_>) -> String {
     if profile.nodes.iter().all(|it| it.usage.faults == 0) {
         let text = "no profile: the program has run on one station; --profile needs --stations 2 \

@@ -84,6 +84,7 @@ impl<'a> Module<'a> {
         })
     }
 
+    /// Returns the mangled name of the symbol that contains `address`.
     fn symbol(&self, address: u64) -> Option<&'a str> {
         let (_, (end, name)) = self.symbols.range(..=address).next_back()?;
         (address < *end).then_some(name)
@@ -112,6 +113,7 @@ impl<'a> Module<'a> {
         })
     }
 
+    /// Returns whether `instruction` is in code that allocates memory on the program's behalf.
     fn is_allocator(&self, instruction: u64) -> bool {
         let symbol = self.symbol(instruction).unwrap_or_default();
         let is_c_allocator = ALLOCATORS.split(' ').any(|it| symbol.contains(it));

@@ -122,6 +122,7 @@ impl ClientActivity {
         }
     }
 
+    /// Records the time if the client has supplied input or printed output since the last call.
     fn observe(&mut self, job: &UnmodifiedState) {
         let transferred = job.input.end + job.output_printed;
         if transferred != self.transferred {

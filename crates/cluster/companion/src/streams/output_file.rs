@@ -1,8 +1,8 @@
 //! Passes regular files on the client's standard output and standard error to the program.
 //!
 //! The program then writes them itself, and the undo log rolls them back. That needs a companion on
-//! the client's host. Otherwise, the program gets pipes, and its [output](super::output_queue) passes
-//! through the heap.
+//! the client's host. Otherwise, the program gets pipes, and its [output](super::output_queue)
+//! passes through the heap.
 //!
 //! While the job runs, its `--dir` has a symbolic link to each file. A copy replaces the link when
 //! the job ends, so that repeating the command can print the output again.
@@ -171,8 +171,8 @@ impl OutputFile {
     }
 }
 
-/// Atomically replaces the copy of stream `index` in the job directory `dir`. `create` makes the new
-/// one at the temporary path that it gets.
+/// Atomically replaces the copy of stream `index` in the job directory `dir`. `create` makes the
+/// new one at the temporary path that it gets.
 fn replace_copy(
     dir: &Path,
     index: usize,

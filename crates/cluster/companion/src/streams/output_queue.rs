@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::mem::take;
 
 use bytes::{Bytes, BytesMut};
-use plurix_checkpointer::{Replay, Result};
+use plurix_checkpointer::{Diverged, Replay, Result};
 use plurix_jobs::unmodified::{UnmodifiedState, tag};
 use serde::{Deserialize, Serialize};
 
@@ -182,7 +182,7 @@ impl Output {
     fn push_filtered(
         &mut self,
         index: usize,
-        apply: impl FnOnce(&mut Replay, bool, &mut Vec<u8>) -> Result<(), plurix_checkpointer::Diverged>,
+        apply: impl FnOnce(&mut Replay, bool, &mut Vec<u8>) -> Result<(), Diverged>,
     ) -> Result<()> {
         let stream = &mut self.streams[index];
         let mut new = Vec::new();
@@ -295,7 +295,7 @@ fn split_partial_line(bytes: &[u8]) -> (&[u8], &[u8]) {
 /// Moves the next released entries of `output` to the heap. Returns whether it should be called
 /// again without a delay. Only one thread may call this at a time.
 pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Result<bool> {
-    let mut spool = heap.transaction(|tx, job| job.output.spool(tx, job.is_resumable != 0))?;
+    let mut spool = heap.transaction(|tx, job| job.spool_of(tx, &job.output))?;
     let bytes_max = if spool.is_synced() {
         BATCH_BYTES
     } else {

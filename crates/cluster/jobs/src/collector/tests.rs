@@ -4,7 +4,7 @@ use plurix::zerocopy::FromZeros;
 use plurix::{Cluster, ClusterOptions};
 
 use super::*;
-use crate::submit::create;
+use crate::submit::{JobFiles, create};
 use crate::{Entry, JobError, JobExit, OutputReader, Stream, find, finish, list, register_process};
 
 fn cluster() -> Cluster {
@@ -14,7 +14,11 @@ fn cluster() -> Cluster {
 fn submit(station: &mut Station) -> u64 {
     let mut job = Record::new_zeroed();
     job.workers = 1;
-    let files: [&[u8]; 3] = [&[7; 9000], b"/bin/a\0a\0/\x000\0", &[]];
+    let files = JobFiles {
+        executable: &[7; 9000],
+        invocation: b"/bin/a\0a\0/\x000\0",
+        input: &[],
+    };
     create(station, job, files, |_, _| Ok(())).unwrap()
 }
 

@@ -39,16 +39,13 @@ pub enum Language {
 /// Returns a [`JobError`] that explains how to fix the executable.
 pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
     let path = path.to_owned();
-    let machine = bytes.get(MACHINE_OFFSET..).and_then(<[u8]>::first_chunk);
-    let machine = machine.copied().map(u16::from_le_bytes);
-    let Some(machine) = machine.filter(|_| bytes.starts_with(b"\x7fELF")) else {
-        // Like a shell, take a file for a script unless its first line is binary.
-        return match bytes.iter().find(|it| b"\n\0".contains(it)) {
-            Some(0) if !bytes.starts_with(b"#!") => Err(JobError::NotExecutable(path)),
-            _ => Ok(Language::Unmodified),
-        };
+    let Some(machine) = elf_machine(bytes) else {
+        if is_script(bytes) {
+            return Ok(Language::Unmodified);
+        }
+        return Err(JobError::NotExecutable(path));
     };
-    let found = match MACHINES.iter().find(|known| known.0 == machine) {
+    let found = match MACHINES.iter().find(|(known, _)| *known == machine) {
         Some((_, name)) => (*name).to_owned(),
         None => format!("ELF machine {machine}"),
     };
@@ -65,6 +62,21 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
         Some(found) if found == INTERFACE => Ok(Language::Rust),
         Some(found) => Err(JobError::WrongInterfaceVersion { path, found }),
     }
+}
+
+/// Returns the `e_machine` field of the file `bytes`, or `None` if it is not an ELF file.
+fn elf_machine(bytes: &[u8]) -> Option<u16> {
+    if !bytes.starts_with(b"\x7fELF") {
+        return None;
+    }
+    let field = bytes.get(MACHINE_OFFSET..)?.first_chunk()?;
+    Some(u16::from_le_bytes(*field))
+}
+
+/// Like a shell, takes a file for a script if it starts with `#!`, or if its first line is text.
+fn is_script(bytes: &[u8]) -> bool {
+    let mut first_line = bytes.iter().take_while(|byte| **byte != b'\n');
+    bytes.starts_with(b"#!") || first_line.all(|byte| *byte != 0)
 }
 
 /// Returns the NUL-terminated text that follows `marker`.

@@ -5,26 +5,28 @@
 //! Everything that crosses the boundary of that process goes through a [`Journal`], so that it
 //! survives the loss of the host.
 
+mod contact;
+mod suspension;
+
 use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use plurix::checkpoint::CheckpointStore;
-use plurix::net::Address;
 use plurix::zerocopy::FromZeros;
-use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
+use plurix::{Ptr, Result, Station, Transaction, plain};
 
+pub use self::contact::Contact;
+pub(crate) use self::suspension::{NEW_STATION, awaits_station, retry_submitted};
+pub use self::suspension::{make_resumable, suspension};
+use crate::invocation::Invocation;
 pub use crate::journal::{Journal, Spool, Staged};
-use crate::record::{load, record, root};
-use crate::submit::Invocation;
+use crate::record::{load, root};
 use crate::{Entry, JobError, Stream};
 
-/// The subcommand of the station's own executable that runs the worker process.
+/// The subcommand of the station's own executable that runs a companion.
 pub const COMPANION_COMMAND: &str = "companion";
-/// What a suspended job of `plurix cluster submit` waits for.
-pub(crate) const NEW_STATION: &str = "a new station, which tries the job's checkpoint again; start \
-                                      one with 'plurix cluster station', or give up with 'plurix cluster cancel'";
 
 /// The first byte of an entry of the output journal.
 pub mod tag {
@@ -109,64 +111,13 @@ fn state_root(number: u64) -> String {
     format!("{}/unmodified", root(number))
 }
 
-fn contact_root(number: u64, slot: usize) -> String {
-    format!("{}/contact/{slot}", root(number))
-}
-
-/// How a worker of an unmodified job can be reached.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Contact {
-    /// The worker's session.
-    pub incarnation: Incarnation,
-    /// The address of its [`WorkerEndpoint`](plurix::team::job::WorkerEndpoint).
-    pub address: Address,
-    /// Names the worker in messages.
-    pub name: String,
-}
-
-impl Contact {
-    /// Stores this contact for worker `slot` of job `number`, unless the job has been removed.
-    pub fn publish(&self, tx: &mut Transaction<'_>, number: u64, slot: usize) -> Result<()> {
-        Self::remove(tx, number, slot)?;
-        if !UnmodifiedState::exists(tx, number)? {
-            return Ok(());
-        }
-        let text = format!("{}\n{}\n{}", self.incarnation.0, self.address, self.name);
-        let bytes = tx.alloc_slice_from(text.as_bytes())?;
-        tx.set_root(&contact_root(number, slot), bytes)
-    }
-
-    /// Returns the contact of worker `slot` of job `number`, if that worker is alive.
-    pub fn find(tx: &Transaction<'_>, number: u64, slot: usize) -> Result<Option<Self>> {
-        let Some(bytes) = tx.find_root::<[u8]>(&contact_root(number, slot))? else {
-            return Ok(None);
-        };
-        let text = String::from_utf8_lossy(tx.get(bytes)?);
-        let mut lines = text.lines();
-        let mut parse = || {
-            Some(Self {
-                incarnation: Incarnation(lines.next()?.parse().ok()?),
-                address: lines.next()?.parse().ok()?,
-                name: lines.next()?.to_owned(),
-            })
-        };
-        Ok(parse().filter(|it| tx.is_alive(it.incarnation)))
-    }
-
-    fn remove(tx: &mut Transaction<'_>, number: u64, slot: usize) -> Result<()> {
-        let name = contact_root(number, slot);
-        match tx.find_root::<[u8]>(&name)? {
-            Some(bytes) => tx.free(bytes).and_then(|()| tx.remove_root(&name)),
-            None => Ok(()),
-        }
-    }
-}
-
 impl UnmodifiedState {
+    /// Creates the state of the new job `number`, which starts in `directory`.
     pub(crate) fn create(tx: &mut Transaction<'_>, number: u64, directory: &Path) -> Result<()> {
         let mut state = Self::new_zeroed();
         // Random, because job numbers repeat after the heap was restored from a checkpoint.
-        state.team = RandomState::new().hash_one(number) >> 2 | 1 << 63;
+        let random = RandomState::new().hash_one(number);
+        state.team = (1 << 63) | (random >> 2);
         for journal in [&mut state.undo, &mut state.input, &mut state.output] {
             *journal = Journal::create(tx)?;
         }
@@ -197,37 +148,58 @@ impl UnmodifiedState {
         Ok(result)
     }
 
-    /// Removes the entries that end at or before `position` from one journal of job `number`.
+    /// Removes the entries that end at or before `position` from the `journal` of job `number`, and
+    /// deletes their segments. A `position` of `u64::MAX` means that no entries will be added.
     pub fn trim(
         station: &mut Station,
         number: u64,
         journal: fn(&mut Self) -> &mut Journal,
         position: u64,
     ) -> Result<()> {
-        let trim = |tx: &mut Transaction<'_>| {
-            let is_current = |it: &mut Journal| it.start >= position.min(it.end);
-            if !Self::exists(tx, number)? || is_current(journal(&mut Self::get(tx, number)?)) {
+        let trim_some = |tx: &mut Transaction<'_>| {
+            let Some(mut state) = find_in(tx, number)? else {
+                return Ok(true);
+            };
+            let Journal { start, end, .. } = *journal(&mut state);
+            if start >= position.min(end) {
                 return Ok(true);
             }
             Self::update(tx, number, |tx, state| journal(state).trim(tx, position))
         };
-        while !station.transaction(trim)? {}
-        let (garbage, reuser) = station.transaction(|tx| {
+        while !station.transaction(trim_some)? {}
+        Self::delete_segments(station, number, journal, position)
+    }
+
+    /// Deletes or reuses the segments that the `journal` of job `number` no longer needs, after it
+    /// has been trimmed to `position`.
+    fn delete_segments(
+        station: &mut Station,
+        number: u64,
+        journal: fn(&mut Self) -> &mut Journal,
+        position: u64,
+    ) -> Result<()> {
+        let (garbage, reusing_spool) = station.transaction(|tx| {
             let Some(mut state) = find_in(tx, number)? else {
-                return Ok(Default::default());
+                return Ok((Vec::new(), None));
             };
-            let spool = journal(&mut state).spool(tx, false)?;
-            let garbage = spool.garbage(position == u64::MAX);
+            let spool = journal(&mut state).spool(tx)?;
+            let garbage = if position == u64::MAX {
+                spool.final_garbage()
+            } else {
+                spool.garbage()
+            };
             if state.is_resumable != 0 && !garbage.is_empty() {
+                // A power failure must not bring back entries whose segments are deleted.
                 tx.durable();
             }
             // A pipe may still refer to pages of the input, and a rename would not be durable.
-            let can_reuse = state.is_resumable == 0 && spool == state.output.spool(tx, false)?;
+            let can_reuse = state.is_resumable == 0 && spool == state.output.spool(tx)?;
             Ok((garbage, can_reuse.then_some(spool)))
         })?;
         for path in garbage {
-            if !reuser.as_ref().is_some_and(|it| it.recycle(&path)) {
-                // The next call tries again.
+            let is_reused = reusing_spool.as_ref().is_some_and(|it| it.recycle(&path));
+            if !is_reused {
+                // After an error, the next call tries again.
                 let _ = std::fs::remove_file(path);
             }
         }
@@ -242,20 +214,25 @@ impl UnmodifiedState {
         directory: &Path,
         is_wanted: bool,
     ) -> Result<()> {
-        let paths = ["input.spool", "output.spool"].map(|it| directory.join(it));
-        for path in paths.iter().filter(|_| is_wanted) {
-            // Without the directory, the heap takes the entries.
-            let _ = plurix::private::create_dir(path);
+        let input_path = directory.join("input.spool");
+        let output_path = directory.join("output.spool");
+        if is_wanted {
+            // Without these directories, the heap takes the entries.
+            let _ = plurix::private::create_dir(&input_path);
+            let _ = plurix::private::create_dir(&output_path);
         }
+        // Each transaction moves at most one entry of each journal to the heap.
         let change = |tx: &mut Transaction<'_>, state: &mut Self| {
-            let mut is_complete = true;
             state.input.fence();
-            for (journal, path) in [&mut state.input, &mut state.output]
-                .into_iter()
-                .zip(&paths)
-            {
+            let mut is_complete = true;
+            for (journal, path) in [
+                (&mut state.input, &input_path),
+                (&mut state.output, &output_path),
+            ] {
                 journal.set_spool(tx, path)?;
-                is_complete &= is_wanted || journal.unspool(tx)?;
+                if !is_wanted {
+                    is_complete &= journal.unspool(tx)?;
+                }
             }
             Ok(is_complete)
         };
@@ -263,23 +240,14 @@ impl UnmodifiedState {
         Ok(())
     }
 
-    /// Stops the job after a failure, but keeps its checkpoints and its undo log. No station runs
-    /// it until `suspension` is reset.
-    pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<()> {
-        let remedy = match self.is_resumable {
-            0 => &format!("it is waiting for {NEW_STATION}"),
-            _ => {
-                "run the same command to try again, here or on another host, or accept this result \
-                 by deleting --dir and any .plurix-* files of the job"
-            }
-        };
-        let text = format!(
-            "plurix: {reason}\nplurix: the job is not recorded as finished, and keeps its \
-             checkpoint; {remedy}\n"
-        );
-        self.suspension = code.max(1) as u64;
-        let entry = [&[tag::WARNING], text.as_bytes()].concat();
-        self.output.push(tx, &entry).map(drop)
+    /// Returns the segments of `journal`, which is this job's input or output, for adding entries.
+    /// They are synced if the job can be resumed after a power failure.
+    pub fn spool_of(&self, tx: &Transaction<'_>, journal: &Journal) -> Result<Spool> {
+        if self.is_resumable != 0 {
+            journal.durable_spool(tx)
+        } else {
+            journal.spool(tx)
+        }
     }
 
     /// Returns the current path of the directory in which the job was started.
@@ -322,50 +290,17 @@ pub(crate) fn retire(station: &mut Station, number: u64) -> Result<()> {
     UnmodifiedState::trim(station, number, |it| &mut it.input, u64::MAX)
 }
 
-/// Returns the exit code of job `number` if it is [suspended](UnmodifiedState::suspend).
-pub fn suspension(tx: &Transaction<'_>, number: u64) -> Result<Option<i32>> {
-    let code = find_in(tx, number)?.map(|it| it.suspension as i32);
-    Ok(code.filter(|it| *it != 0))
-}
-
-/// Marks job `number` as resumable, and lets the stations run it again if it is suspended. Does
-/// nothing for other kinds of job.
-pub fn make_resumable(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
-    if suspension(tx, number)?.is_some()
-        && let Some(at) = record(tx, number)?
-    {
-        tx.get_mut(at)?.claims.fill(0);
-    }
-    if let Some(at) = tx.find_root::<UnmodifiedState>(&state_root(number))? {
-        let state = tx.get_mut(at)?;
-        (state.is_resumable, state.suspension) = (1, 0);
-    }
-    Ok(())
-}
-
-/// Lets the stations run job `number` again if it is suspended, and no command can resume it.
-pub(crate) fn retry_submitted(tx: &mut Transaction<'_>, number: u64) -> Result<bool> {
-    let is_waiting = awaits_station(tx, number)?;
-    if is_waiting && let Some(at) = record(tx, number)? {
-        tx.get_mut(at)?.claims.fill(0);
-        let state = tx.root::<UnmodifiedState>(&state_root(number))?;
-        tx.get_mut(state)?.suspension = 0;
-    }
-    Ok(is_waiting)
-}
-
-/// Returns whether job `number` waits for a [`NEW_STATION`].
-pub(crate) fn awaits_station(tx: &Transaction<'_>, number: u64) -> Result<bool> {
-    Ok(find_in(tx, number)?.is_some_and(|it| it.suspension != 0 && it.is_resumable == 0))
-}
-
+/// Returns the state of job `number` in its own transaction, or `None` for other kinds of job.
 fn find(station: &mut Station, number: u64) -> Result<Option<UnmodifiedState>> {
     station.transaction(|tx| find_in(tx, number))
 }
 
+/// Returns the state of job `number`, or `None` for other kinds of job.
 fn find_in(tx: &Transaction<'_>, number: u64) -> Result<Option<UnmodifiedState>> {
-    let found = tx.find_root::<UnmodifiedState>(&state_root(number))?;
-    found.map(|state| Ok(*tx.get(state)?)).transpose()
+    match tx.find_root::<UnmodifiedState>(&state_root(number))? {
+        Some(state) => Ok(Some(*tx.get(state)?)),
+        None => Ok(None),
+    }
 }
 
 /// Returns the size of a job's stored output in bytes, which is zero for other kinds of job.
@@ -381,24 +316,27 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64, workers: usize) -> R
     for journal in [state.undo, state.input, state.output] {
         journal.destroy(tx)?;
     }
-    (0..workers).try_for_each(|slot| Contact::remove(tx, number, slot))?;
+    for slot in 0..workers {
+        Contact::remove(tx, number, slot)?;
+    }
     tx.free(state.directory)?;
     tx.free(state.file_policy)?;
     tx.free(tx.root::<UnmodifiedState>(&state_root(number))?)?;
     tx.remove_root(&state_root(number))
 }
 
-/// Returns the output of job `number` from position `next` on, and advances `next`. Other kinds of
-/// job have none. Stops after about `bytes_max`, and also returns whether it has reached the end.
+/// Appends the output of job `number` from position `next` on to `entries`, and advances `next`.
+/// Other kinds of job have none. Stops after about `bytes_max`, and returns whether it has reached
+/// the end. The entries whose tag is `skipped_tag` are left out.
 pub(crate) fn read_output(
     station: &mut Station,
     number: u64,
     next: &mut u64,
-    has_recoveries: bool,
+    entries: &mut Vec<Entry>,
+    skipped_tag: Option<u8>,
     bytes_max: u64,
-) -> Result<(Vec<Entry>, bool)> {
-    let mut entries = Vec::new();
-    let end = find(station, number)?.map_or(0, |it| it.output.end);
+) -> Result<bool> {
+    let end = find(station, number)?.map_or(0, |state| state.output.end);
     let limit = end.min(next.saturating_add(bytes_max));
     while *next < limit {
         let sequence = *next;
@@ -410,15 +348,14 @@ pub(crate) fn read_output(
         })?;
         *next += bytes.len() as u64;
         let tag = bytes.remove(0);
-        let stream = [Stream::Stdout, Stream::Stderr][usize::from(tag != tag::STDOUT)];
-        if has_recoveries || tag != tag::RECOVERY {
+        if Some(tag) != skipped_tag {
             entries.push(Entry {
                 sequence,
-                stream,
+                stream: Stream::decode(tag.into()),
                 is_diagnostic: matches!(tag, tag::WARNING | tag::RECOVERY),
                 bytes,
             });
         }
     }
-    Ok((entries, *next >= end))
+    Ok(*next >= end)
 }

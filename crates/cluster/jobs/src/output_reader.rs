@@ -23,6 +23,16 @@ pub enum Stream {
     Stderr,
 }
 
+impl Stream {
+    /// Converts a stored number. Everything but standard output goes to standard error.
+    pub(crate) fn decode(number: u64) -> Self {
+        match number {
+            0 => Self::Stdout,
+            _ => Self::Stderr,
+        }
+    }
+}
+
 /// A contiguous piece of one worker's output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
@@ -55,14 +65,12 @@ impl Entry {
         {
             into.push(Self {
                 sequence,
-                stream: match u32::from_le_bytes(*stream) {
-                    0 => Stream::Stdout,
-                    _ => Stream::Stderr,
-                },
+                stream: Stream::decode(u32::from_le_bytes(*stream).into()),
                 is_diagnostic: false,
                 bytes: text.to_vec(),
             });
-            (tail, sequence) = (rest, sequence + 1);
+            tail = rest;
+            sequence += 1;
         }
     }
 }
@@ -71,10 +79,11 @@ impl Entry {
 #[derive(Debug, Clone, Default)]
 pub struct OutputReader {
     number: u64,
-    /// Number of chunks of a Rust job's published output that were read, or the position in a
-    /// unmodified job's output.
-    chunks: u64,
-    omits_recoveries: bool,
+    /// The [`Entry::sequence`] of the next entry: the number of a Rust job's chunk, or a position
+    /// in an unmodified job's output.
+    next_sequence: u64,
+    /// The [tag](unmodified::tag) of the entries that the reader skips.
+    skipped_tag: Option<u8>,
     is_finished: bool,
 }
 
@@ -93,14 +102,14 @@ impl OutputReader {
     #[must_use]
     pub fn at(number: u64, sequence: u64) -> Self {
         Self {
-            chunks: sequence,
+            next_sequence: sequence,
             ..Self::new(number)
         }
     }
 
     /// Makes the reader skip the reports of an unmodified job's recoveries.
     pub fn omit_recoveries(&mut self) {
-        self.omits_recoveries = true;
+        self.skipped_tag = Some(unmodified::tag::RECOVERY);
     }
 
     /// Returns the job's number.
@@ -118,37 +127,48 @@ impl OutputReader {
     /// Returns the entries that have become final since the last call, in sequence order. After an
     /// error nothing is consumed, so the call can be repeated, also with another station.
     pub fn read(&mut self, station: &mut Station) -> Result<Vec<Entry>> {
-        Ok(self.read_some(station, u64::MAX)?.0)
+        let (entries, _) = self.read_some(station, u64::MAX)?;
+        Ok(entries)
     }
 
-    /// Like [`read`](Self::read), but stops after about `bytes_max` of an unmodified job's output. Also
-    /// returns whether those are all of the new entries.
+    /// Returns the entries that have become final since the last call, but stops after about
+    /// `bytes_max` of an unmodified job's output. Also returns whether those are all new entries.
     pub fn read_some(
         &mut self,
         station: &mut Station,
         bytes_max: u64,
     ) -> Result<(Vec<Entry>, bool)> {
-        let (number, mut entries) = (self.number, Vec::new());
-        let find = |tx: &mut plurix::Transaction<'_>| record::load(tx, number);
-        let Some(job) = station.transaction(find)?.filter(|_| !self.is_finished) else {
-            return Ok((entries, true));
+        let number = self.number;
+        let load_job = |tx: &mut plurix::Transaction<'_>| record::load(tx, number);
+        let job = match station.transaction(load_job)? {
+            Some(job) if !self.is_finished => job,
+            _ => return Ok((Vec::new(), true)),
         };
-        let (mut next, recoveries) = (self.chunks, !self.omits_recoveries);
+
+        // Each of the two functions reads nothing for the other kind of job.
+        let mut entries = Vec::new();
+        let mut next = self.next_sequence;
         rust_job::read_output(station, number, &mut next, &mut entries)?;
-        let (more, is_all) =
-            unmodified::read_output(station, number, &mut next, recoveries, bytes_max)?;
-        entries.extend(more);
-        if is_all && !job.output_tail.is_null() {
+        let is_at_end = unmodified::read_output(
+            station,
+            number,
+            &mut next,
+            &mut entries,
+            self.skipped_tag,
+            bytes_max,
+        )?;
+        if is_at_end && !job.output_tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(job.output_tail).collect();
             Entry::decode_all(&tail?.concat(), &mut entries);
-            entries.retain(|it| it.sequence >= self.chunks);
+            entries.retain(|entry| entry.sequence >= self.next_sequence);
         }
+
         // If the job has expired meanwhile, the collector may have freed the output that was read.
-        if station.transaction(find)?.is_none() {
+        if station.transaction(load_job)?.is_none() {
             return Ok((Vec::new(), true));
         }
-        self.chunks = next;
-        self.is_finished = is_all && !job.is_running();
-        Ok((entries, is_all))
+        self.next_sequence = next;
+        self.is_finished = is_at_end && !job.is_running();
+        Ok((entries, is_at_end))
     }
 }

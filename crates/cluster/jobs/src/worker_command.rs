@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use plurix::team::job::{self, environment};
-use plurix::{Result, Station};
+use plurix::{Ptr, Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::SlotRunnerOptions;
+use crate::invocation::Invocation;
 use crate::record::Record;
 use crate::rust_job::Capture;
-use crate::submit::Invocation;
 use crate::supervisor::Channel;
 use crate::unmodified::{COMPANION_COMMAND, UnmodifiedState};
 
 /// A job's executable, invocation and input, as available on this machine.
 #[derive(Debug)]
-pub(crate) struct Executable {
+pub(crate) struct WorkerCommand {
     invocation: Invocation,
     path: PathBuf,
     /// The open file that `path` refers to.
@@ -32,38 +32,32 @@ pub(crate) struct Executable {
     rust: Option<job::Settings>,
 }
 
-impl Executable {
+impl WorkerCommand {
     /// Opens the executable at its submitted path if its checksum matches, and otherwise downloads
     /// it from the heap.
     pub(crate) fn load(station: &mut Station, record: &Record) -> Result<Self> {
         if station.transaction(|tx| UnmodifiedState::exists(tx, record.number))? {
             return Ok(Self::companion());
         }
-        let mut read = |from| -> Result<Vec<u8>> {
-            let chunks: Result<Vec<_>> = station.read_chunks(from).collect();
-            Ok(chunks?.concat())
-        };
-        let invocation = Invocation::decode(&read(record.invocation)?);
-        let input = match record.input.is_null() {
-            true => None,
-            false => memory_file("plurix-input", &read(record.input)?).ok(),
-        };
-        let is_same = |mut file: &File| {
-            let mut bytes = Vec::new();
-            file.read_to_end(&mut bytes).is_ok()
-                && bytes.len() == record.executable.len()
-                && u64::from(crc32fast::hash(&bytes)) == record.executable_crc
+        let invocation = Invocation::decode(&download(station, record.invocation)?);
+        let input = if record.input.is_null() {
+            None
+        } else {
+            memory_file("plurix-input", &download(station, record.input)?).ok()
         };
         // The file stays open, so that a restarted worker never runs a rebuilt executable.
-        let file = match File::open(&invocation.path).ok().filter(is_same) {
-            Some(file) => Some(file.into()),
-            None => memory_file("plurix-program", &read(record.executable)?).ok(),
+        let file = match File::open(&invocation.path) {
+            Ok(file) if is_executable_of(&file, record) => Some(file.into()),
+            _ => memory_file("plurix-program", &download(station, record.executable)?).ok(),
         };
         let is_rust =
             station.transaction(|tx| Ok(job::State::find(tx, record.number)?.is_some()))?;
-        let path = file.as_ref().map(path_of);
+        let path = match &file {
+            Some(file) => path_of(file),
+            None => invocation.path.clone().into(),
+        };
         Ok(Self {
-            path: path.unwrap_or_else(|| invocation.path.clone().into()),
+            path,
             invocation,
             _file: file,
             input: input.map(File::from),
@@ -71,7 +65,8 @@ impl Executable {
         })
     }
 
-    /// Returns the worker of an unmodified job, which fetches the job's program automatically.
+    /// Returns the command for a companion, which is the worker of an unmodified job. It is this
+    /// station's own executable, and fetches the job's program itself.
     fn companion() -> Self {
         let path = PathBuf::from("/proc/self/exe");
         let variable = |(name, value)| [name, value].join(OsStr::new("="));
@@ -91,11 +86,12 @@ impl Executable {
         }
     }
 
-    /// Starts a worker process.
+    /// Starts the worker process for slot `slot_index` of job `number`.
     pub(crate) fn start(
         &self,
         options: &SlotRunnerOptions,
-        (number, slot_index): (u64, usize),
+        number: u64,
+        slot_index: usize,
     ) -> io::Result<(Child, Channel)> {
         use environment::{JOB, JOIN, PARENT, SLOT};
         let input = match &self.input {
@@ -107,10 +103,11 @@ impl Executable {
         command.arg0(&self.invocation.name);
         command.args(&self.invocation.arguments);
         command.env_clear().stdin(input).process_group(0);
-        for text in &self.invocation.environment {
-            let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=');
-            let mut next = || OsStr::from_bytes(parts.next().unwrap_or_default());
-            command.env(next(), next());
+        for variable in &self.invocation.environment {
+            let mut parts = variable.as_bytes().splitn(2, |byte| *byte == b'=');
+            let name = OsStr::from_bytes(parts.next().unwrap_or_default());
+            let value = OsStr::from_bytes(parts.next().unwrap_or_default());
+            command.env(name, value);
         }
         command
             .envs(options.security_env.clone())
@@ -131,10 +128,25 @@ impl Executable {
             Channel::Pipe(reader)
         };
         let path = self.invocation.path.display();
-        let child = command.spawn();
-        let child = child.map_err(|error| io::Error::other(format!("cannot run {path}: {error}")));
-        Ok((child?, channel))
+        match command.spawn() {
+            Ok(child) => Ok((child, channel)),
+            Err(error) => Err(io::Error::other(format!("cannot run {path}: {error}"))),
+        }
     }
+}
+
+/// Reads a block of any size from the heap.
+fn download(station: &mut Station, block: Ptr<[u8]>) -> Result<Vec<u8>> {
+    let chunks: Result<Vec<_>> = station.read_chunks(block).collect();
+    Ok(chunks?.concat())
+}
+
+/// Returns whether `file` has the length and the checksum of the executable that `job` stores.
+fn is_executable_of(mut file: &File, job: &Record) -> bool {
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).is_ok()
+        && bytes.len() == job.executable.len()
+        && u64::from(crc32fast::hash(&bytes)) == job.executable_crc
 }
 
 /// Creates an anonymous in-memory file that contains `bytes`.
