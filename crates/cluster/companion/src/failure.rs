@@ -1,7 +1,7 @@
 //! Ends the companion after an error or a violated assertion in any of its threads.
 //!
-//! The companion never recovers by itself. It exits, which kills the program, and its exit code
-//! tells the station whether and where to start a new companion. The last line that it prints
+//! The companion does not attempt to recover. It exits, which kills the program, and its exit code
+//! determines whether and where a station starts a new companion. The last line that it prints
 //! becomes the error that the user sees.
 
 use std::io::Write as _;

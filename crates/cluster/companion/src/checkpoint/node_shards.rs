@@ -41,8 +41,14 @@ const POLL_PERIOD: Duration = Duration::from_millis(5);
 #[derive(Serialize, Deserialize)]
 enum Order {
     Assign(Assignment),
-    /// Starts the shard with this index, for the process whose pages start at this address.
-    Begin(CheckpointTicket, u16, u64),
+    /// Starts the upload of the assigned pages.
+    Begin {
+        ticket: CheckpointTicket,
+        /// The index of the shard.
+        index: u16,
+        /// The address in the checkpoint at which the process's pages start.
+        base: u64,
+    },
 }
 
 /// A message from a node's uploader to the home's checkpoint thread.
@@ -52,8 +58,8 @@ enum Report {
     Progress(u64),
     /// The pages of an assignment that have changed, and the digests of all its pages.
     Stored(RangeSet, Digests),
-    /// Whether the shard is complete.
-    End(bool),
+    /// The last report about a shard.
+    End { is_complete: bool },
 }
 
 fn shift(range: Range<u64>, base: u64) -> Range<u64> {
@@ -94,7 +100,12 @@ impl Checkpointer {
                     let assignment = self.map.delegate(part, self.store.capacity())?;
                     orders.push(MESSAGE.encode(&Order::Assign(assignment))?);
                 }
-                orders.push(MESSAGE.encode(&Order::Begin(ticket, node, base))?);
+                let begin = Order::Begin {
+                    ticket,
+                    index: node,
+                    base,
+                };
+                orders.push(MESSAGE.encode(&begin)?);
             }
             shares.push((share, orders));
         }
@@ -146,8 +157,8 @@ impl Checkpointer {
                         sent += changed.len();
                         self.map.on_delegated(&changed, digests);
                     }
-                    Report::End(true) => count -= 1,
-                    Report::End(false) => return Err(CheckpointError::NotStored),
+                    Report::End { is_complete: true } => count -= 1,
+                    Report::End { is_complete: false } => return Err(CheckpointError::NotStored),
                 }
             }
             if count > 0 && !has_more {
@@ -275,7 +286,11 @@ impl UploadThread {
                     shard.remaining += assignment.pages.len();
                     shard.parts.push(shard.map.accept(assignment));
                 }
-                Order::Begin(ticket, index, base) => {
+                Order::Begin {
+                    ticket,
+                    index,
+                    base,
+                } => {
                     shard.base = base;
                     self.store.begin_shard(ticket, index);
                     for _ in 0..WINDOW {
@@ -286,13 +301,13 @@ impl UploadThread {
             UploadEvent::Pages(Some(pages)) => {
                 self.request(UploadRequest::Pages);
                 if !self.send(&mut shard, &pages)? {
-                    return self.report(&Report::End(false));
+                    return self.report(&Report::End { is_complete: false });
                 }
             }
             UploadEvent::Pages(None) if shard.remaining == 0 => return self.complete(shard),
             UploadEvent::Pages(None) | UploadEvent::Cancel => {
                 self.store.abandon();
-                return self.report(&Report::End(false));
+                return self.report(&Report::End { is_complete: false });
             }
         }
         self.shard = Some(shard);
@@ -320,7 +335,7 @@ impl UploadThread {
         self.store.send(extents).map_err(host_error)
     }
 
-    /// Ends a shard whose pages have all been sent, and tells the home what it contains.
+    /// Ends a shard whose pages have all been sent, and reports its contents to the home.
     fn complete(&mut self, mut shard: Shard) -> Result<()> {
         let is_complete = self.store.end_shard().map_err(host_error)?;
         self.report(&Report::Progress(shard.unreported))?;
@@ -332,12 +347,12 @@ impl UploadThread {
                 self.report(&Report::Stored(part.intersection(&changed), digests))?;
             }
         }
-        self.report(&Report::End(is_complete))
+        self.report(&Report::End { is_complete })
     }
 
     /// Sends `report` to the home's checkpoint thread.
     fn report(&self, report: &Report) -> Result<()> {
-        let is_last = matches!(report, Report::End(_));
+        let is_last = matches!(report, Report::End { .. });
         self.request(UploadRequest::Report(MESSAGE.encode(report)?, is_last));
         Ok(())
     }

@@ -18,7 +18,7 @@ const PERIOD: Duration = Duration::from_millis(200);
 /// The time between two checks is at least this multiple of the duration of one.
 const COST_FACTOR: u32 = 200;
 
-/// Time after which the user is first told that a due checkpoint is not possible.
+/// Time after which the user is first warned that a due checkpoint is not possible.
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(1);
 
 /// A period in which every attempt to take a checkpoint has failed.

@@ -136,11 +136,15 @@ impl PageMap {
         let contents = contents.chunks(PAGE_BYTES as usize).chain(zeros);
         let pages = range.step_by(PAGE_BYTES as usize).zip(contents);
         // The table and the state have no digests, and always count as changed.
-        let changed = pages.filter(|(at, page)| *at >= TABLE || self.digests.update(*at, page));
-        changed.map(|(at, _)| at..at + PAGE_BYTES).collect()
+        let changed = pages
+            .filter(|(address, page)| *address >= TABLE || self.digests.update(*address, page));
+        changed
+            .map(|(address, _)| address..address + PAGE_BYTES)
+            .collect()
     }
 
-    /// Returns the page numbers for new contents of addresses within one chunk.
+    /// Returns the page numbers for new contents of the addresses `part`, which lie within one
+    /// chunk. They are in the overlay while the other chunks are pinned, except for the table.
     fn assign(&mut self, part: Range<u64>, capacity: u32) -> Result<Option<Range<u32>>> {
         let mut layer = 0;
         if let Some(overlay) = &mut self.overlay

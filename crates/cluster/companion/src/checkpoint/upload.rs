@@ -195,7 +195,7 @@ impl Checkpointer {
     }
 
     /// Uploads dirty pages in rounds while the program runs, as a live migration does. Leaves out
-    /// the pages of processes that will be forked, if the memory budget has room for them.
+    /// the pages of processes that will be forked, if they fit into the memory budget.
     fn precopy(&mut self) -> Result<Precopied, CheckpointError> {
         let budget = self.budget();
         let room = if self.has_failed { 0 } else { budget.bytes };
@@ -255,7 +255,7 @@ impl Checkpointer {
         };
         self.buffered_bytes = to_buffer.len();
         if (buffer.len() as u64) < to_buffer.len() {
-            // The budget has no room for both buffers.
+            // The budget does not cover both buffers.
             drop(buffer);
             buffer = resident_buffer(to_buffer.len() as usize);
         }

@@ -21,7 +21,7 @@ use crate::streams::stdin_feeder::PIPE_DELAY;
 const STORED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of bytes of a stream that are uploaded before the companion has fetched them.
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
-/// Time after which a silent pipe is accepted in place of an input that was not a pipe.
+/// Time after which a silent pipe is accepted instead of an input that was not a pipe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of an entry of the input journal.
 const ENTRY_BYTES: usize = 1 << 20;

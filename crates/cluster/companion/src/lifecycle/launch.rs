@@ -87,7 +87,7 @@ fn input_stream(
     Ok(file.map_err(host_error)?.into())
 }
 
-/// Gives a new program the file on standard input in place of its copy. Call this after the
+/// Gives a new program the file on standard input instead of its copy. Call this after the
 /// rollback, because an earlier execution may have changed the file. Returns a warning if the
 /// program must read the copy.
 pub(super) fn open_input(
@@ -146,7 +146,7 @@ fn reopen_input(input: &InputFile, path: &Path, is_restart: bool) -> io::Result<
     Ok(file)
 }
 
-/// Gives the program the output files of `root` in place of its pipes. Call this after the
+/// Gives the program the output files of `root` instead of its pipes. Call this after the
 /// rollback. `is_start` is set if the program starts from its beginning.
 pub(super) fn pass_outputs(
     launch: &mut Launch,

@@ -104,7 +104,8 @@ impl Startup {
         }
     }
 
-    /// See [`launch::prepare`].
+    /// Fetches the program's executable, and creates its standard streams. Also returns the
+    /// companion's ends of the output streams, which must stay open.
     pub(super) fn prepare_launch(
         &mut self,
         program: Program,
@@ -165,16 +166,21 @@ impl Startup {
             .with_outputs(outputs)?
             .with_history(client::history(&self.job, &self.state));
 
-        let store = &mut self.store;
-        let mut saved = self
-            .latest
-            .as_mut()
-            .map(|Checkpoint { map, state }| (&state.image, Source { store, map }));
+        let mut source;
+        let checkpoint = match &mut self.latest {
+            Some(Checkpoint { map, state }) => {
+                let store = &mut self.store;
+                source = Source { store, map };
+                Some((&state.image, &mut source as _))
+            }
+            None => None,
+        };
+        let undo_host = Arc::clone(&self.host.shared);
         let files = roll_back_files(
             root,
-            Arc::clone(&self.host.shared),
+            undo_host,
             &settings.policy,
-            saved.as_mut().map(|(image, source)| (*image, source as _)),
+            checkpoint,
             &launch.environment,
         )?;
 

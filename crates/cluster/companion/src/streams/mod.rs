@@ -33,7 +33,7 @@ const SPOOLED_BACKLOG_BYTES: u64 = 48 << 20;
 /// The body of the stream thread. The job `is_attached` if `plurix run` prints its output.
 pub(crate) fn run(shared: &Shared, tracer: &TracerThread, is_attached: bool) -> Result<()> {
     let heap = &shared.heap;
-    let mut activity = ClientActivity::new();
+    let mut traffic = ClientTraffic::new();
     loop {
         shared.stream_waker.reset();
         let has_output = !lock(&shared.output).is_published();
@@ -55,10 +55,10 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, is_attached: bool) -> 
         }
 
         // Commits do not wake this thread, so it polls more often while data is flowing.
-        activity.observe(&job);
-        let period = if activity.is_busy() {
+        traffic.observe(&job);
+        let period = if traffic.is_busy() {
             STREAM_PERIOD / 10
-        } else if has_output || is_backlogged || activity.has_recent_input() {
+        } else if has_output || is_backlogged || traffic.has_recent_input() {
             STREAM_PERIOD
         } else {
             IDLE_PERIOD
@@ -91,7 +91,7 @@ fn deliver_signals(heap: &JobHeap, tracer: &TracerThread) -> Result<()> {
     })
 }
 
-/// Waits for up to `period`, until the thread is woken or the `full_pipe` of the input has room.
+/// Waits for up to `period`, until the thread is woken or the input's `full_pipe` is writable.
 fn wait(shared: &Shared, full_pipe: Option<&PipeWriter>, period: Duration) {
     let timeout = Timespec::try_from(until_tick(period)).expect("the period is short");
     let mut fds = vec![PollFd::new(&shared.stream_waker, PollFlags::IN)];
@@ -104,7 +104,7 @@ fn wait(shared: &Shared, full_pipe: Option<&PipeWriter>, period: Duration) {
 }
 
 /// Tracks when the client has last supplied input or printed output.
-struct ClientActivity {
+struct ClientTraffic {
     /// Number of bytes that the client has supplied or printed.
     transferred: u64,
     busy_until: Instant,
@@ -112,7 +112,7 @@ struct ClientActivity {
     input_at: Instant,
 }
 
-impl ClientActivity {
+impl ClientTraffic {
     fn new() -> Self {
         Self {
             transferred: 0,

@@ -178,7 +178,8 @@ impl Output {
     }
 
     /// Queues the new output that `apply` gets from the replay filter of stream `index`, and warns
-    /// if repeated output has differed. `apply` is told whether the order of lines is reproducible.
+    /// if repeated output has differed. The flag for `apply` is set if the lines have a fixed
+    /// order.
     fn push_filtered(
         &mut self,
         index: usize,
