@@ -1,0 +1,125 @@
+//! The services that the tracer and the undo log need from the companion: they store the program's
+//! undo records and output in the heap, and supply its code from the bundle.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use plurix_checkpointer::{Host, Library, Result};
+use plurix_jobs::unmodified::tag;
+use plurix_undo as undo;
+
+use crate::bundle::Bundle;
+use crate::lock;
+use crate::shared_state::Shared;
+use crate::streams::BACKLOG_BYTES;
+use crate::streams::output_queue::ENTRY_BYTES;
+
+/// Connects the program to the heap.
+pub(crate) struct JobHost {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) bundle: Bundle,
+}
+
+impl undo::Host for Shared {
+    /// Adds `entry` to the job's undo log, and returns the new end of the log.
+    fn append(&self, entry: &[u8], is_durable: bool) -> undo::Result<u64> {
+        Ok(self.heap.update(|tx, state| {
+            if is_durable && self.is_resumable {
+                tx.durable();
+            }
+            state.undo.push(tx, entry)?;
+            Ok(state.undo.end)
+        })?)
+    }
+
+    fn entry_before(&self, end: u64) -> undo::Result<Option<(u64, Vec<u8>)>> {
+        Ok(self
+            .heap
+            .transaction(|tx, state| state.undo.last(tx, 0..end))?)
+    }
+
+    fn is_resumable(&self) -> bool {
+        self.is_resumable
+    }
+
+    fn check_lease(&self) -> undo::Result<()> {
+        Ok(self.heap.check_lease()?)
+    }
+
+    fn on_saved(&self, time: std::time::Duration) {
+        *lock(&self.saving_time) += time;
+    }
+
+    fn request_space(&self) {
+        self.needs_space.store(true, Ordering::Relaxed);
+    }
+
+    /// Records durably that the job's working directory has moved to `path`.
+    fn set_directory(&self, path: &Path) -> undo::Result<()> {
+        Ok(self.heap.update(|tx, state| {
+            if state.directory(tx)? == path {
+                return Ok(());
+            }
+            tx.durable();
+            state.set_directory(tx, path)
+        })?)
+    }
+
+    fn warn(&self, text: String) {
+        let text = format!("warning: {text}");
+        // If the session has failed, the next operation ends the companion.
+        let _ = self.heap.notify(tag::WARNING, &text);
+    }
+}
+
+impl Host for JobHost {
+    fn warn(&mut self, text: String) {
+        undo::Host::warn(&*self.shared, text);
+    }
+
+    fn set_waiting(&mut self, is_waiting: bool) {
+        self.shared.watchdog.set_waiting(is_waiting);
+    }
+
+    /// Returns whether the program's writes must wait, because too much output is unpublished or
+    /// unprinted.
+    fn is_congested(&mut self) -> bool {
+        self.shared.is_backlogged.load(Ordering::Relaxed)
+            || lock(&self.shared.output).queued() >= BACKLOG_BYTES
+    }
+
+    /// Queues what the program has written to a standard `stream`, and makes sure that the queue is
+    /// published before it grows too long.
+    fn write_output(&mut self, stream: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
+        let shared = &self.shared;
+        let mut output = lock(&shared.output);
+        let queued_before = output.queued();
+        output.write(stream, bytes, is_alone)?;
+        if output.is_held() {
+            return Ok(());
+        }
+        let has_filled_entry = (queued_before..output.queued()).contains(&(ENTRY_BYTES as u64));
+        drop(output);
+
+        // Small writes accumulate until the stream thread polls, unless that thread is idle.
+        if has_filled_entry || shared.are_streams_idle.swap(false, Ordering::Relaxed) {
+            shared.stream_waker.wake();
+        }
+        // A single call can write gigabytes, which must not accumulate in memory.
+        if queued_before >= BACKLOG_BYTES {
+            while lock(&shared.output).queued() >= 2 * BACKLOG_BYTES {
+                shared.publish_output()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn script(&mut self, path: &Path) -> Result<Option<std::fs::File>> {
+        self.bundle.script(&mut self.shared.heap.station(), path)
+    }
+
+    fn library(&mut self, path: &Path) -> Result<Library> {
+        self.bundle.library(&mut self.shared.heap.station(), path)
+    }
+}

@@ -1,0 +1,164 @@
+//! Starts the worker processes of a job on this machine.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use plurix::team::job::{self, environment};
+use plurix::{Ptr, Result, Station};
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use crate::SlotRunnerOptions;
+use crate::invocation::Invocation;
+use crate::record::Record;
+use crate::rust_job::Capture;
+use crate::supervisor::Channel;
+use crate::unmodified::{COMPANION_COMMAND, UnmodifiedState};
+
+/// A job's executable, invocation and input, as available on this machine.
+#[derive(Debug)]
+pub(crate) struct WorkerCommand {
+    invocation: Invocation,
+    path: PathBuf,
+    /// The open file that `path` refers to.
+    _file: Option<OwnedFd>,
+    input: Option<File>,
+    /// `None` unless this is a Rust job.
+    rust: Option<job::Settings>,
+}
+
+impl WorkerCommand {
+    /// Opens the executable at its submitted path if its checksum matches, and otherwise downloads
+    /// it from the heap.
+    pub(crate) fn load(station: &mut Station, record: &Record) -> Result<Self> {
+        if station.transaction(|tx| UnmodifiedState::exists(tx, record.number))? {
+            return Ok(Self::companion());
+        }
+        let invocation = Invocation::decode(&download(station, record.invocation)?);
+        let input = if record.input.is_null() {
+            None
+        } else {
+            memory_file("plurix-input", &download(station, record.input)?).ok()
+        };
+        // The file stays open, so that a restarted worker never runs a rebuilt executable.
+        let file = match File::open(&invocation.path) {
+            Ok(file) if is_executable_of(&file, record) => Some(file.into()),
+            _ => memory_file("plurix-program", &download(station, record.executable)?).ok(),
+        };
+        let is_rust =
+            station.transaction(|tx| Ok(job::State::find(tx, record.number)?.is_some()))?;
+        let path = match &file {
+            Some(file) => path_of(file),
+            None => invocation.path.clone().into(),
+        };
+        Ok(Self {
+            path,
+            invocation,
+            _file: file,
+            input: input.map(File::from),
+            rust: is_rust.then(|| record.rust_settings()),
+        })
+    }
+
+    /// Returns the command for a companion, which is the worker of an unmodified job. It is this
+    /// station's own executable, and fetches the job's program itself.
+    fn companion() -> Self {
+        let path = PathBuf::from("/proc/self/exe");
+        let variable = |(name, value)| [name, value].join(OsStr::new("="));
+        let invocation = Invocation {
+            path: path.clone().into(),
+            name: "plurix".into(),
+            directory: "/".into(),
+            arguments: vec![COMPANION_COMMAND.into()],
+            environment: std::env::vars_os().map(variable).collect(),
+        };
+        Self {
+            invocation,
+            path,
+            _file: None,
+            input: None,
+            rust: None,
+        }
+    }
+
+    /// Starts the worker process for slot `slot_index` of job `number`.
+    pub(crate) fn start(
+        &self,
+        options: &SlotRunnerOptions,
+        number: u64,
+        slot_index: usize,
+    ) -> io::Result<(Child, Channel)> {
+        use environment::{JOB, JOIN, PARENT, SLOT};
+        let input = match &self.input {
+            // Reopen the file, so that each process reads it from the beginning.
+            Some(input) => File::open(path_of(input))?.into(),
+            None => Stdio::null(),
+        };
+        let mut command = Command::new(&self.path);
+        command.arg0(&self.invocation.name);
+        command.args(&self.invocation.arguments);
+        command.env_clear().stdin(input).process_group(0);
+        for variable in &self.invocation.environment {
+            let mut parts = variable.as_bytes().splitn(2, |byte| *byte == b'=');
+            let name = OsStr::from_bytes(parts.next().unwrap_or_default());
+            let value = OsStr::from_bytes(parts.next().unwrap_or_default());
+            command.env(name, value);
+        }
+        command
+            .envs(options.security_env.clone())
+            .env(JOIN, options.address.to_string())
+            .env(JOB, number.to_string())
+            .env(SLOT, slot_index.to_string())
+            .env(PARENT, std::process::id().to_string());
+        let directory = Path::new(&self.invocation.directory);
+        // Not a temporary directory, where other users could supply the job's input files.
+        let root = Path::new("/");
+        command.current_dir(if directory.is_dir() { directory } else { root });
+        let channel = if let Some(settings) = &self.rust {
+            command.env(environment::TEAM, settings.to_string());
+            Channel::Files(Capture::attach(&mut command)?)
+        } else {
+            let (reader, writer) = io::pipe()?;
+            command.stdout(writer.try_clone()?).stderr(writer);
+            Channel::Pipe(reader)
+        };
+        let path = self.invocation.path.display();
+        match command.spawn() {
+            Ok(child) => Ok((child, channel)),
+            Err(error) => Err(io::Error::other(format!("cannot run {path}: {error}"))),
+        }
+    }
+}
+
+/// Reads a block of any size from the heap.
+fn download(station: &mut Station, block: Ptr<[u8]>) -> Result<Vec<u8>> {
+    let chunks: Result<Vec<_>> = station.read_chunks(block).collect();
+    Ok(chunks?.concat())
+}
+
+/// Returns whether `file` has the length and the checksum of the executable that `job` stores.
+fn is_executable_of(mut file: &File, job: &Record) -> bool {
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).is_ok()
+        && bytes.len() == job.executable.len()
+        && u64::from(crc32fast::hash(&bytes)) == job.executable_crc
+}
+
+/// Creates an anonymous in-memory file that contains `bytes`.
+fn memory_file(name: &str, bytes: &[u8]) -> io::Result<OwnedFd> {
+    // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
+    let create = |flags| memfd_create(name, MemfdFlags::CLOEXEC | flags);
+    let file = create(MemfdFlags::EXEC).or_else(|_| create(MemfdFlags::empty()))?;
+    File::from(file.try_clone()?).write_all(bytes)?;
+    Ok(file)
+}
+
+/// Returns a `/proc` path through which other local processes can open `file`.
+pub(crate) fn path_of(file: &impl AsRawFd) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
+}
