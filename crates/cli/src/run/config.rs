@@ -2,7 +2,7 @@
 //!
 //! An explicit option either takes effect or is rejected. Only defaults adapt to other options.
 //! Rules that also apply to library users are in [`ServerOptions::validate`] and
-//! [`TeamOptions::validate`]. `docs/guide/reference/compatibility.md` lists all rules.
+//! [`TeamOptions::validate`]. `docs/guide/reference/option-compatibility.md` lists all rules.
 
 use std::path::PathBuf;
 
