@@ -1,11 +1,11 @@
 //! `--requeue`: continues a Slurm batch job in further allocations until it is done.
 
-use std::process::Command;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use plurix_launcher::EXIT_PREEMPTED;
+use plurix_launcher::hosts::slurm::scontrol;
 use signal_hook::consts::SIGTERM;
 
 use super::options::Options;
@@ -20,8 +20,6 @@ const EXTRA_MARGIN_MAX: Duration = Duration::from_secs(300);
 const COST_FACTOR: u32 = 3;
 /// Time for Slurm to end a job that has been requeued.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for `scontrol` to answer, which includes its own retries while the controller is busy.
-const SCONTROL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The Slurm allocation of this process.
 #[derive(Debug)]
@@ -97,19 +95,6 @@ impl Allocation {
 fn usable_time(remaining: Duration, cost: Duration) -> Duration {
     let margin = MARGIN + EXTRA_MARGIN_MAX.min(remaining / 100) + COST_FACTOR * cost;
     remaining.saturating_sub(margin).max(remaining / 4)
-}
-
-fn scontrol(arguments: &[&str]) -> anyhow::Result<String> {
-    let (mut command, (sender, receiver)) = (Command::new("scontrol"), mpsc::channel());
-    command.args(arguments);
-    // Slurm ends a process that remains together with the allocation.
-    std::thread::spawn(move || sender.send(command.output()));
-    let output = receiver.recv_timeout(SCONTROL_TIMEOUT).ok();
-    let output = output.context("scontrol does not answer; Slurm's controller may be down")?;
-    let output = output.context("cannot run scontrol, which --requeue needs")?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "scontrol: {}", errors.trim());
-    Ok(String::from_utf8_lossy(&output.stdout).into())
 }
 
 /// Returns a value in the output of `scontrol show job`.

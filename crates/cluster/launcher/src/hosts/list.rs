@@ -1,10 +1,10 @@
 //! Which hosts a run uses, and how they are reached.
 
 use std::path::Path;
-use std::process::Command;
 
 use super::link::Shell;
-use crate::error::{Context, Error, Result, bail, ensure};
+use super::slurm;
+use crate::error::{Error, Result, bail, ensure};
 
 /// Maximum number of stations, as for `--stations`.
 const STATIONS_MAX: usize = 1000;
@@ -41,7 +41,7 @@ impl Hosts {
             (hosts.to_vec(), Shell::Ssh(ssh))
         } else if ssh.is_some() {
             return Err(Error::Usage("--ssh needs --hosts".to_owned()));
-        } else if let Some(nodes) = slurm_nodes()? {
+        } else if let Some(nodes) = slurm::allocated_nodes()? {
             (nodes, Shell::Slurm)
         } else {
             return Ok(None);
@@ -54,7 +54,7 @@ impl Hosts {
         let listed = Vec::from_iter(names.iter().map(ToString::to_string));
         let mut hosts = Self::new(listed, Shell::Ssh(ssh))?;
         let is_allocated = |nodes: Vec<String>| hosts.names.iter().all(|it| nodes.contains(it));
-        if hosts.shell == Shell::Ssh(None) && slurm_nodes()?.is_some_and(is_allocated) {
+        if hosts.shell == Shell::Ssh(None) && slurm::allocated_nodes()?.is_some_and(is_allocated) {
             hosts.shell = Shell::Slurm;
         }
         Ok(hosts)
@@ -115,22 +115,6 @@ fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
         hosts.extend(vec![host.to_owned(); slots.ok_or_else(invalid)?]);
     }
     Ok(hosts)
-}
-
-/// The nodes of the Slurm allocation that this process runs in, if any.
-fn slurm_nodes() -> Result<Option<Vec<String>>> {
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let (Some(_), Some(list)) = (variable("SLURM_JOB_ID"), variable("SLURM_JOB_NODELIST")) else {
-        return Ok(None);
-    };
-    let failed = format!("cannot expand the Slurm node list {list} with scontrol");
-    let mut scontrol = Command::new("scontrol");
-    let output = scontrol.args(["show", "hostnames", &list]).output();
-    let output = output.with_context(|| failed.clone())?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), Hosts: "{failed}: {}", errors.trim());
-    let nodes = String::from_utf8_lossy(&output.stdout);
-    Ok(Some(nodes.split_whitespace().map(str::to_owned).collect()))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ pub(crate) mod link;
 mod list;
 pub(crate) mod network;
 pub mod resize;
+pub mod slurm;
 pub(crate) mod startup;
 
 pub use link::executable_identity;
