@@ -25,6 +25,14 @@ fn read_output(sandbox: &Sandbox) -> String {
     fs::read_to_string(sandbox.0.join("job/out")).unwrap_or_default()
 }
 
+/// Kills `plurix run`, and waits for its page servers, which still write while they shut down.
+fn kill_and_await_members(run: Run<'_>) {
+    let launcher = run.pid();
+    run.signal(Signal::KILL);
+    run.finish();
+    wait_for_members(launcher, 0);
+}
+
 #[test]
 fn a_signal_to_any_process_gives_a_final_checkpoint() {
     let distributed = "--stations 2 --always-distribute ../stops sigwait";
@@ -215,11 +223,22 @@ fn a_copy_from_the_middle_of_a_run_is_recognized_without_extended_attributes() {
     sandbox.release(1);
     wait_until("the result", || read_output(&sandbox).contains("one"));
     wait_until("a revision", || revision() != copied);
-    run.signal(Signal::KILL);
-    run.finish();
+    kill_and_await_members(run);
     sandbox.release(2);
     let change = "mv ../heap ../new; mv ../old ../heap; echo two >../result; cp out t; mv t out";
     start(change).finish().assert_fails(1, "job/out also has");
+}
+
+#[test]
+fn a_final_checkpoint_does_not_create_a_moved_directory_again() {
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start(&format!("exec {JOB} sh -c 'echo ready >&2; sleep 600'"));
+    run.wait_for_log("ready");
+    let heap = sandbox.0.join("heap");
+    fs::rename(&heap, sandbox.0.join("moved")).unwrap();
+    kill_and_await_members(run);
+    // The launcher, which may still have been writing its status, creates no page server files.
+    assert!(!heap.join("images").exists());
 }
 
 #[test]

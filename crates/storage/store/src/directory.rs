@@ -12,7 +12,7 @@ use crate::error::{FileError, StoreError};
 use crate::identity::{self, HARD_STATE_FILE, Identity};
 use crate::options::Options;
 use crate::preamble::Metadata as _;
-use crate::segment;
+use crate::{manifest, segment};
 
 /// Suffix of a file that is still being written. The file is renamed after it has been synced.
 pub(crate) const TEMP_SUFFIX: &str = ".new";
@@ -54,6 +54,13 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
     if is_store(&entries) {
         return Ok(entries);
     }
+    if let Some(entry) = entries.iter().find(|entry| requires_identity(entry)) {
+        return Err(StoreError::Refused(format!(
+            "{path} is an incomplete copy of a job's directory: it has {entry:?}, but lacks the \
+             file {:?}; copy it again while the job is stopped, or choose an empty directory",
+            identity::NAME
+        )));
+    }
     let known = [
         LOCK_FILE,
         segment::DIRECTORY,
@@ -78,6 +85,12 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
         ))),
         None => Ok(entries),
     }
+}
+
+/// Returns whether a page server or its launcher writes `entry` only after the identity file.
+fn requires_identity(entry: &str) -> bool {
+    let launcher_entries = ["plurix-control", "input.spool", "output.spool"];
+    manifest::NAMES.contains(&entry) || launcher_entries.contains(&entry)
 }
 
 /// Returns whether `entries` contains the identity file.

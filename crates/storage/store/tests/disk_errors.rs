@@ -128,6 +128,17 @@ fn unrelated_directory_is_not_modified() {
 }
 
 #[test]
+fn incomplete_copy_is_named_and_not_modified() {
+    for name in ["manifest.1", "plurix-control"] {
+        let machine = Machine::new();
+        machine.put(name, vec![1]);
+        let opened = try_open_leader(machine.disk(), options(Memory, 1));
+        assert_fails(opened, "incomplete copy of a job's directory");
+        assert_eq!(machine.names(), [name]);
+    }
+}
+
+#[test]
 fn heap_size_and_cluster_id_are_fixed_at_creation() {
     let machine = Machine::new();
     let cluster = leader_store(&machine, Memory, 1).cluster();

@@ -173,7 +173,7 @@ impl Files for RealFiles {
         self.abort();
         let path = self.directory.path(name);
         if let Some(parent) = path.parent() {
-            self.directory.make_directory(parent)?;
+            self.directory.make_subdirectory(parent)?;
         }
         let temp = temp_path(&path);
         let is_direct = self.directory.writes_directly();

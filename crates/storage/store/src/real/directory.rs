@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::iter;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -70,6 +70,16 @@ impl RealDirectory {
         match self.is_temporary {
             true => private::create_dir(path),
             false => make_directory(path),
+        }
+    }
+
+    /// Creates the subdirectory `path` if it is missing. Fails if the data directory is missing
+    /// too, because the user may have moved it while the page server was shutting down.
+    pub(super) fn make_subdirectory(&self, path: &Path) -> io::Result<()> {
+        match fs::DirBuilder::new().mode(0o700).create(path) {
+            Ok(()) => self.sync(|| sync_parent(path)),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            Err(error) => Err(error),
         }
     }
 
