@@ -11,7 +11,7 @@ use plurix_launcher::cluster::Cluster;
 use plurix_launcher::hosts::resize;
 
 use crate::client::args::SecurityArgs;
-use crate::control::recorded_hosts;
+use crate::control_directory::recorded_hosts;
 use crate::units::parse_duration;
 use crate::{Exit, output};
 

@@ -15,6 +15,7 @@ mod backup;
 mod checkpoint;
 mod client;
 mod control;
+mod control_directory;
 mod doctor;
 mod drain;
 mod executable;
@@ -26,6 +27,7 @@ mod members;
 mod metrics;
 mod output;
 mod page_server;
+mod quoting;
 mod reporter;
 #[cfg(feature = "research")]
 mod research;

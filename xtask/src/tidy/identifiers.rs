@@ -2,8 +2,8 @@
 //!
 //! - Unsafe code is confined to a few crates.
 //! - The CLI uses the research crates only in its optional `research` folder.
-//! - A module of the `plurix` crate uses only lower layers, so that it can be read and tested
-//!   without the higher ones.
+//! - A top-level module of the `plurix` crate or of the CLI uses only lower layers, so that it can
+//!   be read and tested without the higher ones.
 //! - The pure (sans-I/O) crates, including their tests, use no clocks, sockets, files, threads,
 //!   environment variables or randomness, so that a seed reproduces a simulator run exactly.
 
@@ -28,11 +28,15 @@ const UNSAFE_CRATES: [&str; 6] = [
 const CLI: &str = "crates/cli/src/";
 const RESEARCH_CRATES: [&str; 4] = ["apps", "compare", "estimate", "trace"];
 
-const LIBRARY: &str = "crates/dsm/plurix/src/";
+/// The source folders whose top-level modules form layers, each with those modules.
+const LAYERED_CRATES: [(&str, &[&str]); 2] = [
+    ("crates/dsm/plurix/src/", LIBRARY_LAYERS),
+    (CLI, CLI_LAYERS),
+];
 
 /// The top-level modules of the `plurix` crate, lowest layer first. The layers below `station` use
 /// only transactions, not the `Station` type.
-const LAYERS: [&str; 17] = [
+const LIBRARY_LAYERS: &[&str] = &[
     "error",
     "threading",
     "plain",
@@ -50,6 +54,51 @@ const LAYERS: [&str; 17] = [
     "task",
     "cluster",
     "guide",
+];
+
+/// The top-level modules of the CLI, lowest layer first.
+const CLI_LAYERS: &[&str] = &[
+    // Formatting and output.
+    "units",
+    "quoting",
+    "timestamp",
+    "output",
+    "logging",
+    "table",
+    "timeline",
+    // What several commands share.
+    "client",
+    "reporter",
+    "checkpoint",
+    "restore_point",
+    "team_checkpoints",
+    "server_settings",
+    "backup",
+    "metrics",
+    // Running and controlling a job.
+    "control_directory",
+    "executable",
+    "run",
+    "control",
+    "research",
+    // The other commands.
+    "agent",
+    "doctor",
+    "drain",
+    "inspect",
+    "jobs",
+    "keys",
+    "members",
+    "page_server",
+    "restore",
+    "shutdown",
+    "station",
+    "status",
+    "tasks",
+    "test_team",
+    "top",
+    // The command line, which names all commands.
+    "arguments",
 ];
 
 /// Standard library modules that access the operating system.
@@ -93,8 +142,8 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
             reject(1, "cannot tokenize the file".to_owned());
             continue;
         };
-        let module = layered_module(path);
-        if module.is_some_and(|module| !LAYERS.contains(&module)) {
+        let module = LayeredModule::containing(path);
+        if module.is_some_and(|module| !module.layers.contains(&module.name)) {
             reject(1, format!("unknown layer; add it to {}", file!()));
         }
         let code = text.split("#[cfg(test)]\nmod tests {").next();
@@ -104,7 +153,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
             let problems = [
                 misplaced_unsafe(path, name),
                 misplaced_research(path, name),
-                module.and_then(|module| upward_use(module, name, after)),
+                module.and_then(|module| module.upward_use(name, after)),
                 impurity(path, name, after),
             ];
             for message in problems.into_iter().flatten() {
@@ -126,20 +175,38 @@ fn misplaced_research(path: &str, name: &str) -> Option<String> {
     (is_research && is_product).then(|| format!("{name} is used outside {CLI}research"))
 }
 
-/// Returns the top-level module of the `plurix` crate that contains `path`, unless the file is the
-/// crate root or a test.
-fn layered_module(path: &str) -> Option<&str> {
-    let module = path.strip_prefix(LIBRARY)?.split(['/', '.']).next()?;
-    (module != "lib" && !path.contains("/tests/")).then_some(module)
+/// A top-level module of one of the [`LAYERED_CRATES`].
+#[derive(Clone, Copy)]
+struct LayeredModule<'a> {
+    name: &'a str,
+    /// All top-level modules of its crate, lowest layer first.
+    layers: &'static [&'static str],
 }
 
-/// Checks a path that starts with `crate::` in `module`.
-fn upward_use(module: &str, name: &str, after: &[TokenTree]) -> Option<String> {
-    let layer = |module: &str| LAYERS.iter().position(|layer| *layer == module);
-    let own_layer = layer(module).filter(|_| name == "crate")?;
-    let mut used = next_segments(after).into_iter();
-    let higher = used.find(|used| layer(used) > Some(own_layer))?;
-    Some(format!("{module} uses {higher}, which is a layer above it"))
+impl<'a> LayeredModule<'a> {
+    /// Returns the module that contains `path`, unless the file is a crate root or a test.
+    fn containing(path: &'a str) -> Option<Self> {
+        LAYERED_CRATES.into_iter().find_map(|(folder, layers)| {
+            let name = path.strip_prefix(folder)?.split(['/', '.']).next()?;
+            let is_exempt = matches!(name, "lib" | "main") || path.contains("/tests/");
+            (!is_exempt).then_some(Self { name, layers })
+        })
+    }
+
+    /// Checks `identifier`, followed by the tokens `after`, if it starts a `crate::` path.
+    fn upward_use(self, identifier: &str, after: &[TokenTree]) -> Option<String> {
+        if identifier != "crate" {
+            return None;
+        }
+        let layer = |module: &str| self.layers.iter().position(|layer| *layer == module);
+        let own_layer = layer(self.name)?;
+        let mut used = next_segments(after).into_iter();
+        let higher = used.find(|used| layer(used) > Some(own_layer))?;
+        Some(format!(
+            "{} uses {higher}, which is a layer above it",
+            self.name
+        ))
+    }
 }
 
 /// Checks the identifier `name`, followed by the tokens `after`, if it is in a pure crate.
@@ -212,6 +279,19 @@ mod tests {
             ("new.rs", "", &[1]),
         ] {
             let found = lines(&format!("dsm/plurix/src/{path}"), source);
+            assert_eq!(found, expected, "{path}: {source}");
+        }
+    }
+
+    #[test]
+    fn the_cli_has_layers_of_its_own() {
+        for (path, source, expected) in [
+            ("control/a.rs", "use crate::{Exit, run};", &[][..]),
+            ("run/a.rs", "use crate::control::Command;", &[1]),
+            ("main.rs", "use crate::arguments;", &[]),
+            ("heap.rs", "", &[1]),
+        ] {
+            let found = lines(&format!("cli/src/{path}"), source);
             assert_eq!(found, expected, "{path}: {source}");
         }
     }

@@ -1,24 +1,21 @@
 //! Top-level command-line definition and parsing.
 
 mod help;
-pub(crate) mod job;
 pub(crate) mod man_and_completions;
 #[cfg(test)]
 #[cfg(feature = "research")]
 mod reference;
 
-use std::any::TypeId;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use plurix::net::Address;
 
-use crate::client::args::{ConnectArgs, QueryArgs};
+use crate::client::args::{ConnectArgs, QueryArgs, accept_any_socket_path};
 use crate::client::observer::InspectArgs;
 use crate::logging::LogArgs;
+use crate::run::command_line;
 use crate::{
     EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore,
     shutdown, station, status, tasks, test_team, top,
@@ -56,7 +53,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a program with checkpoints, on this machine or on several hosts.
-    Run(Box<job::Job>),
+    Run(Box<command_line::Job>),
     #[command(flatten)]
     Job(crate::control::Command),
     /// Restore a job's directory or a page server's from a backup.
@@ -132,25 +129,6 @@ pub(crate) fn definition() -> clap::Command {
     help::group_commands(accept_any_socket_path(Arguments::command()))
 }
 
-/// Lets all address options take a socket path that is not UTF-8, in its percent-encoded form.
-fn accept_any_socket_path(command: clap::Command) -> clap::Command {
-    let parse = |raw: OsString| {
-        let chunks = raw.as_encoded_bytes().utf8_chunks();
-        let parts = chunks.flat_map(|chunk| {
-            let escapes = chunk.invalid().iter().map(|byte| format!("%{byte:02X}"));
-            std::iter::once(chunk.valid().to_owned()).chain(escapes)
-        });
-        parts.collect::<String>().parse::<Address>()
-    };
-    let command = command.mut_args(|option| {
-        if option.get_value_parser().type_id() == TypeId::of::<Address>() {
-            return option.value_parser(OsStringValueParser::new().try_map(parse));
-        }
-        option
-    });
-    command.mut_subcommands(accept_any_socket_path)
-}
-
 /// Parses the command line. Also returns the matches of the innermost subcommand. On `Err`, the
 /// help text or error has already been printed.
 pub(crate) fn parse(
@@ -192,7 +170,7 @@ fn explain_run_error(error: &clap::Error, arguments: &[OsString]) -> Option<Stri
             "{option} must follow the name of a built-in team, as in 'plurix demo jacobi {option}'"
         ));
     }
-    job::explain_rejected(&option).filter(|_| command == "run")
+    command_line::explain_rejected(&option).filter(|_| command == "run")
 }
 
 #[cfg(test)]
@@ -230,7 +208,7 @@ mod tests {
         cli.debug_assert();
     }
 
-    fn parse_job(line: &str) -> job::Job {
+    fn parse_job(line: &str) -> command_line::Job {
         match parse_line(line).0 {
             Command::Run(job) => *job,
             other => panic!("{other:?}"),

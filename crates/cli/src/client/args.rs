@@ -1,12 +1,15 @@
 //! Options shared by the commands that connect to a page server: its address, and the credentials
 //! to authenticate with.
 
+use std::any::TypeId;
+use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use plurix::net::{Address, Credentials, Secret};
 
 use crate::output;
@@ -117,4 +120,23 @@ impl SecurityArgs {
         });
         Ok(credentials)
     }
+}
+
+/// Lets all address options take a socket path that is not UTF-8, in its percent-encoded form.
+pub(crate) fn accept_any_socket_path(command: clap::Command) -> clap::Command {
+    let parse = |raw: OsString| {
+        let chunks = raw.as_encoded_bytes().utf8_chunks();
+        let parts = chunks.flat_map(|chunk| {
+            let escapes = chunk.invalid().iter().map(|byte| format!("%{byte:02X}"));
+            std::iter::once(chunk.valid().to_owned()).chain(escapes)
+        });
+        parts.collect::<String>().parse::<Address>()
+    };
+    let command = command.mut_args(|option| {
+        if option.get_value_parser().type_id() == TypeId::of::<Address>() {
+            return option.value_parser(OsStringValueParser::new().try_map(parse));
+        }
+        option
+    });
+    command.mut_subcommands(accept_any_socket_path)
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use plurix_jobs::unmodified::output_copies;
 
-use super::directory::{Directory, OUTPUT, POLL_PERIOD};
+use crate::control_directory::{Directory, OUTPUT, POLL_PERIOD};
 use crate::{Exit, output};
 
 #[derive(Debug, Args)]

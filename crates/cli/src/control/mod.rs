@@ -1,23 +1,9 @@
 //! The commands that name a job by its directory.
 //!
-//! They exchange files with `plurix run`, so they work on any host that shares the directory, and
-//! after the run has ended.
-//!
-//! ```text
-//!                  DIR/plurix-control/
-//!   plurix run ──► status       the latest Record     ──► status, top
-//!              ──► events       one Event per line    ──► report
-//!              ──► output       the recent output     ──► logs
-//!              ──► invocation   the command line      ──► resume, clean
-//!              ◄── requests     one per line          ◄── checkpoint, stop
-//! ```
-//!
-//! No recovery depends on these files, so a failure to write them does not stop the job.
+//! They exchange the files of the [control directory](crate::control_directory) with `plurix run`,
+//! so they work on any host that shares the directory, and after the run has ended.
 
-mod directory;
 mod logs;
-mod publisher;
-mod record;
 mod report;
 mod requests;
 mod resume;
@@ -26,11 +12,7 @@ mod status;
 use clap::{Args, Subcommand};
 
 use crate::Exit;
-use directory::Directory;
-pub(crate) use directory::Invocation;
-pub(crate) use publisher::{OutputTail, Publisher};
-pub(crate) use record::{Event, Execution, Method, Process, Record, State, unix_ms};
-pub(crate) use status::describe_transfer;
+use crate::control_directory::Directory;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -82,25 +64,4 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<Exit> {
         Command::Resume(options) => resume::resume(options),
         Command::Clean(options) => resume::clean(options),
     }
-}
-
-/// Returns the hosts and the `--ssh` option of the job in `dir`, as far as this host can read them.
-pub(crate) fn recorded_hosts(dir: &std::path::Path) -> (Vec<String>, Option<String>) {
-    let dir = dir.to_owned();
-    let directory = Directory { dir };
-    let record = directory.load::<Record>(directory::STATUS);
-    let mut options = directory.invocation().into_iter().flat_map(|it| it.options);
-    let ssh = options.find_map(|it| Some(it.to_str()?.strip_prefix("--ssh=")?.to_owned()));
-    (record.unwrap_or_default().hosts, ssh)
-}
-
-/// Quotes a word for the shell, if necessary.
-pub(crate) fn quote(word: &std::ffi::OsStr) -> String {
-    let word = word.to_string_lossy();
-    let is_plain = |it: char| it.is_alphanumeric() || "%+,-./:=@_".contains(it);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.into();
-    }
-    let escaped = word.replace('\'', r"'\''").replace(char::is_control, " ");
-    format!("'{escaped}'")
 }

@@ -5,9 +5,9 @@ use std::io::{BufRead as _, BufReader};
 use clap::Args;
 use serde_json::json;
 
-use super::directory::{Directory, EVENTS};
-use super::record::{Event, State};
 use super::status::Summary;
+use crate::control_directory::record::{Event, State};
+use crate::control_directory::{Directory, EVENTS};
 use crate::timeline::{Kind, Lane, Timeline, TimelineFile};
 use crate::timestamp::Timestamp;
 use crate::units::format_span;

@@ -4,26 +4,17 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use plurix_launcher::UserRequest;
 
-use super::directory::{Directory, POLL_PERIOD, REQUESTS};
-use super::record::{Method, Record, State, unix_ms};
-use super::status::{Summary, describe_state, describe_transfer};
-use super::{QueryArgs, quote};
+use super::QueryArgs;
+use super::status::{Summary, describe_state};
+use crate::control_directory::record::{Method, Record, State, describe_transfer, unix_ms};
+use crate::control_directory::{Directory, POLL_PERIOD, REQUESTS, request};
+use crate::quoting::quote;
 use crate::units::format_span;
 use crate::{Exit, output};
 
 /// Interval between two reports of a long checkpoint.
 const REPORT_PERIOD: Duration = Duration::from_secs(5);
-const STOP: &str = "stop\n";
-const CHECKPOINT: &str = "checkpoint ";
-
-pub(super) fn parse(line: &str) -> Option<UserRequest> {
-    match line.strip_prefix(CHECKPOINT) {
-        Some(id) => id.trim_end().parse().ok().map(UserRequest::Checkpoint),
-        None => (line == STOP).then_some(UserRequest::Stop("'plurix stop' has requested it")),
-    }
-}
 
 /// Sends `request` to the run that wrote `first`. Returns the first record for which `is_answered`
 /// holds, or in which that run has ended.
@@ -70,8 +61,7 @@ pub(super) fn checkpoint(options: &QueryArgs) -> anyhow::Result<Exit> {
         // The ids increase, because the record keeps the highest.
         let id = unix_ms() * 4096 + plurix_launcher::random() % 4096;
         let is_answered = |it: &Record| it.answers.contains_key(&id);
-        let request = format!("{CHECKPOINT}{id}\n");
-        record = send(directory, &record, &request, is_answered)?;
+        record = send(directory, &record, &request::checkpoint(id), is_answered)?;
         match record.answers.get(&id) {
             Some(Some(error)) => bail!("there is no new checkpoint: {error}"),
             Some(None) => {
@@ -106,7 +96,7 @@ pub(super) fn stop(options: &StopOptions) -> anyhow::Result<Exit> {
                 format_span(record.at_risk_ms)
             );
         }
-        record = send(directory, &record, STOP, |_| false)?;
+        record = send(directory, &record, request::STOP, |_| false)?;
     }
     ensure!(
         record.state != State::Lost || record.hosts.is_empty(),

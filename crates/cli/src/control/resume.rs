@@ -9,12 +9,12 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use plurix_launcher::lease::CONTROL_DIRECTORY;
 
-use super::directory::{Directory, Invocation};
-use super::quote;
-use super::record::State;
 use super::status::describe_state;
-use crate::arguments::job::Job;
+use crate::control_directory::record::State;
+use crate::control_directory::{Directory, Invocation};
 use crate::executable::{ConflictAction, Intent};
+use crate::quoting::quote;
+use crate::run::command_line::Job;
 use crate::{Exit, output, run};
 
 #[derive(Debug, Args)]

@@ -8,9 +8,10 @@ use crossterm::terminal::{Clear, ClearType};
 use plurix::Transfer;
 use serde::Serialize;
 
-use super::directory::{Directory, UPDATE_PERIOD};
-use super::record::{Method, Record, State, unix_ms};
-use super::{QueryArgs, quote};
+use super::QueryArgs;
+use crate::control_directory::record::{Method, Record, State, describe_transfer, unix_ms};
+use crate::control_directory::{Directory, UPDATE_PERIOD};
+use crate::quoting::quote;
 use crate::units::{format_bytes, format_span};
 use crate::{Exit, output, table};
 
@@ -189,15 +190,6 @@ pub(super) fn describe_state(record: &Record) -> String {
         }
         State::Lost => format!("unknown; it may still run {place}, but has not reported for {age}"),
         State::Finished => format!("finished with exit code {}", record.exit_code.unwrap_or(0)),
-    }
-}
-
-pub(crate) fn describe_transfer(transfer: Transfer) -> String {
-    let action = ["storing", "restoring"][usize::from(transfer.is_restore)];
-    let [done, total] = [transfer.bytes, transfer.expected_bytes].map(format_bytes);
-    match transfer.bytes < transfer.expected_bytes {
-        true => format!("{action} a checkpoint: {done} of about {total}"),
-        false => format!("{action} a checkpoint: {done}"),
     }
 }
 

@@ -23,7 +23,7 @@ use plurix_jobs::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::control::OutputTail;
+use crate::control_directory::OutputTail;
 use crate::output::eprint_line;
 use delivery::Delivery;
 use inputs::Inputs;

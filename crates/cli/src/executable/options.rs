@@ -10,7 +10,7 @@ use rustix::fs::{Access, access};
 
 use super::unmodified::Unmodified;
 use super::{stdin, to_app_error};
-use crate::control::OutputTail;
+use crate::control_directory::OutputTail;
 
 /// Options for running an executable.
 #[derive(Debug, Clone, clap::Args)]

@@ -1,5 +1,5 @@
 //! Follows a user's job in the cluster's status, reports whether it is protected, and
-//! publishes its [record](crate::control).
+//! publishes its [record](crate::control_directory::record).
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,11 +14,12 @@ use plurix_launcher::{Config, MemberId, Outcome, Recovery, Report, UserRequest};
 use super::options::{Options, explicit_args};
 use super::progress::ProgressView;
 use super::requeue::Allocation;
-use crate::control::{
-    Event, Execution, Invocation, Method, OutputTail, Process, Publisher, Record, State,
-    describe_transfer, quote, unix_ms,
+use crate::control_directory::record::{
+    Event, Execution, Method, Process, Record, State, describe_transfer, unix_ms,
 };
+use crate::control_directory::{Invocation, OutputTail, Publisher};
 use crate::executable::{self, Intent, StartOptions};
+use crate::quoting::quote;
 use crate::units::format_span;
 
 /// Time until the first report of a checkpoint or restore, and between further reports.

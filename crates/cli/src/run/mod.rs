@@ -3,6 +3,7 @@
 
 mod chaos;
 mod chaos_report;
+pub(crate) mod command_line;
 mod config;
 mod fault_injection;
 mod hosts;

@@ -19,7 +19,7 @@ use plurix_jobs::unmodified::UnmodifiedState;
 use plurix_jobs::{Entry, OutputReader, Stream};
 use serde::{Deserialize, Serialize};
 
-use crate::control::OutputTail;
+use crate::control_directory::OutputTail;
 use crate::output;
 use destination::{Destination, History, Position};
 use revision::RevisionStore;

@@ -13,8 +13,8 @@ use plurix_compare::{
 use serde_json::Value;
 
 use super::{Options, load_json, processors, save_json};
-use crate::control::quote;
 use crate::executable::find_program;
+use crate::quoting::quote;
 use crate::research::runner::{Runner, program_output};
 use crate::units::parse_duration;
 

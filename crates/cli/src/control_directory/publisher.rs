@@ -13,11 +13,11 @@ use plurix::private;
 use plurix_jobs::Entry;
 use plurix_launcher::UserRequest;
 
-use super::directory::{
+use super::record::{Event, Owner, Record, State, unix_ms};
+use super::request;
+use super::{
     Directory, EVENTS, INVOCATION, Invocation, OUTPUT, REQUESTS, STATUS, UPDATE_PERIOD, read,
 };
-use super::record::{Event, Owner, Record, State, unix_ms};
-use super::requests;
 use crate::threads::lock;
 
 const PERIOD: Duration = Duration::from_millis(500);
@@ -220,7 +220,7 @@ impl Writer {
         let new = String::from_utf8_lossy(bytes.get(self.request_offset..).unwrap_or_default());
         for line in new.split_inclusive('\n').filter(|it| it.ends_with('\n')) {
             self.request_offset += line.len();
-            lock(&self.shared).requests.extend(requests::parse(line));
+            lock(&self.shared).requests.extend(request::parse(line));
         }
     }
 }

@@ -1,4 +1,19 @@
-//! Reads and writes the files in a job's control directory.
+//! The files through which `plurix run` and the commands that name a job's directory communicate.
+//!
+//! ```text
+//!                  DIR/plurix-control/
+//!   plurix run ──► status       the latest Record     ──► status, top
+//!              ──► events       one Event per line    ──► report
+//!              ──► output       the recent output     ──► logs
+//!              ──► invocation   the command line      ──► resume, clean
+//!              ◄── requests     one per line          ◄── checkpoint, stop
+//! ```
+//!
+//! No recovery depends on these files, so a failure to write them does not stop the job.
+
+mod publisher;
+pub(crate) mod record;
+pub(crate) mod request;
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -15,18 +30,19 @@ use rustix::fs::OFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::record::{Record, State, unix_ms};
+pub(crate) use publisher::{OutputTail, Publisher};
+use record::{Record, State, unix_ms};
 
-pub(super) const STATUS: (&str, Format) = ("status", Format::new("job status", 1));
-pub(super) const INVOCATION: (&str, Format) = ("invocation", Format::new("job invocation", 1));
-pub(super) const EVENTS: &str = "events";
-pub(super) const OUTPUT: &str = "output";
-pub(super) const REQUESTS: &str = "requests";
+pub(crate) const STATUS: (&str, Format) = ("status", Format::new("job status", 1));
+pub(crate) const INVOCATION: (&str, Format) = ("invocation", Format::new("job invocation", 1));
+pub(crate) const EVENTS: &str = "events";
+pub(crate) const OUTPUT: &str = "output";
+pub(crate) const REQUESTS: &str = "requests";
 
 /// Maximum interval between two updates of a running job's record.
-pub(super) const UPDATE_PERIOD: Duration = Duration::from_secs(2);
+pub(crate) const UPDATE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval at which commands read the record while they wait.
-pub(super) const POLL_PERIOD: Duration = Duration::from_millis(200);
+pub(crate) const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// A record of this age is watched for an update, because the hosts' clocks may differ.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 /// A log of this size replaces its predecessor.
@@ -50,15 +66,15 @@ pub(crate) struct Invocation {
 #[derive(Debug, Args)]
 pub(crate) struct Directory {
     /// The job's directory, as in 'plurix run --dir DIR'.
-    pub(super) dir: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 impl Directory {
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(CONTROL_DIRECTORY).join(name)
     }
 
-    pub(super) fn load<T: DeserializeOwned>(
+    pub(crate) fn load<T: DeserializeOwned>(
         &self,
         (name, format): (&str, Format),
     ) -> io::Result<T> {
@@ -67,13 +83,13 @@ impl Directory {
         Ok(serde_json::from_slice(json)?)
     }
 
-    pub(super) fn invocation(&self) -> anyhow::Result<Invocation> {
+    pub(crate) fn invocation(&self) -> anyhow::Result<Invocation> {
         let loaded = self.load(INVOCATION);
         loaded.context("cannot read the job's command; repeat it by hand")
     }
 
     /// Replaces a file atomically.
-    pub(super) fn store(
+    pub(crate) fn store(
         &self,
         (name, format): (&str, Format),
         value: &impl Serialize,
@@ -88,7 +104,7 @@ impl Directory {
     }
 
     /// Appends to a log, of which the directory retains the most recent part.
-    pub(super) fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.path(name);
         if path.metadata().is_ok_and(|it| it.len() >= LOG_BYTES_MAX) {
             fs::rename(&path, path.with_extension("old"))?;
@@ -98,13 +114,13 @@ impl Directory {
     }
 
     /// Opens the older and the newer part of a log, if they exist.
-    pub(super) fn open_log(&self, name: &str) -> [Option<File>; 2] {
+    pub(crate) fn open_log(&self, name: &str) -> [Option<File>; 2] {
         let path = self.path(name);
         [path.with_extension("old"), path].map(|it| private::open(&it).ok())
     }
 
     /// Returns the job's record, with the state [`Lost`](State::Lost) if its run has vanished.
-    pub(super) fn record(&self) -> anyhow::Result<Record> {
+    pub(crate) fn record(&self) -> anyhow::Result<Record> {
         plurix_launcher::version::check(&self.dir)?;
         let (start, first) = (Instant::now(), self.load_record()?);
         let mut record = first.clone();
@@ -150,7 +166,7 @@ impl Directory {
     }
 
     /// Returns the disk space that the directory occupies on this host, in bytes.
-    pub(super) fn disk_bytes(&self) -> u64 {
+    pub(crate) fn disk_bytes(&self) -> u64 {
         use std::os::unix::fs::MetadataExt as _;
         let (mut directories, mut bytes) = (vec![self.dir.clone()], 0);
         while let Some(directory) = directories.pop() {
@@ -166,7 +182,17 @@ impl Directory {
     }
 }
 
-pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     private::open(path)?.read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// Returns the hosts and the `--ssh` option of the job in `dir`, as far as this host can read them.
+pub(crate) fn recorded_hosts(dir: &Path) -> (Vec<String>, Option<String>) {
+    let dir = dir.to_owned();
+    let directory = Directory { dir };
+    let record = directory.load::<Record>(STATUS);
+    let mut options = directory.invocation().into_iter().flat_map(|it| it.options);
+    let ssh = options.find_map(|it| Some(it.to_str()?.strip_prefix("--ssh=")?.to_owned()));
+    (record.unwrap_or_default().hosts, ssh)
 }

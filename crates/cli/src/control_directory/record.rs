@@ -10,6 +10,8 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
+use crate::units::format_bytes;
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum State {
@@ -64,7 +66,7 @@ impl Owner {
     }
 
     /// Returns whether the process is alive, or `None` if this host cannot tell.
-    pub(super) fn exists(&self) -> Option<bool> {
+    pub(crate) fn exists(&self) -> Option<bool> {
         let pid = Pid::from_raw(self.pid).filter(|_| self.scope == Self::current().scope)?;
         // The link of a zombie cannot be read.
         let link = fs::read_link(format!("/proc/{}/exe", self.pid));
@@ -132,7 +134,7 @@ pub(crate) struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) execution: Option<Execution>,
     /// The position of the first output that has not been copied to the directory.
-    pub(super) next_sequence: u64,
+    pub(crate) next_sequence: u64,
 }
 
 impl Record {
@@ -184,4 +186,19 @@ pub(crate) enum Event {
 /// Returns the time since the Unix epoch.
 pub(crate) fn unix_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+/// Describes the progress of a checkpoint that is being stored or restored.
+pub(crate) fn describe_transfer(transfer: Transfer) -> String {
+    let action = if transfer.is_restore {
+        "restoring"
+    } else {
+        "storing"
+    };
+    let done = format_bytes(transfer.bytes);
+    if transfer.bytes >= transfer.expected_bytes {
+        return format!("{action} a checkpoint: {done}");
+    }
+    let total = format_bytes(transfer.expected_bytes);
+    format!("{action} a checkpoint: {done} of about {total}")
 }

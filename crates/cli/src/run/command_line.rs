@@ -10,6 +10,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser};
 
 use crate::backup::BackupArgs;
+use crate::client::args::accept_any_socket_path;
 use crate::logging::LogArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
@@ -82,7 +83,7 @@ pub(crate) struct Job {
 impl Job {
     /// Parses a command line of the [`Complete`] form.
     pub(crate) fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        let complete = super::accept_any_socket_path(Complete::command());
+        let complete = accept_any_socket_path(Complete::command());
         let matches = complete.try_get_matches_from(line)?;
         let parsed = Complete::from_arg_matches(&matches)?;
         Ok(Self {
@@ -175,7 +176,7 @@ fn expand_server_option(text: &str) -> Result<String, String> {
 }
 
 /// Explains how to set the launcher's `option`, which `plurix run` has rejected.
-pub(super) fn explain_rejected(option: &str) -> Option<String> {
+pub(crate) fn explain_rejected(option: &str) -> Option<String> {
     let name = option.strip_prefix("--")?;
     let complete = Complete::command();
     let has_value = find_option(&complete, name)?.get_action().takes_values();
