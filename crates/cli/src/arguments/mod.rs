@@ -231,6 +231,19 @@ mod tests {
     }
 
     #[test]
+    fn run_is_described_without_the_terms_of_a_cluster() {
+        let mut cli = definition();
+        cli.build();
+        let run = cli.find_subcommand_mut("run").unwrap();
+        let help = run.render_long_help().to_string();
+        let (start, _) = help.split_once("Parallel programs:").unwrap();
+        for word in ["station", "heap", "team"] {
+            assert!(!start.contains(word), "{word}: {start}");
+        }
+        assert!(!help.contains("[default: 2]"), "{help}");
+    }
+
+    #[test]
     fn run_keeps_lists_flags_and_the_programs_arguments() {
         let job = parse_job("plurix run --kill 1@1s --kill 2@2s --hosts a,b -q sort -- --json");
         assert_eq!(job.program.command, ["sort", "--", "--json"]);

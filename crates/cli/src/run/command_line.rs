@@ -17,20 +17,77 @@ use crate::server_settings::ServerSettings;
 use crate::{executable, run};
 
 /// The options of `plurix run` by heading. `-h` shows only the first group.
-const OPTIONS: [(&str, &str); 6] = [
-    (
-        "Common options",
-        "dir requeue hosts stations checkpoint-interval",
-    ),
-    ("Cluster", "ssh page-servers failure-timeout"),
+const OPTIONS: [(&str, &str); 7] = [
+    ("Common options", "dir requeue hosts checkpoint-interval"),
     (
         "Checkpoints",
         "checkpoint-overhead backup-to require-checkpoints",
     ),
-    ("Job", "workers always-distribute timeout kill"),
     ("Files", "shared on-conflict"),
-    ("Output", "hold-output profile json quiet verbose"),
+    ("Output", "hold-output json quiet verbose"),
+    ("Several hosts", "ssh page-servers failure-timeout"),
+    (
+        "Parallel programs",
+        "stations workers always-distribute profile",
+    ),
+    (ADVANCED, "timeout kill"),
 ];
+const ADVANCED: &str = "Advanced";
+
+/// Help texts that replace the launcher's, which describe a cluster instead of a job.
+const HELP: [(&str, &str); 10] = [
+    (
+        "hosts",
+        "Run on these hosts, or on those in @FILE, over SSH. With three or more, the job survives \
+         the loss of any one [default: the nodes of the Slurm allocation, or else only this machine]",
+    ),
+    (
+        "checkpoint-interval",
+        "Time between checkpoints, or `auto` to adapt it to their cost",
+    ),
+    (
+        "checkpoint-overhead",
+        "With --checkpoint-interval auto, the share of the run time that checkpoints may take \
+         [default: 3%, or more to keep at most 30 minutes of work at risk]",
+    ),
+    (
+        "page-servers",
+        "Number of processes that each keep a copy of the job's state, one per host. With 3 or 5, \
+         a minority may fail and lose their disks [default: 3 with three or more hosts, otherwise 1]",
+    ),
+    (
+        "failure-timeout",
+        "Treat a host or a process as failed after it has not responded for this long",
+    ),
+    (
+        "stations",
+        "Spread the program over this many processes, called stations, which the hosts get in \
+         turn. A host that is listed twice gets two [default: 1; for a program that is linked with \
+         Plurix, one per listed host, or 2 on this machine]",
+    ),
+    (
+        "workers",
+        "Number of processes that run the program's threads [default: as --stations]",
+    ),
+    (
+        "always-distribute",
+        "Unmodified executables only: keep the threads spread out, even while they communicate so \
+         much that one process would be faster. Implied by --profile",
+    ),
+    (
+        "profile",
+        "Unmodified executables only: when the program exits, report where its threads have spent \
+         their time, and which data has moved between its processes",
+    ),
+    (
+        "kill",
+        "Test the recovery by killing a process at TIME after the start. The target is a number \
+         from 1 to --stations, `server`, or with several page servers `leader` or `server2`. May \
+         be repeated. Refused with several hosts",
+    ),
+];
+/// The options whose default depends on the program or the hosts, as their [`HELP`] explains.
+const WITHOUT_FIXED_DEFAULT: [&str; 2] = ["stations", "page-servers"];
 const SERVER_OPTION: &str = "server-option";
 /// The id of the program and its arguments.
 const COMMAND: &str = "command";
@@ -44,17 +101,17 @@ Plurix's options come before the program. All arguments after the program are pa
 
 Examples:
   plurix run --dir job pigz -k data.tar
-      Run an unmodified executable; after Ctrl-C, kill -9 or a reboot, the same command resumes
+      Protect any program; after Ctrl-C, kill -9 or a reboot, the same command resumes
   plurix run --requeue ./job.sh
       In a Slurm batch script: stop before the time limit, and requeue the job until it is done
   plurix run --kill 1@2s fasttreeMP -nt alignment.fa > tree
-      Kill the program's station after two seconds, to test its recovery
+      Kill the program after two seconds, to test its recovery
   plurix run --hosts a,b,c --dir job ./solver
       Run on three hosts over SSH; if this machine fails, the same command attaches again
   OMP_NUM_THREADS=8 plurix run --hosts a,b,c,d --stations 4 ./solver
-      Distribute the program's threads over four stations
+      Distribute the program's threads over four hosts
   plurix run --stations 3 target/release/life 1024 2000
-      Run a Rust program that calls plurix::team::launch
+      Run a Rust program that is linked with Plurix, as three processes
 
 Exit codes: that of the program, 1 failure, 2 usage error, 130 interrupted,
 85 stopped by a signal after a final checkpoint (requires --dir).";
@@ -100,7 +157,8 @@ impl Args for Job {
         for (index, (heading, names)) in OPTIONS.into_iter().enumerate() {
             for name in names.split(' ') {
                 let option = find_option(&complete, name).expect("the launcher has this option");
-                let option = option.clone().help_heading(heading).display_order(None);
+                let option = describe_for_job(option.clone(), name);
+                let option = option.help_heading(heading).display_order(None);
                 command = command.arg(option.hide_short_help(index > 0));
             }
         }
@@ -109,7 +167,7 @@ impl Args for Job {
             .value_name("NAME[=VALUE]")
             .value_parser(expand_server_option)
             .action(ArgAction::Append)
-            .help_heading("Cluster")
+            .help_heading(ADVANCED)
             .hide_short_help(true)
             .help(
                 "Pass an option of 'plurix cluster page-server' to the job's page servers, such as \
@@ -118,10 +176,8 @@ impl Args for Job {
         command
             .arg(server_option)
             .args(complete.get_positionals())
-            .mut_arg("checkpoint_interval", |it| {
-                let help = "Time between checkpoints, or `auto` to adapt it to their cost";
-                it.value_name("TIME").help(help)
-            })
+            .mut_arg("checkpoint_interval", |it| it.value_name("TIME"))
+            .mut_arg("kill", |it| it.value_name("TARGET@TIME"))
             .after_help(SHORT_EXAMPLE)
             .after_long_help(EXAMPLES)
     }
@@ -139,6 +195,18 @@ impl FromArgMatches for Job {
     fn update_from_arg_matches(&mut self, given: &ArgMatches) -> Result<(), clap::Error> {
         Self::from_arg_matches(given).map(|job| *self = job)
     }
+}
+
+/// Adapts the help of the launcher's `option`, whose long name is `name`, to `plurix run`.
+fn describe_for_job(mut option: Arg, name: &str) -> Arg {
+    if let Some((_, help)) = HELP.iter().find(|(other, _)| *other == name) {
+        option = option.help(help);
+    }
+    if WITHOUT_FIXED_DEFAULT.contains(&name) {
+        // This changes only the help, because `expand` passes on only explicit options.
+        option = option.default_value(None);
+    }
+    option
 }
 
 /// Returns the command line for `complete` that is equivalent to the `given` one.
