@@ -9,11 +9,16 @@ use plurix::Transfer;
 use serde::Serialize;
 
 use super::QueryArgs;
-use crate::control_directory::record::{Method, Record, State, describe_transfer, unix_ms};
+use crate::control_directory::record::{
+    Method, Process, Record, State, describe_transfer, unix_ms,
+};
 use crate::control_directory::{Directory, UPDATE_PERIOD};
 use crate::quoting::quote;
 use crate::units::{format_bytes, format_span};
 use crate::{Exit, output, table};
+
+/// A record lists only this many of the program's processes.
+const LISTED_PROCESSES_MAX: usize = 32;
 
 #[derive(Debug, Args)]
 pub(crate) struct TopOptions {
@@ -31,7 +36,10 @@ pub(super) struct Summary {
     is_protected: bool,
     cause: Option<String>,
     remedy: Option<String>,
+    /// The share of the run time in which a checkpoint was in progress.
     overhead_percent: f64,
+    /// See [`estimate_slowdown`].
+    slowdown_percent: Option<f64>,
     disk_bytes: u64,
     #[serde(flatten)]
     pub(super) record: Record,
@@ -41,17 +49,25 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn new(directory: &Directory, mut record: Record) -> Self {
-        (record.answers, record.execution) = Default::default();
+        // Only the job's runs need these fields, so the JSON output omits them.
+        record.answers.clear();
+        record.execution = None;
+
         let dir = quote(directory.dir.as_os_str());
         let (cause, remedy) = find_problem(&record, &dir).unzip();
+        // A failed job may be unable to restore its checkpoint, and a finished one has none.
+        let is_resumable = !matches!(record.state, State::Failed | State::Finished);
         let run_ms = (record.work_ms + record.repeated_ms).max(1);
-        // The other hosts may have the directory on their own disks.
-        let is_spread = !record.hosts.is_empty() && record.state != State::Finished;
+        let mut disk_bytes = directory.disk_bytes();
+        if !record.hosts.is_empty() && record.state != State::Finished {
+            // The other hosts may have the directory on their own disks.
+            disk_bytes = disk_bytes.max(record.stored_bytes);
+        }
         Self {
-            // The error may be that the checkpoint cannot be restored.
-            is_protected: cause.is_none() && record.state != State::Failed,
+            is_protected: cause.is_none() && is_resumable,
             overhead_percent: 100.0 * record.checkpointing_ms as f64 / run_ms as f64,
-            disk_bytes: (directory.disk_bytes()).max(record.stored_bytes * u64::from(is_spread)),
+            slowdown_percent: estimate_slowdown(&record),
+            disk_bytes,
             cause,
             remedy,
             record,
@@ -89,45 +105,95 @@ impl Summary {
         }
     }
 
+    /// Returns the text of `plurix status`: the headline, and a table of details.
     pub(super) fn lines(&self) -> Vec<String> {
         let record = &self.record;
-        let mut rows = Vec::from_iter(self.remedy.clone().map(|it| ("remedy", it)));
-        if record.state != State::Finished {
-            let name = ["would survive", "survives"][usize::from(self.is_protected)];
-            rows.push((name, record.survives.join("; ")));
+        let mut rows = Vec::new();
+        if let Some(remedy) = &self.remedy {
+            rows.push(("remedy", remedy.clone()));
+        }
+        if self.is_protected {
+            rows.push(("survives", record.survives.join("; ")));
+        } else if record.state != State::Finished {
+            rows.push(("would survive", record.survives.join("; ")));
+        }
+        rows.push(("command", record.command.clone()));
+        rows.push(("state", describe_state(record)));
+        if !record.processes.is_empty() {
+            rows.push(("processes", describe_processes(&record.processes)));
         }
         let mut work = format_span(record.work_ms);
-        if !self.is_protected {
+        if !self.is_protected && record.state != State::Finished {
             let at_risk = format_span(record.at_risk_ms);
             work += &format!(", of which a failure loses {at_risk}");
         }
-        let is_scheduled = record.state == State::Running && record.obstacle.is_none();
-        let next = record.next_checkpoint_ms.filter(|_| is_scheduled);
-        let next = match (record.transfer, next) {
-            (Some(transfer), _) => format!("; {}", describe_transfer(transfer)),
-            (None, Some(ms)) => format!("; the next is due in {}", format_span(ms)),
-            (None, None) => String::new(),
+        let slowdown = match self.slowdown_percent {
+            Some(percent) => format!(
+                "about {percent:.1} % or less, estimated from the duration of the checkpoints"
+            ),
+            None => "not measured".to_owned(),
         };
-        let percent = self.overhead_percent;
-        let overhead = format!("checkpoints were in progress for {percent:.1} % of the time");
-        let repeated = format_span(record.repeated_ms);
-        let failures = match record.recoveries {
+        let recoveries = match record.recoveries {
             0 => "none".to_owned(),
-            count => format!("{count}; {repeated} of work repeated"),
+            count => format!(
+                "{count}; {} of work repeated",
+                format_span(record.repeated_ms)
+            ),
         };
         rows.extend([
-            ("command", record.command.clone()),
-            ("state", describe_state(record)),
             ("work", work),
-            ("checkpoints", format!("{}{next}", record.checkpoints)),
-            ("overhead", overhead),
-            ("recoveries", failures),
+            ("checkpoints", describe_checkpoints(record)),
+            ("slowdown", slowdown),
+            ("recoveries", recoveries),
             ("disk space", format_bytes(self.disk_bytes)),
         ]);
         let mut lines = vec![self.headline(), String::new()];
         lines.extend(rows.iter().map(|(name, text)| format!("{name:14} {text}")));
         lines
     }
+}
+
+/// Estimates by how many percent checkpoints slow the job down. Returns `None` without any.
+///
+/// The whole duration of each checkpoint counts, although the program runs during most of it. The
+/// checkpoints so far also cover the time until the next one, so the first does not dominate.
+fn estimate_slowdown(record: &Record) -> Option<f64> {
+    if record.checkpoints == 0 {
+        return None;
+    }
+    let ahead_ms = time_until_checkpoint_ms(record).unwrap_or(0);
+    let covered_ms = (record.work_ms + record.repeated_ms).saturating_add(ahead_ms);
+    Some(100.0 * record.checkpointing_ms as f64 / covered_ms.max(1) as f64)
+}
+
+/// Returns the time until the next checkpoint, if one is scheduled.
+fn time_until_checkpoint_ms(record: &Record) -> Option<u64> {
+    let is_scheduled = record.state == State::Running && record.obstacle.is_none();
+    record.next_checkpoint_ms.filter(|_| is_scheduled)
+}
+
+/// Describes the number of checkpoints, and the one that is in progress or due next.
+fn describe_checkpoints(record: &Record) -> String {
+    let count = record.checkpoints;
+    if let Some(transfer) = record.transfer {
+        format!("{count}; {}", describe_transfer(transfer))
+    } else if let Some(ms) = time_until_checkpoint_ms(record) {
+        format!("{count}; the next is due in {}", format_span(ms))
+    } else {
+        count.to_string()
+    }
+}
+
+/// Describes the number of the program's processes, and their memory.
+fn describe_processes(processes: &[Process]) -> String {
+    let count = processes.len();
+    let more = if count >= LISTED_PROCESSES_MAX {
+        " or more"
+    } else {
+        ""
+    };
+    let memory = format_bytes(processes.iter().map(|it| it.resident_bytes).sum());
+    format!("{count}{more}, using {memory} of memory")
 }
 
 /// Returns why a job is not protected, and what the user can do.
@@ -225,5 +291,42 @@ pub(super) fn top(options: &TopOptions) -> anyhow::Result<Exit> {
             return Ok(Exit::Done);
         }
         std::thread::sleep(UPDATE_PERIOD);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn summarize(state: State) -> Summary {
+        let mut record = Record::new("solver".to_owned());
+        record.state = state;
+        record.checkpoints = 1;
+        record.checkpointing_ms = 600;
+        record.work_ms = 1000;
+        record.next_checkpoint_ms = Some(19_000);
+        Summary::new(&Directory { dir: "".into() }, record)
+    }
+
+    #[test]
+    fn only_a_job_that_can_continue_is_protected() {
+        for (state, is_protected) in [
+            (State::Running, true),
+            (State::Stopped, true),
+            (State::Lost, true),
+            (State::Failed, false),
+            (State::Finished, false),
+        ] {
+            assert_eq!(summarize(state).is_protected, is_protected, "{state:?}");
+        }
+        let text = summarize(State::Finished).lines().join("\n");
+        assert!(!text.contains("failure"), "{text}");
+    }
+
+    #[test]
+    fn a_checkpoint_is_spread_over_the_time_until_the_next() {
+        assert_eq!(summarize(State::Running).slowdown_percent, Some(3.0));
+        assert_eq!(summarize(State::Stopped).slowdown_percent, Some(60.0));
+        assert_eq!(estimate_slowdown(&Record::default()), None);
     }
 }
