@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::ArgMatches;
-use plurix::{CheckpointTiming, ProcessStats, Status};
+use plurix::{CheckpointTiming, ProcessStats, StationStats, Status};
 use plurix_launcher::{Config, MemberId, Outcome, Recovery, Report, UserRequest};
 
 use super::options::{Options, explicit_args};
@@ -51,6 +51,8 @@ pub(super) struct JobMonitor {
     tail: OutputTail,
     publisher: Option<Publisher>,
     is_set_up: bool,
+    /// When the latest status has arrived.
+    status_received_at: Option<Instant>,
     /// The latest sample of each process, with the time of the first one.
     processes: BTreeMap<(i32, String), (ProcessStats, u64)>,
     /// When the program was last seen running, and when its processes were last sampled.
@@ -108,12 +110,27 @@ impl JobMonitor {
         (record.survives).extend(backup.map(|_| "the loss of the directory, by its backup".into()));
     }
 
-    pub(super) fn on_event(&mut self, event: &plurix_launcher::Event, view: &ProgressView) {
+    /// Updates the record with an event that has reached the launcher `at` an instant.
+    pub(super) fn on_event(
+        &mut self,
+        at: Instant,
+        event: &plurix_launcher::Event,
+        view: &ProgressView,
+    ) {
         use plurix_launcher::Event::{Checkpointed, Member, Progress, SetUp};
         match event {
             SetUp(_) => self.on_set_up(view),
             _ if !self.is_set_up => return,
-            plurix_launcher::Event::Status(_, status) => self.on_status(status, unix_ms(), view),
+            plurix_launcher::Event::Status(requested_at, status) => {
+                let previous = self.status_received_at.replace(at);
+                let is_concurrent = previous.is_some_and(|received_at| *requested_at < received_at);
+                // Several threads request the status, so an older one can arrive after a newer one.
+                // It must not be taken for a restart of the program.
+                if is_concurrent && self.is_behind_record(status) {
+                    return;
+                }
+                self.on_status(status, unix_ms(), view);
+            }
             Checkpointed(id, result) => {
                 let answers = &mut self.record.answers;
                 answers.insert(*id, result.as_ref().err().map(ToString::to_string));
@@ -163,18 +180,27 @@ impl JobMonitor {
         }
     }
 
+    /// Returns whether `status` shows the current execution with less run time than the record.
+    fn is_behind_record(&self, status: &Status) -> bool {
+        let (Some(execution), Some((incarnation, stats))) =
+            (&self.record.execution, latest_report(status))
+        else {
+            return false;
+        };
+        let is_behind = |timing: CheckpointTiming| timing.elapsed_ms < execution.latest.elapsed_ms;
+        incarnation == execution.incarnation && stats.team.checkpoints.is_some_and(is_behind)
+    }
+
     fn on_status(&mut self, status: &Status, now: u64, view: &ProgressView) {
         let stores = status.shards.stores.iter();
         self.record.stored_bytes = status.log_bytes + stores.map(|it| it.bytes).sum::<u64>();
-        let connected = status.stations.iter().filter(|it| it.connected);
-        let reports = connected.filter_map(|it| Some((it.incarnation, &it.stats.as_ref()?.team)));
-        let reports = reports.filter(|it| it.1.checkpoints.is_some() || it.1.program.is_some());
-        let Some((incarnation, health)) = reports.max_by_key(|it| it.0) else {
+        let Some((incarnation, stats)) = latest_report(status) else {
             if self.record.method == Method::Checkpoints {
                 (self.record.state, self.record.transfer) = (State::Starting, None);
             }
             return;
         };
+        let health = &stats.team;
         let program = health.program.clone().unwrap_or_default();
         let warning = (health.warning.clone()).filter(|_| health.checkpoint_overdue_ms > 0);
         self.record.conflicts = program.conflicts;
@@ -377,6 +403,15 @@ impl JobMonitor {
     }
 }
 
+/// Returns the report of the newest station that runs the program, with its incarnation.
+fn latest_report(status: &Status) -> Option<(u64, &StationStats)> {
+    let connected = status.stations.iter().filter(|it| it.connected);
+    connected
+        .filter_map(|station| Some((station.incarnation, station.stats.as_deref()?)))
+        .filter(|(_, stats)| stats.team.checkpoints.is_some() || stats.team.program.is_some())
+        .max_by_key(|(incarnation, _)| *incarnation)
+}
+
 /// Returns the command of this run, in a form that does not depend on the environment.
 fn invocation(program: &executable::Options, matches: &ArgMatches) -> Invocation {
     let mut options = explicit_args::<Options>(matches);
@@ -402,4 +437,47 @@ fn input_file() -> Option<(OsString, u64)> {
     let path = std::fs::read_link("/proc/self/fd/0").ok();
     let path = path.filter(|it| it.is_file())?;
     Some((path.into(), rustix::fs::tell(std::io::stdin()).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use plurix::StationStatus;
+    use plurix_launcher::Level;
+
+    use super::*;
+
+    /// Returns a status in which the program has run for `elapsed_ms`, without a checkpoint.
+    fn status(elapsed_ms: u64) -> Box<Status> {
+        let mut stats = StationStats::default();
+        stats.team.checkpoints = Some(CheckpointTiming {
+            elapsed_ms,
+            at_risk_ms: elapsed_ms,
+            ..CheckpointTiming::default()
+        });
+        let mut status = Box::<Status>::default();
+        status.stations.push(StationStatus {
+            connected: true,
+            stats: Some(Box::new(stats)),
+            ..StationStatus::default()
+        });
+        status
+    }
+
+    #[test]
+    fn a_status_that_was_overtaken_is_not_a_failure() {
+        let mut job = JobMonitor {
+            is_set_up: true,
+            ..JobMonitor::default()
+        };
+        let view = ProgressView::new(Level::Warnings);
+        let start = Instant::now();
+        let time = |ms| start + Duration::from_millis(ms);
+        for (requested, received, elapsed_ms, recoveries) in
+            [(2, 3, 900, 0), (1, 4, 800, 0), (5, 6, 100, 1)]
+        {
+            let event = plurix_launcher::Event::Status(time(requested), status(elapsed_ms));
+            job.on_event(time(received), &event, &view);
+            assert_eq!(job.record.recoveries, recoveries, "{elapsed_ms}");
+        }
+    }
 }

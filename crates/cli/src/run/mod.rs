@@ -67,6 +67,10 @@ pub(crate) fn run(
             return allocation.requeue(ending.has_progressed, &monitor.view);
         }
         match &options.dir {
+            Some(dir) if exit == Exit::Code(EXIT_PREEMPTED) => monitor.view.info(format_args!(
+                "stopped with all work saved in {}; run the same command to resume",
+                dir.display()
+            )),
             Some(dir) => monitor.view.info(format_args!(
                 "interrupted; the job is in {}, run the same command to resume",
                 dir.display()

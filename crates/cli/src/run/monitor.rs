@@ -46,7 +46,7 @@ pub(super) struct Monitor<'a> {
 impl Observer for Monitor<'_> {
     fn on_event(&mut self, at: Instant, event: Event) {
         if let Some(job) = &mut self.job {
-            job.on_event(&event, &self.view);
+            job.on_event(at, &event, &self.view);
         }
         match event {
             Event::Message(level, text) => self.view.print(level, text),

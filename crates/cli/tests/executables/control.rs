@@ -78,7 +78,8 @@ fn a_job_is_watched_stopped_resumed_and_deleted_by_its_directory() {
     sandbox.refuses("clean ../heap --force", "stop it first");
 
     assert_contains(&sandbox.succeeds("stop ../heap"), "all work saved");
-    assert_eq!(run.finish().code, Some(85));
+    let stopped = run.finish();
+    stopped.assert_fails(85, "all work saved");
     sandbox.refuses("checkpoint ../heap", "not running");
     sandbox.refuses("clean ../heap", "--force");
 
@@ -87,10 +88,15 @@ fn a_job_is_watched_stopped_resumed_and_deleted_by_its_directory() {
     let resumed = sandbox.native("POSIXLY_CORRECT=1 $PLURIX resume ../heap");
     resumed.assert_fails(0, "");
     resumed.assert_prints("last\n");
+    for word in ["fail", "roll", "interrupted"] {
+        stopped.assert_logs(word, false);
+        resumed.assert_logs(word, false);
+    }
     let log = sandbox.succeeds("logs ../heap --follow");
     assert_eq!(log, format!("first\nplurix: {RESTORED} 2\nlast\n"));
     let status = sandbox.wait_for_status("the end", |it| it["state"] == "finished");
     assert_eq!([&status["exit_code"], &status["recoveries"]], [0, 0]);
+    assert_eq!(status["is_protected"], false);
     sandbox.succeeds("clean ../heap");
     assert!(!sandbox.0.join("heap").exists());
 }
