@@ -184,13 +184,13 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
 
 /// Formats an error followed by its causes, omitting causes that the message already contains.
 fn format_error_chain(error: &anyhow::Error) -> String {
-    let causes = error.chain().skip(1).map(ToString::to_string);
-    causes.fold(error.to_string(), |text, cause| {
-        match text.contains(&cause) {
-            true => text,
-            false => format!("{text}: {cause}"),
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
         }
-    })
+    }
+    text
 }
 
 /// Returns whether the reader of a job's output has exited.

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use plurix::Status;
 use plurix::net::Address;
-use plurix_launcher::admin::change_membership;
+use plurix_launcher::admin::{MembershipChange, change_membership};
 use plurix_launcher::cluster::Cluster;
 
 use crate::checkpoint::describe_checkpoint;
@@ -47,14 +47,17 @@ struct Change {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (query, change) = match &options.action {
         Action::List(query) => (query, None),
-        Action::Add(change) => (&change.query, Some((&change.server, true))),
-        Action::Remove(change) => (&change.query, Some((&change.server, false))),
+        Action::Add(change) => (&change.query, Some((&change.server, MembershipChange::Add))),
+        Action::Remove(change) => (
+            &change.query,
+            Some((&change.server, MembershipChange::Remove)),
+        ),
     };
     let (address, credentials) = (&query.server.address, query.server.credentials()?);
     let status = match change {
         None => plurix::status(address, credentials)?,
-        Some((server, is_add)) => {
-            change_membership(&Cluster::new(address.clone(), credentials), server, is_add)?
+        Some((server, change)) => {
+            change_membership(&Cluster::new(address.clone(), credentials), server, change)?
         }
     };
     anyhow::ensure!(

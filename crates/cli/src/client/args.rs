@@ -64,7 +64,7 @@ impl ConnectArgs {
 
 impl SecurityArgs {
     /// Returns these options as environment variables for a job's worker processes.
-    pub(crate) fn environment(&self) -> Vec<(&'static str, std::ffi::OsString)> {
+    pub(crate) fn environment(&self) -> Vec<(&'static str, OsString)> {
         use plurix_jobs::environment::{KEYS, PLAIN, SECRET};
         let path = |name, path: &Option<PathBuf>| {
             Some((name, std::path::absolute(path.as_ref()?).ok()?.into()))

@@ -24,12 +24,11 @@ pub(crate) struct Options {
 /// Maximum number of bytes that are printed of what an output file already has.
 const TAIL_BYTES: u64 = 4 << 20;
 
+/// Prints the job's recent output, and with `--follow` also its new output until it stops.
 pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
     let directory = &options.job;
-    // The inode that was read last, and the offset in it. The files are opened again each time,
-    // because an NFS client would not notice their growth.
-    let mut position = None::<(u64, u64)>;
-    let mut output_files = output_copies(&directory.dir).map(|it| (it, None));
+    let mut position = None;
+    let mut output_files = output_copies(&directory.dir).map(|path| (path, None));
     loop {
         let is_last = !directory.record()?.state.is_active() || !options.follow;
         for (path, offset) in &mut output_files {
@@ -37,27 +36,47 @@ pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
                 return Ok(Exit::Done);
             }
         }
-        let files = Vec::from_iter(directory.open_log(OUTPUT).into_iter().flatten());
-        let inode = |it: &File| it.metadata().map_or(0, |it| it.ino());
-        let last_inode = position.map(|it| it.0);
-        let known = files.iter().position(|it| Some(inode(it)) == last_inode);
-        if position.is_none() && files.len() > 1 {
-            output::eprint_line("warning: the directory keeps only the most recent output");
-        }
-        for file in &files[known.unwrap_or(0)..] {
-            let previous = position.filter(|it| it.0 == inode(file));
-            let offset = previous.map_or(0, |it| it.1);
-            let bytes = read_from(file, offset)?;
-            if !output::print_bytes(&bytes) {
-                return Ok(Exit::Done);
-            }
-            position = Some((inode(file), offset + bytes.len() as u64));
-        }
-        if is_last {
+        if !print_log(directory, &mut position)? || is_last {
             return Ok(Exit::Done);
         }
         std::thread::sleep(POLL_PERIOD);
     }
+}
+
+/// A position in a log whose files are rotated.
+#[derive(Clone, Copy)]
+struct LogPosition {
+    inode: u64,
+    offset: u64,
+}
+
+/// Prints the directory's copy of the output from `position` on, and advances that. Returns `false`
+/// if standard output is closed.
+fn print_log(directory: &Directory, position: &mut Option<LogPosition>) -> io::Result<bool> {
+    // The files are opened again each time, because an NFS client would not notice their growth.
+    let files = Vec::from_iter(directory.open_log(OUTPUT).into_iter().flatten());
+    if position.is_none() && files.len() > 1 {
+        output::eprint_line("warning: the directory keeps only the most recent output");
+    }
+    let inode_of = |file: &File| file.metadata().map_or(0, |it| it.ino());
+    let last_inode = position.map(|it| it.inode);
+    let last_read = files
+        .iter()
+        .position(|file| Some(inode_of(file)) == last_inode);
+    for file in &files[last_read.unwrap_or(0)..] {
+        let inode = inode_of(file);
+        let start = match *position {
+            Some(position) if position.inode == inode => position.offset,
+            _ => 0,
+        };
+        let bytes = read_from(file, start)?;
+        if !output::print_bytes(&bytes) {
+            return Ok(false);
+        }
+        let offset = start + bytes.len() as u64;
+        *position = Some(LogPosition { inode, offset });
+    }
+    Ok(true)
 }
 
 /// Returns the new bytes of a file that the job writes itself, and advances `offset`.

@@ -31,15 +31,17 @@ pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
     // A crash can leave an incomplete line.
     let mut events: Vec<(u64, Event)> = lines.flat_map(|it| serde_json::from_slice(&it)).collect();
     // Some events are appended only when their consequences are known.
-    events.sort_by_key(|it| it.0);
+    events.sort_by_key(|(at, _)| *at);
     options.output.write(&draw(&summary, events))?;
     output::print_line(format_args!("wrote {}", options.output.path.display()));
     Ok(Exit::Done)
 }
 
+/// Draws the job's `events`, which are sorted by their times, and lists the important ones as text.
 fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
-    let (time, record) = (Timestamp::from_millis, &summary.record);
-    let begin = events.first().map_or(record.updated_unix_ms, |it| it.0);
+    let time = Timestamp::from_millis;
+    let record = &summary.record;
+    let begin = events.first().map_or(record.updated_unix_ms, |(at, _)| *at);
     let (mut timeline, mut history) = (Timeline::new(time(begin)), Vec::new());
     // Show these lanes even if they stay empty.
     for lane in [Lane::Job, Lane::Checkpoints, Lane::Repeated] {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 
 use super::QueryArgs;
 use super::status::{Summary, describe_state};
@@ -15,6 +15,8 @@ use crate::{Exit, output};
 
 /// Interval between two reports of a long checkpoint.
 const REPORT_PERIOD: Duration = Duration::from_secs(5);
+/// Number of ids from which concurrent checkpoint requests choose at random.
+const IDS_PER_MS: u64 = 4096;
 
 /// Sends `request` to the run that wrote `first`. Returns the first record for which `is_answered`
 /// holds, or in which that run has ended.
@@ -48,31 +50,34 @@ fn send(
     }
 }
 
+/// Requests a checkpoint, and waits until the job's run has stored it.
 pub(super) fn checkpoint(options: &QueryArgs) -> anyhow::Result<Exit> {
     let directory = &options.job;
-    let mut record = directory.record()?;
-    if record.state.is_active() {
-        match (record.method, &record.obstacle) {
-            (Method::None, _) => bail!("the job was started without checkpoints"),
-            (Method::Transactions, _) => bail!("the job saves its work continuously"),
-            (Method::Checkpoints, Some(cause)) => bail!("no checkpoint is possible: {cause}"),
-            (Method::Checkpoints, None) => {}
-        }
-        // The ids increase, because the record keeps the highest.
-        let id = unix_ms() * 4096 + plurix_launcher::random() % 4096;
-        let is_answered = |it: &Record| it.answers.contains_key(&id);
-        record = send(directory, &record, &request::checkpoint(id), is_answered)?;
-        match record.answers.get(&id) {
-            Some(Some(error)) => bail!("there is no new checkpoint: {error}"),
-            Some(None) => {
-                let text = format!("checkpoint {} is stored", record.checkpoints);
-                let summary = Summary::new(directory, record);
-                return output::print_result(options.json, &summary, |_| output::print_line(text));
-            }
-            None => {}
-        }
+    let not_running =
+        |record: &Record| anyhow!("the job is not running: {}", describe_state(record));
+    let record = directory.record()?;
+    ensure!(record.state.is_active(), not_running(&record));
+    match (record.method, &record.obstacle) {
+        (Method::None, _) => bail!("the job was started without checkpoints"),
+        (Method::Transactions, _) => bail!("the job saves its work continuously"),
+        (Method::Checkpoints, Some(cause)) => bail!("no checkpoint is possible: {cause}"),
+        (Method::Checkpoints, None) => {}
     }
-    bail!("the job is not running: {}", describe_state(&record))
+
+    // The ids increase, because the record keeps the highest.
+    let id = unix_ms() * IDS_PER_MS + plurix_launcher::random() % IDS_PER_MS;
+    let is_answered = |record: &Record| record.answers.contains_key(&id);
+    let record = send(directory, &record, &request::checkpoint(id), is_answered)?;
+    let answer = record
+        .answers
+        .get(&id)
+        .ok_or_else(|| not_running(&record))?;
+    if let Some(error) = answer {
+        bail!("there is no new checkpoint: {error}");
+    }
+    let text = format!("checkpoint {} is stored", record.checkpoints);
+    let summary = Summary::new(directory, record);
+    output::print_result(options.json, &summary, |_| output::print_line(text))
 }
 
 #[derive(Debug, clap::Args)]
@@ -84,12 +89,15 @@ pub(crate) struct StopOptions {
     force: bool,
 }
 
+/// Stops the job after a final checkpoint. The command fails if work was lost nevertheless.
 pub(super) fn stop(options: &StopOptions) -> anyhow::Result<Exit> {
     let (directory, dir) = (&options.job, quote(options.job.dir.as_os_str()));
     let mut record = directory.record()?;
     let was_active = record.state.is_active();
     if was_active {
-        if let Some(cause) = record.obstacle.as_ref().filter(|_| !options.force) {
+        if let Some(cause) = &record.obstacle
+            && !options.force
+        {
             bail!(
                 "stopping the job would lose {} of work, because no checkpoint is possible: \
                  {cause}; try again later, or use --force",

@@ -42,6 +42,7 @@ pub(crate) struct CleanOptions {
     force: bool,
 }
 
+/// Runs the job's recorded command again, in its working directory and with its standard input.
 pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
     let directory = &options.job;
     let record = directory.record()?;
@@ -77,6 +78,7 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
     run::run(job.program, job.cluster, &job.matches)
 }
 
+/// Deletes the job's directory. An unfinished job is first run once more to delete its backups.
 pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
     let (directory, dir) = (&options.job, quote(options.job.dir.as_os_str()));
     let (record, path) = (directory.record()?, directory.dir.canonicalize()?);
@@ -90,21 +92,10 @@ pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
         "the job has not finished; continue it with 'plurix resume {dir}', or delete its \
              work with --force"
     );
-    // The backups that a copy names belong to the original.
-    let is_copy =
-        |it: &Invocation| it.dir != path && Path::new(&it.dir).join(CONTROL_DIRECTORY).exists();
-    let invocation = (record.state != State::Finished).then(|| directory.invocation());
-    if let Some(invocation) = invocation.transpose()?.filter(|it| !is_copy(it)) {
-        // The working directory may have been moved or deleted too.
-        let _ = std::env::set_current_dir(&invocation.working_directory);
-        // Only the job's own data names the backups of its files.
-        let mut job = prepare(invocation, &path, None)?;
-        job.program.intent = Intent::Discard;
-        job.cluster.silence();
-        let exit = run::run(job.program, job.cluster, &job.matches)?;
-        ensure!(exit == Exit::Done, "the job was not deleted");
+    if record.state != State::Finished {
+        delete_backups(directory.invocation()?, &path)?;
     }
-    plurix_launcher::lease::remove_job(&path, output::eprint_line)?;
+    plurix_launcher::remove_job(&path, output::eprint_line)?;
     if !record.hosts.is_empty() {
         output::eprint_line(format_args!(
             "if {dir} is not on a shared file system, delete it on {} too",
@@ -112,6 +103,24 @@ pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
         ));
     }
     Ok(Exit::Done)
+}
+
+/// Deletes the backups that the unfinished job in `dir` has made of the program's files.
+fn delete_backups(invocation: Invocation, dir: &Path) -> anyhow::Result<()> {
+    let original = Path::new(&invocation.dir);
+    if invocation.dir != dir && original.join(CONTROL_DIRECTORY).exists() {
+        // This is a copy, and the backups that it names belong to the original.
+        return Ok(());
+    }
+    // The working directory may have been moved or deleted too.
+    let _ = std::env::set_current_dir(&invocation.working_directory);
+    // Only the job's own data names the backups, so its cluster has to run.
+    let mut job = prepare(invocation, dir, None)?;
+    job.program.intent = Intent::Discard;
+    job.cluster.silence();
+    let exit = run::run(job.program, job.cluster, &job.matches)?;
+    ensure!(exit == Exit::Done, "the job was not deleted");
+    Ok(())
 }
 
 /// Returns the command of the job in `dir` with one `extra` option, and opens its standard input.
@@ -123,8 +132,10 @@ fn prepare(invocation: Invocation, dir: &Path, extra: Option<&str>) -> anyhow::R
         file.seek(SeekFrom::Start(offset))?;
         rustix::stdio::dup2_stdin(file)?;
     }
-    let line = [OsString::from("--dir"), dir.into()].into_iter();
-    let line = line.chain(invocation.options).chain(extra.map(Into::into));
-    let line = line.chain(["--".into()]).chain(invocation.command);
+    let mut line = vec![OsString::from("--dir"), dir.into()];
+    line.extend(invocation.options);
+    line.extend(extra.map(OsString::from));
+    line.push("--".into());
+    line.extend(invocation.command);
     Ok(Job::parse(line)?)
 }

@@ -5,7 +5,6 @@ use std::io::IsTerminal as _;
 use clap::Args;
 use crossterm::cursor::MoveTo;
 use crossterm::terminal::{Clear, ClearType};
-use plurix::Transfer;
 use serde::Serialize;
 
 use super::QueryArgs;
@@ -237,6 +236,7 @@ fn find_problem(record: &Record, dir: &str) -> Option<(String, String)> {
     Some((cause, remedy))
 }
 
+/// Describes where the job runs, or when and how it has ended.
 pub(super) fn describe_state(record: &Record) -> String {
     let (host, pid) = (&record.owner.host, record.owner.pid);
     let age = format_span(unix_ms().saturating_sub(record.updated_unix_ms));
@@ -266,25 +266,23 @@ pub(super) fn status(options: &QueryArgs) -> anyhow::Result<Exit> {
     })
 }
 
+/// Prints the job's status and its processes periodically, until the job stops.
 pub(super) fn top(options: &TopOptions) -> anyhow::Result<Exit> {
     let directory = &options.query.job;
-    let start = match std::io::stdout().is_terminal() && !options.once {
-        true => format!("{}{}", Clear(ClearType::All), MoveTo(0, 0)),
-        false => String::new(),
+    let clear_screen = if std::io::stdout().is_terminal() && !options.once {
+        format!("{}{}", Clear(ClearType::All), MoveTo(0, 0))
+    } else {
+        String::new()
     };
     loop {
         let summary = Summary::new(directory, directory.record()?);
-        let processes = &summary.record.processes;
-        let rows = processes.iter().map(|it| {
-            let cpu = format!("{} %", it.cpu_percent);
-            let memory = format_bytes(it.resident_bytes);
-            vec![it.pid.to_string(), it.name.clone(), cpu, memory]
-        });
-        let table = (!processes.is_empty()).then(|| table::format("pid|process|CPU|memory", rows));
-        let lines = [summary.lines(), table.unwrap_or_default()].map(|it| it.join("\n"));
-        let text = match options.query.json {
-            true => format!("{}\n", serde_json::to_string(&summary)?),
-            false => format!("{start}{}\n", lines.join("\n\n").trim_end()),
+        let text = if options.query.json {
+            format!("{}\n", serde_json::to_string(&summary)?)
+        } else {
+            let status = summary.lines().join("\n");
+            let processes = process_table(&summary.record.processes).join("\n");
+            let screen = format!("{status}\n\n{processes}");
+            format!("{clear_screen}{}\n", screen.trim_end())
         };
         let is_printed = output::print_bytes(text.as_bytes());
         if !is_printed || options.once || !summary.record.state.is_active() {
@@ -292,6 +290,19 @@ pub(super) fn top(options: &TopOptions) -> anyhow::Result<Exit> {
         }
         std::thread::sleep(UPDATE_PERIOD);
     }
+}
+
+/// Returns the lines of a table of `processes`, or none if there are no processes.
+fn process_table(processes: &[Process]) -> Vec<String> {
+    if processes.is_empty() {
+        return Vec::new();
+    }
+    let rows = processes.iter().map(|process| {
+        let cpu = format!("{} %", process.cpu_percent);
+        let memory = format_bytes(process.resident_bytes);
+        vec![process.pid.to_string(), process.name.clone(), cpu, memory]
+    });
+    table::format("pid|process|CPU|memory", rows)
 }
 
 #[cfg(test)]

@@ -88,7 +88,7 @@ impl Directory {
         loaded.context("cannot read the job's command; repeat it by hand")
     }
 
-    /// Replaces a file atomically.
+    /// Replaces a file atomically. Syncs its contents first if it `is_durable`.
     pub(crate) fn store(
         &self,
         (name, format): (&str, Format),
@@ -98,7 +98,9 @@ impl Directory {
         let temporary = self.path(name).with_extension("new");
         let mut file = private::create(&temporary)?;
         file.write_all(&format.wrap(&serde_json::to_vec(value)?))?;
-        is_durable.then(|| file.sync_data()).transpose()?;
+        if is_durable {
+            file.sync_data()?;
+        }
         drop(file);
         fs::rename(temporary, self.path(name))
     }
@@ -120,9 +122,13 @@ impl Directory {
     }
 
     /// Returns the job's record, with the state [`Lost`](State::Lost) if its run has vanished.
+    ///
+    /// A run on another host cannot be probed. If its record is old, this waits a few seconds for
+    /// an update.
     pub(crate) fn record(&self) -> anyhow::Result<Record> {
         plurix_launcher::version::check(&self.dir)?;
-        let (start, first) = (Instant::now(), self.load_record()?);
+        let start = Instant::now();
+        let first = self.load_record()?;
         let mut record = first.clone();
         while record.state.is_active() {
             let age = Duration::from_millis(unix_ms().abs_diff(record.updated_unix_ms));
@@ -130,7 +136,9 @@ impl Directory {
                 // The run may have ended normally since the record was read.
                 let mut last = self.load_record()?;
                 if last == record {
-                    (last.state, last.transfer, last.processes) = (State::Lost, None, Vec::new());
+                    last.state = State::Lost;
+                    last.transfer = None;
+                    last.processes.clear();
                 }
                 return Ok(last);
             }
@@ -143,6 +151,7 @@ impl Directory {
         Ok(record)
     }
 
+    /// Reads the record as it is stored, and explains a missing one.
     fn load_record(&self) -> anyhow::Result<Record> {
         let dir = self.dir.display();
         match self.load(STATUS) {
@@ -175,7 +184,9 @@ impl Directory {
                     continue;
                 };
                 bytes += metadata.blocks() * 512;
-                directories.extend(metadata.is_dir().then(|| entry.path()));
+                if metadata.is_dir() {
+                    directories.push(entry.path());
+                }
             }
         }
         bytes

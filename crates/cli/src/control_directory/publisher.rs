@@ -49,6 +49,7 @@ impl OutputTail {
         lock(&self.0).dropped = first.checked_sub(1);
     }
 
+    /// Adds printed output, and drops the oldest beyond [`TAIL_BYTES`].
     pub(crate) fn push(&self, entry: &Entry) {
         let tail = &mut *lock(&self.0);
         let start = entry.bytes.len().saturating_sub(TAIL_BYTES);
@@ -60,7 +61,9 @@ impl OutputTail {
         {
             (tail.bytes, tail.dropped) = (tail.bytes - oldest.bytes.len(), Some(oldest.sequence));
         }
-        tail.dropped = tail.dropped.max((start > 0).then_some(entry.sequence));
+        if start > 0 {
+            tail.dropped = tail.dropped.max(Some(entry.sequence));
+        }
     }
 }
 
@@ -101,15 +104,22 @@ impl Publisher {
             directory.store(INVOCATION, &invocation, true)?;
         }
         let previous = directory.load::<Record>(STATUS).ok();
-        let lost = previous.as_ref().filter(|it| it.state.is_active());
-        let lost = lost.map(|it| (it.updated_unix_ms, Event::End { state: State::Lost }));
-        let (record, owner) = (continued(previous.unwrap_or_default()), Owner::current());
+        let mut events = Vec::new();
+        if let Some(previous) = &previous
+            && previous.state.is_active()
+        {
+            // The previous run was killed before it could record its end.
+            events.push((previous.updated_unix_ms, Event::End { state: State::Lost }));
+        }
+        let record = continued(previous.unwrap_or_default());
+        let owner = Owner::current();
         let host = owner.host.clone();
-        let start = (unix_ms(), Event::Start { host });
+        events.push((unix_ms(), Event::Start { host }));
+
         let mut writer = Writer {
             next_sequence: record.next_sequence,
             shared: Arc::new(Mutex::new(Shared {
-                events: lost.into_iter().chain([start]).collect(),
+                events,
                 record,
                 ..Shared::default()
             })),
@@ -130,15 +140,7 @@ impl Publisher {
         let shared = &mut *lock(&self.shared);
         let old = std::mem::replace(&mut shared.record, record.clone());
         shared.events.append(events);
-        let outline = |it: &Record| {
-            (
-                it.state,
-                it.checkpoints,
-                it.obstacle.is_some(),
-                it.conflicts.is_some(),
-            )
-        };
-        if outline(&old) != outline(record) || old.answers != record.answers {
+        if needs_prompt_update(&old, record) {
             shared.is_urgent = true;
             self.thread.thread().unpark();
         }
@@ -155,6 +157,16 @@ impl Publisher {
     }
 }
 
+/// Returns whether a command may be waiting for the change from the `old` to the `new` record.
+fn needs_prompt_update(old: &Record, new: &Record) -> bool {
+    old.state != new.state
+        || old.checkpoints != new.checkpoints
+        || old.obstacle.is_some() != new.obstacle.is_some()
+        || old.conflicts.is_some() != new.conflicts.is_some()
+        || old.answers != new.answers
+}
+
+/// The state of the publisher's thread.
 struct Writer {
     directory: Directory,
     shared: Arc<Mutex<Shared>>,
@@ -167,20 +179,27 @@ struct Writer {
 }
 
 impl Writer {
+    /// Writes the logs and the record, and reads requests, until the record is no longer active.
+    /// Only an error of the last iteration is returned.
     fn run(&mut self) -> io::Result<()> {
         loop {
             let mut shared = lock(&self.shared);
-            let (mut record, events) = (shared.record.clone(), std::mem::take(&mut shared.events));
-            let is_stale = |it: Instant| it.elapsed() + PERIOD > UPDATE_PERIOD;
+            let mut record = shared.record.clone();
+            let events = std::mem::take(&mut shared.events);
             let is_urgent = std::mem::take(&mut shared.is_urgent);
-            let is_due = is_urgent || self.updated_at.is_none_or(is_stale);
             drop(shared);
-            let (sequence, is_last) = (self.next_sequence, !record.state.is_active());
+
+            let is_stale = |at: Instant| at.elapsed() + PERIOD > UPDATE_PERIOD;
+            let is_due = is_urgent || self.updated_at.is_none_or(is_stale);
+            let is_last = !record.state.is_active();
+            let old_sequence = self.next_sequence;
             let mut result = self.write_logs(events);
             // A stale position would make the next run copy output twice.
-            if is_due || is_last || sequence != self.next_sequence {
-                (record.owner, record.next_sequence) = (self.owner.clone(), self.next_sequence);
-                (record.updated_unix_ms, self.updated_at) = (unix_ms(), Some(Instant::now()));
+            if is_due || is_last || self.next_sequence != old_sequence {
+                record.owner = self.owner.clone();
+                record.next_sequence = self.next_sequence;
+                record.updated_unix_ms = unix_ms();
+                self.updated_at = Some(Instant::now());
                 result = result.and(self.directory.store(STATUS, &record, is_last));
             }
             if is_last {
@@ -191,6 +210,7 @@ impl Writer {
         }
     }
 
+    /// Appends the new output to its copy, and `events` and Plurix's messages to the history.
     fn write_logs(&mut self, mut events: Vec<(u64, Event)>) -> io::Result<()> {
         let tail = std::mem::take(&mut *lock(&self.tail.0));
         let mut output = Vec::new();
@@ -210,10 +230,15 @@ impl Writer {
         }
         let line = |event| format!("{}\n", serde_json::json!(event));
         let lines = String::from_iter(events.iter().map(line));
-        let logs = [(OUTPUT, &output[..]), (EVENTS, lines.as_bytes())].into_iter();
-        (logs.filter(|it| !it.1.is_empty())).try_for_each(|it| self.directory.append(it.0, it.1))
+        for (name, bytes) in [(OUTPUT, &output[..]), (EVENTS, lines.as_bytes())] {
+            if !bytes.is_empty() {
+                self.directory.append(name, bytes)?;
+            }
+        }
+        Ok(())
     }
 
+    /// Queues the complete lines that have been appended to the request file.
     fn read_requests(&mut self) {
         // Opening the file again makes an NFS client notice changes.
         let bytes = read(&self.directory.path(REQUESTS)).unwrap_or_default();

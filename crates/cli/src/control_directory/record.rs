@@ -67,7 +67,10 @@ impl Owner {
 
     /// Returns whether the process is alive, or `None` if this host cannot tell.
     pub(crate) fn exists(&self) -> Option<bool> {
-        let pid = Pid::from_raw(self.pid).filter(|_| self.scope == Self::current().scope)?;
+        if self.scope != Self::current().scope {
+            return None;
+        }
+        let pid = Pid::from_raw(self.pid)?;
         // The link of a zombie cannot be read.
         let link = fs::read_link(format!("/proc/{}/exe", self.pid));
         let is_visible = || fs::metadata(format!("/proc/{}", self.pid)).is_ok();

@@ -47,9 +47,19 @@ pub(crate) struct Inputs {
     /// The path of the file on standard input, if that has changed while the job was running.
     #[serde(default)]
     changed_stdin: Option<String>,
-    /// The key and the path of each file, and its modification time when the checksum was taken.
+    /// The files of this command that have a checksum.
     #[serde(skip)]
-    modified: Vec<(String, PathBuf, SystemTime)>,
+    watched: Vec<WatchedFile>,
+}
+
+/// An input file, which is watched for changes while the job runs.
+#[derive(Debug, Clone)]
+struct WatchedFile {
+    /// Its key in [`Inputs::files`].
+    name: String,
+    path: PathBuf,
+    /// Its modification time when the checksum was taken.
+    modified: SystemTime,
 }
 
 impl Inputs {
@@ -68,45 +78,53 @@ impl Inputs {
         let executable = if is_resumable { executable } else { &[] };
         let options = format!("{} {:?}", submission.workers, submission.model);
         let arguments = submission.arguments.iter().map(|text| text.as_bytes());
-        let mut values = BTreeMap::from([
-            (EXECUTABLE.to_owned(), digest([executable])),
-            ("the arguments".to_owned(), digest(arguments)),
-            (STDIN.to_owned(), input),
-            (OPTIONS.to_owned(), options),
-        ]);
+        let mut inputs = Self {
+            values: BTreeMap::from([
+                (EXECUTABLE.to_owned(), digest([executable])),
+                ("the arguments".to_owned(), digest(arguments)),
+                (STDIN.to_owned(), input),
+                (OPTIONS.to_owned(), options),
+            ]),
+            files: BTreeMap::new(),
+            changed_stdin: None,
+            watched: Vec::new(),
+        };
         for (name, value) in &submission.environment {
             let text = name.to_string_lossy();
-            let is_session = SESSION_VARIABLES.split(' ').any(|known| text == known)
-                || SESSION_PREFIXES.split(' ').any(|it| text.starts_with(it));
-            if !is_session && memchr::memmem::find(executable, name.as_bytes()).is_some() {
+            if !is_session_variable(&text)
+                && memchr::memmem::find(executable, name.as_bytes()).is_some()
+            {
                 let description = format!("{VARIABLE} {text}");
-                values.insert(description, digest([value.as_bytes()]));
+                inputs
+                    .values
+                    .insert(description, digest([value.as_bytes()]));
             }
         }
-        let (mut files, mut modified) = (BTreeMap::new(), Vec::new());
-        let mut add = |name: String, path: &Path| {
-            if is_resumable && let Ok((checksum, time)) = file_checksum(path) {
-                files.insert(name.clone(), checksum);
-                modified.push((name, path.to_owned(), time));
+        if is_resumable {
+            if let Some((path, _)) = input_file {
+                inputs.add_file(STDIN.to_owned(), path);
             }
-        };
-        input_file
-            .iter()
-            .for_each(|it| add(STDIN.to_owned(), &it.0));
-        for argument in &submission.arguments {
-            // An argument can name a file as `FILE`, `--option=FILE` or `-oFILE`.
-            let bytes = argument.as_bytes();
-            let attached = bytes.strip_prefix(b"-").and_then(|option| option.get(1..));
-            for path in bytes.splitn(2, |byte| *byte == b'=').chain(attached) {
-                let path = Path::new(OsStr::from_bytes(path));
-                add(path.display().to_string(), path);
+            for path in submission
+                .arguments
+                .iter()
+                .flat_map(|it| possible_paths(it))
+            {
+                inputs.add_file(path.display().to_string(), path);
             }
         }
-        Self {
-            values,
-            files,
-            changed_stdin: None,
-            modified,
+        inputs
+    }
+
+    /// Records the checksum of `path` under `name`, if it is a readable regular file.
+    fn add_file(&mut self, name: String, path: &Path) {
+        if let Ok((checksum, modified)) = file_checksum(path) {
+            self.files.insert(name.clone(), checksum);
+            let path = path.to_owned();
+            self.watched.push(WatchedFile {
+                name,
+                path,
+                modified,
+            });
         }
     }
 
@@ -114,7 +132,7 @@ impl Inputs {
     pub(crate) fn ignore(&mut self, shared: &[PathBuf]) {
         let shared = Vec::from_iter(shared.iter().flat_map(fs::canonicalize));
         let is_shared = |path: PathBuf| shared.iter().any(|it| path.starts_with(it));
-        self.modified.retain(|(name, path, _)| {
+        self.watched.retain(|WatchedFile { name, path, .. }| {
             let is_ignored = name != STDIN && path.canonicalize().is_ok_and(is_shared);
             if is_ignored {
                 self.files.remove(name);
@@ -135,8 +153,11 @@ impl Inputs {
     /// Accepts the environment of the `original` run instead of this one.
     pub(crate) fn adopt_variables(&mut self, original: &Self) {
         self.values.retain(|name, _| !name.starts_with(VARIABLE));
-        let variables = original.values.clone().into_iter();
-        (self.values).extend(variables.filter(|it| it.0.starts_with(VARIABLE)));
+        for (name, value) in &original.values {
+            if name.starts_with(VARIABLE) {
+                self.values.insert(name.clone(), value.clone());
+            }
+        }
     }
 
     /// Accepts the executable of the `original` run instead of this one. Returns whether they
@@ -157,47 +178,90 @@ impl Inputs {
     pub(crate) fn adopt_script(&mut self, original: &Self, command: &Submission) -> Option<String> {
         let program = command.path.file_name()?.to_str()?;
         let program = program.trim_end_matches(|it: char| !it.is_alphabetic());
-        INTERPRETERS.split(' ').find(|it| *it == program)?;
+        if !INTERPRETERS.split(' ').any(|it| it == program) {
+            return None;
+        }
         let mut arguments = command.arguments.iter().map(|it| it.display().to_string());
         let script = arguments.find(|it| !it.starts_with('-'))?;
-        (*original.files.get(&script)? != self.files.remove(&script)?).then_some(script)
+        let original_checksum = original.files.get(&script)?;
+        let checksum = self.files.remove(&script)?;
+        (checksum != *original_checksum).then_some(script)
     }
 
     /// Describes an input that differs from that of the `original` run. If that run has `ended`, a
     /// file that was last modified before the end is ignored, because it may be the run's output.
     pub(crate) fn difference(&self, original: &Self, ended: Option<SystemTime>) -> Option<String> {
         let mut names = self.values.keys().chain(original.values.keys());
-        let value = names.find(|name| self.values.get(*name) != original.values.get(*name));
-        let file = self.modified.iter().find_map(|(name, path, modified)| {
-            let has_changed = original.files.get(name)? != self.files.get(name)?;
-            let is_later = ended.map(|ended| *modified > ended);
-            if name == STDIN {
-                let is_output = original.changed_stdin == Some(path.display().to_string());
-                return (has_changed && (!is_output || is_later == Some(true)))
-                    .then(|| name.clone());
-            }
-            (has_changed && is_later != Some(false)).then(|| format!("the file {name}"))
-        });
-        value.cloned().or(file)
+        if let Some(name) = names.find(|name| self.values.get(*name) != original.values.get(*name))
+        {
+            return Some(name.clone());
+        }
+        let mut files = self.watched.iter();
+        let file = files.find(|file| self.has_changed(file, original, ended))?;
+        if file.name == STDIN {
+            Some(STDIN.to_owned())
+        } else {
+            Some(format!("the file {}", file.name))
+        }
+    }
+
+    /// Returns whether `file` differs from its version in the `original` run, and that run cannot
+    /// have changed it itself. `ended` is the time at which that run has finished, if it has.
+    fn has_changed(&self, file: &WatchedFile, original: &Self, ended: Option<SystemTime>) -> bool {
+        let (Some(old), Some(new)) = (original.files.get(&file.name), self.files.get(&file.name))
+        else {
+            return false;
+        };
+        let is_after_end = |ended| file.modified > ended;
+        let may_be_output = if file.name == STDIN {
+            let was_written = original.changed_stdin == Some(file.path.display().to_string());
+            was_written && !ended.is_some_and(is_after_end)
+        } else {
+            ended.is_some_and(|ended| !is_after_end(ended))
+        };
+        old != new && !may_be_output
     }
 
     /// Removes from `stored` the files that have changed since `self` was collected, because they
     /// are the job's outputs. Returns whether `stored` has changed.
     pub(crate) fn forget_outputs(&mut self, stored: &mut Self) -> bool {
         let before = (stored.files.len(), stored.changed_stdin.is_some());
-        self.modified.retain(|(name, path, modified)| {
-            let now = fs::metadata(path).and_then(|metadata| metadata.modified());
-            let is_unchanged = now.is_ok_and(|now| now == *modified) && !has_write_ahead_log(path);
-            if !is_unchanged && name == STDIN {
-                // The command does not name this file, so its checksum still identifies it.
-                (stored.changed_stdin).get_or_insert_with(|| path.display().to_string());
-            } else if !is_unchanged {
-                stored.files.remove(name);
-            }
-            is_unchanged
-        });
+        self.watched.retain(
+            |WatchedFile {
+                 name,
+                 path,
+                 modified,
+             }| {
+                let now = fs::metadata(path).and_then(|metadata| metadata.modified());
+                let is_unchanged =
+                    now.is_ok_and(|now| now == *modified) && !has_write_ahead_log(path);
+                if !is_unchanged && name == STDIN {
+                    // The command does not name this file, so its checksum still identifies it.
+                    (stored.changed_stdin).get_or_insert_with(|| path.display().to_string());
+                } else if !is_unchanged {
+                    stored.files.remove(name);
+                }
+                is_unchanged
+            },
+        );
         (stored.files.len(), stored.changed_stdin.is_some()) != before
     }
+}
+
+/// Returns whether the environment variable `name` may differ between two runs of one job.
+fn is_session_variable(name: &str) -> bool {
+    SESSION_VARIABLES.split(' ').any(|known| name == known)
+        || SESSION_PREFIXES
+            .split(' ')
+            .any(|prefix| name.starts_with(prefix))
+}
+
+/// Returns the parts of `argument` that can name a file: `FILE`, `--option=FILE` or `-oFILE`.
+fn possible_paths(argument: &OsStr) -> impl Iterator<Item = &Path> {
+    let bytes = argument.as_bytes();
+    let attached = bytes.strip_prefix(b"-").and_then(|option| option.get(1..));
+    let parts = bytes.splitn(2, |byte| *byte == b'=').chain(attached);
+    parts.map(|part| Path::new(OsStr::from_bytes(part)))
 }
 
 /// Returns whether `path` is an SQLite database whose changes are still in another file.
@@ -207,6 +271,7 @@ fn has_write_ahead_log(path: &Path) -> bool {
     fs::metadata(log).is_ok_and(|it| it.len() > 0)
 }
 
+/// Returns a short hash of a list of byte strings.
 fn digest<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> String {
     let mut digest = Sha256::new();
     for chunk in chunks {

@@ -19,7 +19,8 @@ use plurix::{Ptr, Station, Transaction, plain};
 use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
 use plurix_jobs::unmodified::{UnmodifiedState, make_resumable, suspension};
 use plurix_jobs::{
-    JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy, submit,
+    Job, JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,
+    submit,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -45,6 +46,16 @@ struct JobRecord {
 }
 
 const INPUTS: Format = Format::new("job description", 1);
+
+/// Returns the number and the inputs of the job that an earlier run has stored, if any.
+fn load_stored_job(tx: &mut Transaction<'_>) -> plurix::Result<Option<(u64, Inputs)>> {
+    let Some(record) = tx.find_root::<JobRecord>(NAME)? else {
+        return Ok(None);
+    };
+    let record = tx.get(record)?;
+    let inputs = load_json(tx, INPUTS, record.inputs)?;
+    Ok(Some((record.number, inputs)))
+}
 
 fn store_json(
     tx: &mut Transaction<'_>,
@@ -78,8 +89,10 @@ pub(crate) struct JobApp {
     /// Set if the executable is not linked with Plurix.
     unmodified: Option<Unmodified>,
     shared_directory: Option<PathBuf>,
-    /// The size of the streams at the latest poll, and the time until which they count as fast.
-    streamed: (u64, Instant),
+    /// The total size of the job's input and output at the latest poll.
+    streamed_bytes: u64,
+    /// The time until which the streams count as fast.
+    streaming_until: Instant,
 }
 
 impl JobApp {
@@ -103,14 +116,139 @@ impl JobApp {
             waits: WaitReporter::default(),
             unmodified,
             shared_directory: None,
-            streamed: (0, Instant::now()),
+            streamed_bytes: 0,
+            streaming_until: Instant::now(),
         })
     }
 
+    /// Lets job `number` keep its streams in files of the shared directory instead of the heap,
+    /// unless the heap's backups must contain them.
     fn spool(&self, station: &mut Station, number: u64) -> plurix::Result<()> {
+        let Some(directory) = &self.shared_directory else {
+            return Ok(());
+        };
         let is_wanted = !self.options.start.has_backups;
-        let mut directory = self.shared_directory.iter();
-        directory.try_for_each(|it| UnmodifiedState::spool(station, number, it, is_wanted))
+        UnmodifiedState::spool(station, number, directory, is_wanted)
+    }
+
+    /// Stores a new job in the heap, and returns its number.
+    fn submit(&mut self, station: &mut Station) -> Result<u64, AppError> {
+        if let Some(tail) = &self.output.tail {
+            tail.on_new_job();
+        }
+        self.stored = self.inputs.clone();
+        let save_record = |tx: &mut Transaction<'_>, number| {
+            if let Some(unmodified) = &self.unmodified {
+                unmodified.on_create(tx, number)?;
+            }
+            let inputs = store_json(tx, INPUTS, &self.stored)?;
+            let record = tx.alloc(JobRecord { number, inputs })?;
+            tx.set_root(NAME, record)
+        };
+        submit(station, &self.submission, save_record).map_err(to_app_error)
+    }
+
+    /// Continues the stored job `number`, which was started with the `original` inputs. Returns
+    /// whether it has already finished.
+    fn continue_job(
+        &mut self,
+        station: &mut Station,
+        number: u64,
+        original: Inputs,
+    ) -> Result<bool, AppError> {
+        let job = find(station, number).map_err(to_app_error)?;
+        self.check_same_command(&job, &original)?;
+        self.spool(station, number)?;
+        if let Some(unmodified) = &mut self.unmodified {
+            unmodified.resume(station, number, &self.submission.directory)?;
+        }
+        self.stored = original;
+        Ok(job.state != State::Running)
+    }
+
+    /// Fails if this command differs from the `original` one of `job` in a way that could change
+    /// the result. Warns about the differences that the job ignores.
+    fn check_same_command(&mut self, job: &Job, original: &Inputs) -> Result<(), AppError> {
+        let workers = self.options.start.workers;
+        if workers.is_none_or(|workers| usize::from(workers) == job.workers) {
+            self.inputs.adopt_workers(original);
+        }
+        if self.options.intent == Intent::Resume {
+            self.inputs.adopt_variables(original);
+        }
+        let has_stored_code = job.language == Language::Unmodified && job.state == State::Running;
+        if has_stored_code {
+            let mut changed = Vec::from_iter(self.inputs.adopt_script(original, &self.submission));
+            if self.inputs.adopt_executable(original) {
+                changed.push(self.submission.path.display().to_string());
+            }
+            for path in changed {
+                eprint_line(format_args!(
+                    "warning: {path} has changed since the job started; the job continues with its \
+                     stored copy, so use a new --dir to run the new one"
+                ));
+            }
+        }
+
+        let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
+        if let Some(input) = self.inputs.difference(original, ended) {
+            return Err(AppError::Input(format!(
+                "the directory holds a job that differs from this command in {input}; repeat the \
+                 original command to resume it, or use a new --dir"
+            )));
+        }
+        if has_stored_code && usize::from(self.submission.workers) > job.workers {
+            eprint_line(format_args!(
+                "warning: the job was started for {} station(s), and uses the others only as \
+                 spares; use a new --dir to run it on more",
+                job.workers
+            ));
+        }
+        Ok(())
+    }
+
+    /// Connects the job's output to this process's standard streams. `has_finished` is set if the
+    /// job had ended before this command.
+    fn attach_output(&mut self, station: &mut Station, has_finished: bool) -> Result<(), AppError> {
+        if !self.options.start.is_temporary {
+            station.transaction(|tx| make_resumable(tx, self.number))?;
+        }
+        self.spool(station, self.number)?;
+        if let Some(unmodified) = &self.unmodified {
+            let is_written_by_job = unmodified.attach_output(station, self.number, has_finished)?;
+            self.output.leave_to_job(is_written_by_job);
+        }
+        self.output.attach(station, self.number)?;
+        if self.options.is_quiet {
+            self.output.reader.omit_recoveries();
+        }
+        Ok(())
+    }
+
+    /// Passes input and signals to an unmodified job in `state`, and notes whether its streams are
+    /// fast.
+    fn forward_input(&mut self, station: &mut Station, state: State) -> Result<(), AppError> {
+        let Some(unmodified) = &mut self.unmodified else {
+            return Ok(());
+        };
+        unmodified.forward(station, self.number, state == State::Running)?;
+        let streams = station.transaction(|tx| UnmodifiedState::get(tx, self.number))?;
+        let bytes = streams.input.end + streams.output.end;
+        if bytes >= self.streamed_bytes + STREAMING_BYTES {
+            self.streaming_until = Instant::now() + STREAMING_PERIOD;
+        }
+        self.streamed_bytes = bytes;
+        Ok(())
+    }
+
+    /// Replaces the inputs in the heap by [`stored`](Self::stored).
+    fn store_inputs(&self, station: &mut Station) -> plurix::Result<()> {
+        station.transaction(|tx| {
+            let record = tx.root::<JobRecord>(NAME)?;
+            let inputs = store_json(tx, INPUTS, &self.stored)?;
+            let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
+            tx.free(old)
+        })
     }
 
     /// Cancels the job, and deletes the backups of its files.
@@ -161,105 +299,33 @@ impl App for JobApp {
     }
 
     fn is_streaming(&self) -> bool {
-        Instant::now() < self.streamed.1
+        Instant::now() < self.streaming_until
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         station.latest()?;
-        let existing = station.transaction(|tx| {
-            let Some(record) = tx.find_root::<JobRecord>(NAME)? else {
-                return Ok(None);
-            };
-            let record = tx.get(record)?;
-            let inputs: Inputs = load_json(tx, INPUTS, record.inputs)?;
-            Ok(Some((record.number, inputs)))
-        })?;
-        if self.options.intent == Intent::Discard {
-            self.number = existing.as_ref().map_or(0, |it| it.0);
-            return existing.map_or(Ok(()), |_| self.discard(station));
-        }
+        let stored = station.transaction(load_stored_job)?;
         let mut has_finished = false;
-        self.number = match existing {
-            Some((number, original)) => {
-                let job = find(station, number).map_err(to_app_error)?;
-                let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
-                has_finished = ended.is_some();
-                let workers = self.options.start.workers;
-                if workers.is_none_or(|it| usize::from(it) == job.workers) {
-                    self.inputs.adopt_workers(&original);
-                }
-                if self.options.intent == Intent::Resume {
-                    self.inputs.adopt_variables(&original);
-                }
-                let is_resumable =
-                    job.language == Language::Unmodified && job.state == State::Running;
-                let mut changed = Vec::new();
-                if is_resumable {
-                    changed.extend(self.inputs.adopt_script(&original, &self.submission));
-                    if self.inputs.adopt_executable(&original) {
-                        changed.push(self.submission.path.display().to_string());
-                    }
-                }
-                for path in changed {
-                    eprint_line(format_args!(
-                        "warning: {path} has changed since the job started; the job continues with \
-                         its stored copy, so use a new --dir to run the new one"
-                    ));
-                }
-                if let Some(input) = self.inputs.difference(&original, ended) {
-                    return Err(AppError::Input(format!(
-                        "the directory holds a job that differs from this command in {input}; repeat \
-                         the original command to resume it, or use a new --dir"
-                    )));
-                }
-                if is_resumable && usize::from(self.submission.workers) > job.workers {
-                    eprint_line(format_args!(
-                        "warning: the job was started for {} station(s), and uses the others only \
-                         as spares; use a new --dir to run it on more",
-                        job.workers
-                    ));
-                }
-                self.spool(station, number)?;
-                if let Some(unmodified) = &mut self.unmodified {
-                    unmodified.resume(station, number, &self.submission.directory)?;
-                }
-                self.stored = original;
-                number
+        match (self.options.intent, stored) {
+            (Intent::Discard, None) => return Ok(()),
+            (Intent::Discard, Some((number, _))) => {
+                self.number = number;
+                return self.discard(station);
             }
-            None if self.options.intent == Intent::Resume => {
+            (Intent::Resume, None) => {
                 let text = "the job's data is missing; start it again with 'plurix run'";
                 return Err(AppError::Input(text.to_owned()));
             }
-            None => {
-                self.output.tail.iter().for_each(OutputTail::on_new_job);
-                self.stored = self.inputs.clone();
-                let save_record = |tx: &mut Transaction<'_>, number| {
-                    if let Some(unmodified) = &self.unmodified {
-                        unmodified.on_create(tx, number)?;
-                    }
-                    let inputs = store_json(tx, INPUTS, &self.stored)?;
-                    let record = tx.alloc(JobRecord { number, inputs })?;
-                    tx.set_root(NAME, record)
-                };
-                submit(station, &self.submission, save_record).map_err(to_app_error)?
+            (Intent::Run, None) => self.number = self.submit(station)?,
+            (Intent::Run | Intent::Resume, Some((number, original))) => {
+                has_finished = self.continue_job(station, number, original)?;
+                self.number = number;
             }
-        };
+        }
         // When `setup` is repeated after a lost session, keep the read position, so that no output
         // is printed twice.
         if self.output.reader.number() != self.number {
-            if !self.options.start.is_temporary {
-                station.transaction(|tx| make_resumable(tx, self.number))?;
-            }
-            self.spool(station, self.number)?;
-            if let Some(unmodified) = &self.unmodified {
-                let is_written_by_job =
-                    unmodified.attach_output(station, self.number, has_finished)?;
-                self.output.leave_to_job(is_written_by_job);
-            }
-            self.output.attach(station, self.number)?;
-            if self.options.is_quiet {
-                self.output.reader.omit_recoveries();
-            }
+            self.attach_output(station, has_finished)?;
         }
         Ok(())
     }
@@ -285,25 +351,14 @@ impl App for JobApp {
             self.discard_if_temporary(station)?;
         }
         let is_printed = printed?;
-        if let Some(unmodified) = &mut self.unmodified {
-            unmodified.forward(station, self.number, job.state == State::Running)?;
-            let state = station.transaction(|tx| UnmodifiedState::get(tx, self.number))?;
-            let size = state.input.end + state.output.end;
-            if size >= std::mem::replace(&mut self.streamed.0, size) + STREAMING_BYTES {
-                self.streamed.1 = Instant::now() + STREAMING_PERIOD;
-            }
-        }
+        self.forward_input(station, job.state)?;
         if self.inputs.forget_outputs(&mut self.stored) {
-            station.transaction(|tx| {
-                let record = tx.root::<JobRecord>(NAME)?;
-                let inputs = store_json(tx, INPUTS, &self.stored)?;
-                let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
-                tx.free(old)
-            })?;
+            self.store_inputs(station)?;
         }
         if let Some(report) = self.waits.report(self.number, job.waiting.as_deref()) {
             eprint_line(report);
         }
+        // The total is not known in advance, so the job always has one unit left until it has ended.
         let checkpoints = job.progress_count;
         let has_ended = job.state != State::Running || suspension.is_some();
         Ok(Progress {

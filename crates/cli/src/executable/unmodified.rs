@@ -45,35 +45,12 @@ impl Unmodified {
         is_attached: bool,
         start: &StartOptions,
     ) -> Result<Self, AppError> {
-        let descriptor =
-            |it: &OsString| it.to_str()?.rsplit_once("/dev/fd/")?.1.parse::<u32>().ok();
-        let mut arguments = submission.arguments.iter();
-        if let Some(argument) = arguments.find(|it| descriptor(it) > Some(2)) {
-            return Err(AppError::Input(format!(
-                "{} names a file descriptor, but a job inherits only the standard streams; use a \
-                 file or standard input instead of process substitution",
-                argument.display()
-            )));
-        }
+        reject_descriptor_arguments(&submission.arguments)?;
         check_mpi_rank(start.require_checkpoints)?;
         let (input, stored) =
             Input::open(start.is_local).map_err(AppError::file("standard input"))?;
-        let options = BundleOptions {
-            is_attached,
-            holds_output: start.hold_output,
-            requires_checkpoints: start.require_checkpoints,
-            is_temporary: start.is_temporary,
-            is_profiling: start.profile,
-            always_distributes: start.always_distribute
-                || start.profile
-                || start.invalidation.is_some(),
-            invalidation: match start.invalidation {
-                Some(InvalidationPolicy::Delayed) => Invalidation::Delayed,
-                Some(InvalidationPolicy::Immediate) => Invalidation::Immediate,
-                None => Invalidation::Adaptive,
-            },
-        };
         if let Some(executable) = executable {
+            let options = bundle_options(start, is_attached);
             let bundle = plurix_companion::bundle(&submission.path, executable, &input, options);
             submission.bundle = Some(bundle.map_err(|it| AppError::Input(it.to_string()))?);
         }
@@ -85,24 +62,19 @@ impl Unmodified {
             let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
             flag
         });
-        let access = match start {
-            _ if !is_attached || start.hold_output => OutputAccess::None,
-            // A copy of the heap must contain the output.
-            _ if start.is_replicated || start.has_backups => OutputAccess::None,
-            StartOptions { is_local: true, .. } => OutputAccess::Inherited,
-            StartOptions {
-                is_own_node: true, ..
-            } => OutputAccess::Reopened,
-            _ => OutputAccess::None,
-        };
+        let access = output_access(start, is_attached);
         let files = ClientFiles::new(file_policy(start, &submission.directory), access);
-        files
-            .message_prefix()
-            .inspect(|it| output::set_message_prefix(it));
+        if let Some(prefix) = files.message_prefix() {
+            output::set_message_prefix(prefix);
+        }
         Ok(Self {
             input,
             files,
-            end_delay: END_DELAY * u32::from(!start.is_temporary),
+            end_delay: if start.is_temporary {
+                Duration::ZERO
+            } else {
+                END_DELAY
+            },
             signals,
         })
     }
@@ -179,8 +151,8 @@ impl Unmodified {
         for (index, flag) in self.signals.iter().enumerate() {
             if flag.swap(false, Ordering::Relaxed) {
                 station.transaction(|tx| {
-                    UnmodifiedState::update(tx, number, |_, it| {
-                        let _: () = it.signals[index] += 1;
+                    UnmodifiedState::update(tx, number, |_, state| {
+                        state.signals[index] += 1;
                         Ok(())
                     })
                 })?;
@@ -216,6 +188,56 @@ impl Unmodified {
     }
 }
 
+/// Fails if an argument names a descriptor such as `/dev/fd/63`, as process substitution does.
+fn reject_descriptor_arguments(arguments: &[OsString]) -> Result<(), AppError> {
+    let descriptor = |argument: &OsString| {
+        let (_, number) = argument.to_str()?.rsplit_once("/dev/fd/")?;
+        number.parse::<u32>().ok()
+    };
+    match arguments.iter().find(|it| descriptor(it) > Some(2)) {
+        None => Ok(()),
+        Some(argument) => Err(AppError::Input(format!(
+            "{} names a file descriptor, but a job inherits only the standard streams; use a file \
+             or standard input instead of process substitution",
+            argument.display()
+        ))),
+    }
+}
+
+/// Returns the options that are stored with the job's code, for its companion.
+fn bundle_options(start: &StartOptions, is_attached: bool) -> BundleOptions {
+    BundleOptions {
+        is_attached,
+        holds_output: start.hold_output,
+        requires_checkpoints: start.require_checkpoints,
+        is_temporary: start.is_temporary,
+        is_profiling: start.profile,
+        always_distributes: start.always_distribute
+            || start.profile
+            || start.invalidation.is_some(),
+        invalidation: match start.invalidation {
+            Some(InvalidationPolicy::Delayed) => Invalidation::Delayed,
+            Some(InvalidationPolicy::Immediate) => Invalidation::Immediate,
+            None => Invalidation::Adaptive,
+        },
+    }
+}
+
+/// Decides whether the job may write the files on this process's standard streams itself.
+fn output_access(start: &StartOptions, is_attached: bool) -> OutputAccess {
+    // A copy of the heap must contain the output.
+    let is_heap_copied = start.is_replicated || start.has_backups;
+    if !is_attached || start.hold_output || is_heap_copied {
+        OutputAccess::None
+    } else if start.is_local {
+        OutputAccess::Inherited
+    } else if start.is_own_node {
+        OutputAccess::Reopened
+    } else {
+        OutputAccess::None
+    }
+}
+
 /// Returns the rules for the files of a job whose working directory is `directory`.
 fn file_policy(start: &StartOptions, directory: &Path) -> Policy {
     let shared = start.shared.iter().map(|it| {
@@ -238,18 +260,13 @@ fn file_policy(start: &StartOptions, directory: &Path) -> Policy {
 
 /// Resolves the symbolic links in the part of an absolute `path` that exists.
 fn canonicalize_existing(path: &Path) -> PathBuf {
-    let resolve = |it: &Path| {
-        Some(
-            it.canonicalize()
-                .ok()?
-                .iter()
-                .chain(path.strip_prefix(it).ok()?)
-                .collect(),
-        )
-    };
-    path.ancestors()
-        .find_map(resolve)
-        .unwrap_or_else(|| path.to_owned())
+    for ancestor in path.ancestors() {
+        if let (Ok(resolved), Ok(rest)) = (ancestor.canonicalize(), path.strip_prefix(ancestor)) {
+            // Unlike `join`, this adds no slash if the rest is empty.
+            return resolved.iter().chain(rest).collect();
+        }
+    }
+    path.to_owned()
 }
 
 /// Warns or fails if an MPI launcher has started this process as one of several ranks.

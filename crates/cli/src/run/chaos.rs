@@ -189,10 +189,12 @@ impl ChaosSchedule {
         Some(fault)
     }
 
+    /// Draws the fault of the next interval. Returns `None` if that interval would end too late.
     fn generate(&mut self) -> Option<Fault> {
         let begin = self.next_start;
         self.next_start = Some(begin + self.interval).filter(|end| *end <= self.duration)?;
         let at = begin + self.random_below(self.interval);
+        // The width of each range is the percentage of that kind.
         let kind = match self.rng.next_below(100) {
             0..12 => FaultKind::Two,
             12..20 => FaultKind::All,

@@ -91,6 +91,7 @@ impl ChaosReport {
         }
     }
 
+    /// Returns the two lines that summarize the faults and the rollbacks.
     fn heading(&self) -> String {
         let faults = match self.faults.len() {
             1 => "1 fault".to_owned(),
@@ -135,6 +136,7 @@ fn format_ms(time: Option<f64>) -> String {
     }
 }
 
+/// Returns the cells of one fault in the text report.
 fn row(fault: &FaultRecord) -> Vec<String> {
     let state = match fault.state {
         MemberState::Working => "running",

@@ -12,14 +12,15 @@ use plurix::ServerOptions;
 use plurix::net::Address;
 use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamError, TeamOptions};
 use plurix_jobs::app::{App, Placement};
+use plurix_launcher::hosts::Hosts;
 use plurix_launcher::{MemberId, Recovery, Settings};
 
 use super::chaos::{ChaosSchedule, RECOVERY_TAIL};
 use super::kill_spec::Victim;
 use super::options::Options;
 use super::workload::Workload;
-use crate::UsageError;
 use crate::server_settings::CheckpointInterval;
+use crate::{UsageError, executable};
 
 /// The validated configuration of a run.
 pub(super) struct Config {
@@ -28,33 +29,111 @@ pub(super) struct Config {
     pub(super) chaos: Option<ChaosSchedule>,
 }
 
+/// What kind of program a run has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ProgramKind {
+    /// An application that is built into the stations.
+    BuiltIn,
+    /// An executable that is linked with Plurix.
+    Linked,
+    Unmodified,
+}
+
 /// Fills in the defaults that depend on other options, and rejects unsupported combinations.
 pub(super) fn resolve(
     mut app: impl Workload,
     options: &mut Options,
     matches: &ArgMatches,
 ) -> anyhow::Result<Config> {
-    let has_dir = options.dir.is_some();
-    let is_unmodified = app.executable().is_some_and(|it| it.is_unmodified(has_dir));
-    if is_unmodified && !options.forwarded.has_stations {
-        options.stations = 1;
-    }
-    let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-    // The log of an unmodified job has no pages. A page server needs space for three segments.
-    if is_unmodified && !is_given("segment_bytes") {
-        (options.forwarded.settings).push("--segment-bytes=17MiB".into());
-    }
-    let hosts = super::hosts::resolve(options)?;
-    // Such a job ends with its host, and syncs would only delay the program's own writes.
-    if is_unmodified && !has_dir && hosts.is_none() && !is_given("durability") {
-        options.forwarded.settings.push("--temporary".into());
-    }
+    let kind = match app.executable() {
+        None => ProgramKind::BuiltIn,
+        Some(program) if program.is_unmodified(options.dir.is_some()) => ProgramKind::Unmodified,
+        Some(_) => ProgramKind::Linked,
+    };
+    let hosts = apply_defaults(kind, options, matches)?;
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
     if let Some(time) = options.chaos.chaos {
         app.set_default_duration(time + RECOVERY_TAIL);
     }
+    let server = check_server_options(options, matches)?;
 
+    let team = app.team();
+    let model = team.as_ref().map(|it| it.consistency.unwrap_or_default());
+    let mut team_size = options.stations as u16;
+    if let Some(program) = app.executable() {
+        configure_executable(program, options, hosts.as_ref());
+        // Validate the job's own size rather than the default station count. That default is one
+        // station per host, which may be more than a job can use.
+        let workers = program.start.workers;
+        if kind == ProgramKind::Unmodified || workers.is_some() || !options.forwarded.has_stations {
+            team_size = workers.unwrap_or(1);
+        }
+    }
+    let mut placement = Placement::new(options.stations);
+    placement.shrink_on_failure = options.shrinks_on_failure();
+    if let Some((team, model)) = team.zip(model) {
+        placement.checkpoints = team_checkpoints(options, &server, model)?;
+        check_team(team, team_size, placement)?;
+    }
+    placement.checkpoints = options.team_checkpoints.apply(placement.checkpoints)?;
+
+    let program = Program {
+        kind,
+        exchanges_pages: model.is_some_and(|it| it != Consistency::Transactional),
+        has_checkpoints: placement.checkpoints.is_some(),
+    };
+    if let Some(message) = find_conflict(program, options, &server, matches) {
+        return Err(UsageError::new(message).into());
+    }
+    Ok(Config {
+        app: app.into_app(placement)?,
+        cluster: cluster_config(program, options, hosts)?,
+        chaos,
+    })
+}
+
+/// The properties of a program that determine which options apply to it.
+#[derive(Debug, Clone, Copy)]
+struct Program {
+    kind: ProgramKind,
+    /// Whether it has a team with weak or sequential consistency.
+    exchanges_pages: bool,
+    /// Whether it takes checkpoints of its own, in addition to those of the page server.
+    has_checkpoints: bool,
+}
+
+/// Returns whether the option with the clap id `id` is on the command line.
+fn is_given(matches: &ArgMatches, id: &str) -> bool {
+    matches.value_source(id) == Some(ValueSource::CommandLine)
+}
+
+/// Sets the defaults that depend on the program and the hosts. Returns the hosts, or `None` for a
+/// local run.
+fn apply_defaults(
+    kind: ProgramKind,
+    options: &mut Options,
+    matches: &ArgMatches,
+) -> anyhow::Result<Option<Hosts>> {
+    let is_unmodified = kind == ProgramKind::Unmodified;
+    if is_unmodified && !options.forwarded.has_stations {
+        options.stations = 1;
+    }
+    // The log of an unmodified job has no pages. A page server needs space for three segments.
+    if is_unmodified && !is_given(matches, "segment_bytes") {
+        (options.forwarded.settings).push("--segment-bytes=17MiB".into());
+    }
+    let hosts = super::hosts::resolve(options)?;
+    // Such a job ends with its host, and syncs would only delay the program's own writes.
+    let is_temporary = options.dir.is_none() && hosts.is_none();
+    if is_unmodified && is_temporary && !is_given(matches, "durability") {
+        options.forwarded.settings.push("--temporary".into());
+    }
+    Ok(hosts)
+}
+
+/// Validates the options that the page servers will get, and returns them without addresses.
+fn check_server_options(options: &Options, matches: &ArgMatches) -> anyhow::Result<ServerOptions> {
     // The addresses are not known yet, and validation needs only their number.
     let placeholder = Address::Unix(PathBuf::new());
     let mut server = ServerOptions::new("", placeholder.clone());
@@ -65,80 +144,84 @@ pub(super) fn resolve(
     options.settings.resolve(&mut server, matches)?;
     (options.settings).check_servers(server.servers.len(), "--page-servers 3")?;
     options.restore.check(options.dir.as_deref())?;
+    Ok(server)
+}
 
-    let mut placement = Placement::new(options.stations);
-    placement.shrink_on_failure = options.shrinks_on_failure();
-    let (team, snoops) = (app.team(), options.settings.is_snooping());
-    let model = team.as_ref().map(|it| it.consistency.unwrap_or_default());
-    let is_executable = app.executable().is_some();
-    let mut team_size = options.stations as u16;
-    if let Some(program) = app.executable() {
-        program.keeps_output = options.json;
-        program.start.is_replicated = options.page_servers > 1;
-        program.start.has_backups = options.backup.backup_to.is_some();
-        program.is_quiet = options.quiet;
-        program.start.stations = options.forwarded.has_stations.then_some(team_size);
-        let dir = options.dir.as_deref();
-        program.start.is_temporary = dir.is_none();
-        program.start.job_directory = dir.map(Into::into);
-        program.start.is_local = hosts.is_none();
-        program.start.is_own_node = hosts.as_ref().is_some_and(|it| it.is_own_node());
-        program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
-        // Validate the job's own size rather than the default station count. That default is one
-        // station per host, which may be more than a job can use.
-        if is_unmodified || program.start.workers.is_some() || !options.forwarded.has_stations {
-            team_size = program.start.workers.unwrap_or(1);
-        }
-    }
-    if let Some((team, model)) = team.zip(model) {
-        placement.checkpoints = team_checkpoints(options, &server, model)?;
-        check_team(team, team_size, placement)?;
-    }
-    placement.checkpoints = options.team_checkpoints.apply(placement.checkpoints)?;
+/// Sets the fields of `program` that follow from the options of the run.
+fn configure_executable(
+    program: &mut executable::Options,
+    options: &Options,
+    hosts: Option<&Hosts>,
+) {
+    program.keeps_output = options.json;
+    program.is_quiet = options.quiet;
 
-    let exchanges_pages = model.is_some_and(|it| it != Consistency::Transactional);
+    let start = &mut program.start;
+    let dir = options.dir.as_deref();
+    start.is_replicated = options.page_servers > 1;
+    start.has_backups = options.backup.backup_to.is_some();
+    start.stations = (options.forwarded.has_stations).then_some(options.stations as u16);
+    start.is_temporary = dir.is_none();
+    start.job_directory = dir.map(Into::into);
+    start.is_local = hosts.is_none();
+    start.is_own_node = hosts.is_some_and(Hosts::is_own_node);
+    // The directory may exist only on the other hosts.
+    start.may_resume = dir.is_some_and(|dir| hosts.is_some() || dir.exists());
+}
+
+/// Returns the error message for the first unsupported combination of options, if there is one.
+fn find_conflict(
+    program: Program,
+    options: &Options,
+    server: &ServerOptions,
+    matches: &ArgMatches,
+) -> Option<&'static str> {
+    let snoops = options.settings.is_snooping();
+    let is_executable = program.kind != ProgramKind::BuiltIn;
+    let tunes_checkpoints = is_given(matches, "keep_checkpoints") || is_given(matches, "compress");
     let message = if options.page_servers > 1 && options.listen.is_some() {
         "--listen requires --page-servers 1; use --hosts, or start the servers manually"
-    } else if options.team_checkpoint_interval.is_some() && placement.checkpoints.is_none() {
+    } else if options.team_checkpoint_interval.is_some() && !program.has_checkpoints {
         "--team-checkpoint-interval requires a team and cannot be combined with --checkpoint none"
-    } else if server.checkpoint.is_none() && (is_given("keep_checkpoints") || is_given("compress"))
-    {
+    } else if server.checkpoint.is_none() && tunes_checkpoints {
         "--keep-checkpoints and --compress cannot be combined with --checkpoint none"
-    } else if snoops && (is_unmodified || !exchanges_pages) {
+    } else if snoops && (program.kind == ProgramKind::Unmodified || !program.exchanges_pages) {
         "--snoop requires a team with --model weak or sequential, because other stations \
          exchange no pages"
-    } else if snoops && placement.checkpoints.is_none() {
+    } else if snoops && !program.has_checkpoints {
         "--snoop cannot be combined with --checkpoint none, because only checkpoints use its pages"
     } else if snoops && options.stations == 1 && !is_executable {
         "--snoop requires --stations 2 or more, because a single station exchanges no pages"
-    } else if options.station_cache_bytes.is_some() && (exchanges_pages || is_executable) {
+    } else if options.station_cache_bytes.is_some() && (program.exchanges_pages || is_executable) {
         "--station-cache-bytes does not limit executables or teams with --model weak or \
          sequential; remove it"
     } else {
-        let app = app.into_app(placement)?;
-        let mut cluster = cluster_config(options)?;
-        (cluster.hosts, cluster.is_unmodified) = (hosts, is_unmodified);
-        cluster.settings.recovery = match placement.checkpoints {
-            Some(_) => Recovery::Checkpoint,
-            None if exchanges_pages => Recovery::Restart,
-            None => Recovery::Heap,
-        };
-        return Ok(Config {
-            app,
-            cluster,
-            chaos,
-        });
+        return None;
     };
-    Err(UsageError::new(message).into())
+    Some(message)
 }
 
-/// Returns the part of the launcher's configuration that does not depend on the program.
-fn cluster_config(options: &Options) -> anyhow::Result<plurix_launcher::Config> {
-    let (forwarded, settings) = (&options.forwarded, &options.settings);
+/// Returns the launcher's configuration for validated options.
+fn cluster_config(
+    program: Program,
+    options: &Options,
+    hosts: Option<Hosts>,
+) -> anyhow::Result<plurix_launcher::Config> {
+    let forwarded = &options.forwarded;
+    let settings = &options.settings;
+    let recovery = if program.has_checkpoints {
+        Recovery::Checkpoint
+    } else if program.exchanges_pages {
+        Recovery::Restart
+    } else {
+        Recovery::Heap
+    };
     let mut station_arguments = [&forwarded.security[..], &forwarded.logging].concat();
     let cache = options.station_cache_bytes;
     station_arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
     Ok(plurix_launcher::Config {
+        hosts,
+        is_unmodified: program.kind == ProgramKind::Unmodified,
         dir: options.dir.clone(),
         stations: options.stations,
         page_servers: options.page_servers,
@@ -149,15 +232,14 @@ fn cluster_config(options: &Options) -> anyhow::Result<plurix_launcher::Config> 
         credentials: settings.credentials()?,
         timeout: options.timeout,
         settings: Settings {
+            recovery,
             failure_timeout: settings.failure_timeout,
             shrinks_on_failure: options.shrinks_on_failure(),
             station_arguments,
             server_arguments: [&forwarded.settings[..], &forwarded.logging].concat(),
             restore_arguments: forwarded.restore.clone(),
             backup: options.backup.forwarded(),
-            ..Settings::default()
         },
-        ..Default::default()
     })
 }
 
@@ -200,6 +282,7 @@ fn check_team(team: TeamOptions, size: u16, placement: Placement) -> Result<(), 
     })
 }
 
+/// Rejects a `--kill` of a process that the run does not have.
 fn check_kill_targets(options: &Options) -> Result<(), UsageError> {
     let (stations, servers) = (options.stations, options.page_servers);
     for kill in &options.kill {

@@ -26,12 +26,19 @@ pub(super) struct Injector {
     /// The term in which a page server last became ready.
     pub(super) term: u64,
     targets: BTreeMap<MemberId, Target>,
-    /// The process that is stopped with SIGSTOP, and when to resume it.
-    stopped: Option<(i32, Option<Instant>)>,
+    stopped: Option<Stopped>,
     /// Restarted members that chaos will kill again, each with the time of that kill.
     repeats: Vec<(Instant, MemberId)>,
     has_lost_disk: bool,
     due: Vec<(i32, Fault)>,
+}
+
+/// A process that is stopped with SIGSTOP.
+#[derive(Debug, Clone, Copy)]
+struct Stopped {
+    pid: i32,
+    /// `None` if the process is never resumed.
+    resume_at: Option<Instant>,
 }
 
 /// The latest process of a member.
@@ -74,7 +81,7 @@ impl Injector {
     pub(super) fn on_exit(&mut self, member: MemberId) -> i32 {
         let target = self.targets.entry(member).or_default();
         (target.is_alive, target.is_ready) = (false, false);
-        self.stopped.take_if(|it| it.0 == target.pid);
+        self.stopped.take_if(|it| it.pid == target.pid);
         target.pid
     }
 
@@ -82,17 +89,31 @@ impl Injector {
     pub(super) fn poll(&mut self, set_up: Instant) -> Injection {
         let now = Instant::now();
         let since = now - set_up;
-        if let Some((pid, _)) = self.stopped.take_if(|it| it.1.is_some_and(|at| at <= now)) {
+        let is_over = |stopped: &mut Stopped| stopped.resume_at.is_some_and(|at| at <= now);
+        if let Some(Stopped { pid, .. }) = self.stopped.take_if(is_over) {
             self.due.push((pid, Fault::Resume));
             self.log.on_resumed(pid, now);
         }
-        for kill in Vec::from_iter(self.kills.extract_if(.., |it| it.at <= since)) {
+        for kill in Vec::from_iter(self.kills.extract_if(.., |kill| kill.at <= since)) {
             let member = match kill.target {
                 Victim::Member(member) => member,
                 Victim::Leader => self.leader.unwrap_or(MemberId::Server(0)),
             };
             self.inject(member, FaultKind::Planned, since, None);
         }
+        self.inject_chaos(now, since);
+        for (_, member) in Vec::from_iter(self.repeats.extract_if(.., |(at, _)| *at <= now)) {
+            self.inject(member, FaultKind::Repeated, since, None);
+        }
+        Injection {
+            faults: std::mem::take(&mut self.due),
+            next: self.next_due(set_up).map(|at| at - now),
+            is_measuring: self.log.any_recovering(now),
+        }
+    }
+
+    /// Injects the faults of `--chaos` that are due at `now`, which is `since` after the setup.
+    fn inject_chaos(&mut self, now: Instant, since: Duration) {
         while let Some(fault) = self.chaos.as_mut().and_then(|chaos| chaos.take_due(since)) {
             // Stop at most one process at a time, and kill instead of stopping a second one. If all
             // processes were stopped, the job would look suspended and would never be recovered.
@@ -100,8 +121,9 @@ impl Injector {
                 kind if kind.uses_sigstop() && self.stopped.is_some() => FaultKind::One,
                 kind => kind,
             };
-            let percent = fault.resume_percent;
-            let resume_at = percent.map(|it| now + self.failure_timeout * it / 100);
+            let resume_at = fault
+                .resume_percent
+                .map(|percent| now + self.failure_timeout * percent / 100);
             for member in &fault.victims {
                 self.inject(*member, kind, since, resume_at);
             }
@@ -109,21 +131,16 @@ impl Injector {
                 self.target(*first).kill_next_after = Some(after);
             }
         }
-        for (_, member) in Vec::from_iter(self.repeats.extract_if(.., |it| it.0 <= now)) {
-            self.inject(member, FaultKind::Repeated, since, None);
-        }
+    }
+
+    /// Returns the time of the next fault or SIGCONT, if the program was set up at `set_up`.
+    fn next_due(&self, set_up: Instant) -> Option<Instant> {
+        let kill = self.kills.first().map(|kill| set_up + kill.at);
         let chaos = self.chaos.as_ref().and_then(ChaosSchedule::next_due);
-        let planned = [self.kills.first().map(|it| it.at), chaos]
-            .into_iter()
-            .flatten();
-        let resume = self.stopped.and_then(|it| it.1);
-        let later = self.repeats.iter().map(|it| it.0).chain(resume);
-        let next = planned.map(|it| set_up + it).chain(later).min();
-        Injection {
-            faults: std::mem::take(&mut self.due),
-            next: next.map(|at| at - now),
-            is_measuring: self.log.any_recovering(now),
-        }
+        let chaos = chaos.map(|since| set_up + since);
+        let resume = self.stopped.and_then(|stopped| stopped.resume_at);
+        let repeat = self.repeats.iter().map(|(at, _)| *at).min();
+        [kill, chaos, resume, repeat].into_iter().flatten().min()
     }
 
     /// Kills the process of `member`, or stops it until `resume_at`.
@@ -150,7 +167,10 @@ impl Injector {
             MemberId::Server(_) => MemberState::Following,
         };
         let fault = if kind.uses_sigstop() {
-            self.stopped = Some((target.pid, resume_at));
+            self.stopped = Some(Stopped {
+                pid: target.pid,
+                resume_at,
+            });
             Fault::Suspend
         } else if member.is_server() && may_lose_disk && !self.has_lost_disk {
             self.has_lost_disk = true;

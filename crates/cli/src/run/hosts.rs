@@ -42,6 +42,7 @@ pub(super) fn resolve(options: &mut Options) -> anyhow::Result<Option<Hosts>> {
     Ok(Some(hosts))
 }
 
+/// Rejects the options that work only in a run on this machine.
 fn reject_local_options(options: &Options, hosts: &Hosts) -> Result<(), UsageError> {
     let local = [
         ("--kill", !options.kill.is_empty()),
@@ -73,14 +74,16 @@ fn reject_local_options(options: &Options, hosts: &Hosts) -> Result<(), UsageErr
 
 /// Rejects the options that cannot be combined with `--emulate-network`.
 fn check_emulation(options: &Options) -> Result<(), UsageError> {
-    let (given, hosts) = (&options.hosts, options.stations + 1);
+    let given = &options.hosts;
+    // Each station has an emulated host, and so has the page server.
+    let hosts = options.stations + 1;
     let conflicts = [
         ("--dir", options.dir.is_some()),
         ("--listen", options.listen.is_some()),
         ("--page-servers", options.page_servers > 1),
         ("--keys or a secret", !options.forwarded.security.is_empty()),
     ];
-    let message = if let Some((name, _)) = conflicts.iter().find(|it| it.1) {
+    let message = if let Some((name, _)) = conflicts.iter().find(|(_, is_given)| *is_given) {
         format!("--emulate-network cannot be combined with {name}; remove one of them")
     } else if hosts as usize > Lan::HOSTS_MAX {
         let max = Lan::HOSTS_MAX - 1;

@@ -1,21 +1,21 @@
 //! Follows a user's job in the cluster's status, reports whether it is protected, and
 //! publishes its [record](crate::control_directory::record).
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::ArgMatches;
-use plurix::{CheckpointTiming, ProcessStats, StationStats, Status};
+use plurix::{CheckpointTiming, ProcessStats, StationStats, Status, Transfer};
 use plurix_launcher::{Config, MemberId, Outcome, Recovery, Report, UserRequest};
 
 use super::options::{Options, explicit_args};
+use super::process_samples::ProcessSamples;
 use super::progress::ProgressView;
 use super::requeue::Allocation;
 use crate::control_directory::record::{
-    Event, Execution, Method, Process, Record, State, describe_transfer, unix_ms,
+    Event, Execution, Method, Record, State, describe_transfer, unix_ms,
 };
 use crate::control_directory::{Invocation, OutputTail, Publisher};
 use crate::executable::{self, Intent, StartOptions};
@@ -29,6 +29,7 @@ const TRANSFER_REPORT_MS: u64 = 5000;
 const PROGRESS_MIN_MS: u64 = 1000;
 /// The history omits details that are shorter than the job's run time divided by this.
 const RESOLUTION: u64 = 1000;
+/// Maximum number of answers to checkpoint requests that the record keeps.
 const ANSWERS_MAX: usize = 32;
 /// Options that apply only to the run for which they were given.
 const TRANSIENT_OPTIONS: [&str; 5] = ["--dir", "--requeue", "--kill", "--chaos", "--restore"];
@@ -42,6 +43,7 @@ pub(super) struct Ending {
     pub(super) has_progressed: bool,
 }
 
+/// Maintains the record and the history of a job during one run.
 #[derive(Default)]
 pub(super) struct JobMonitor {
     record: Record,
@@ -53,14 +55,12 @@ pub(super) struct JobMonitor {
     is_set_up: bool,
     /// When the latest status has arrived.
     status_received_at: Option<Instant>,
-    /// The latest sample of each process, with the time of the first one.
-    processes: BTreeMap<(i32, String), (ProcessStats, u64)>,
-    /// When the program was last seen running, and when its processes were last sampled.
+    processes: ProcessSamples,
+    /// When the program was last seen running. Such times are milliseconds since the Unix epoch.
     seen_at: u64,
-    sampled_at: u64,
-    /// When the latest checkpoint was added to the history, and when the next transfer report is
-    /// due.
+    /// When the latest checkpoint was added to the history.
     checkpoint_logged_at: u64,
+    /// When the next report of a long checkpoint or restore is due.
     transfer_report_at: u64,
     is_interactive: bool,
     allocation: Option<Allocation>,
@@ -71,19 +71,26 @@ pub(super) struct JobMonitor {
 }
 
 impl JobMonitor {
-    /// Returns `None` if the run only discards the job.
+    /// Returns `None` if the run only discards the job. Connects `program` to the copy of its
+    /// output in the job's directory.
     pub(super) fn new(
         program: &mut executable::Options,
-        (options, matches): (&Options, &ArgMatches),
+        options: &Options,
+        matches: &ArgMatches,
         allocation: Option<Allocation>,
     ) -> Option<Self> {
         let tail = OutputTail::default();
         program.tail = options.dir.as_ref().map(|_| tail.clone());
+        let invocation = match program.intent {
+            Intent::Run => Some(invocation(program, matches)),
+            Intent::Resume => None,
+            Intent::Discard => return None,
+        };
         let words = Vec::from_iter(program.command.iter().map(|it| quote(it)));
-        (program.intent != Intent::Discard).then(|| Self {
+        Some(Self {
             record: Record::new(words.join(" ")),
             dir: options.dir.clone(),
-            invocation: (program.intent == Intent::Run).then(|| invocation(program, matches)),
+            invocation,
             tail,
             is_interactive: std::io::stderr().is_terminal(),
             allocation,
@@ -91,6 +98,7 @@ impl JobMonitor {
         })
     }
 
+    /// Records the job's hosts, how it saves its work, and which failures it survives.
     pub(super) fn configure(&mut self, cluster: &Config) {
         let record = &mut self.record;
         let hosts = cluster.hosts.iter();
@@ -100,14 +108,18 @@ impl JobMonitor {
             Recovery::Heap => Method::Transactions,
             Recovery::Restart => Method::None,
         };
-        let of_hosts = match (record.hosts.split_first(), cluster.page_servers) {
-            (Some((_, [_, _, ..])), 3..) => "the loss of any one host".to_owned(),
-            (Some((first, [_, ..])), _) => format!("the loss of a host other than {first}"),
-            _ => "the loss of the host, if another shares the directory".to_owned(),
+        let host_loss = if record.hosts.len() >= 3 && cluster.page_servers >= 3 {
+            "the loss of any one host".to_owned()
+        } else if record.hosts.len() >= 2 {
+            format!("the loss of a host other than {}", record.hosts[0])
+        } else {
+            "the loss of the host, if another shares the directory".to_owned()
         };
-        record.survives = vec!["kills, time limits and reboots".to_owned(), of_hosts];
-        let backup = cluster.settings.backup.iter();
-        (record.survives).extend(backup.map(|_| "the loss of the directory, by its backup".into()));
+        record.survives = vec!["kills, time limits and reboots".to_owned(), host_loss];
+        if cluster.settings.backup.is_some() {
+            let directory_loss = "the loss of the directory, by its backup";
+            record.survives.push(directory_loss.to_owned());
+        }
     }
 
     /// Updates the record with an event that has reached the launcher `at` an instant.
@@ -134,7 +146,9 @@ impl JobMonitor {
             Checkpointed(id, result) => {
                 let answers = &mut self.record.answers;
                 answers.insert(*id, result.as_ref().err().map(ToString::to_string));
-                (answers.len() > ANSWERS_MAX).then(|| answers.pop_first());
+                if answers.len() > ANSWERS_MAX {
+                    answers.pop_first();
+                }
             }
             Member(member, host, Report::Failed(cause)) => {
                 let place = host.as_ref().map(|it| format!(" on {it}"));
@@ -147,8 +161,8 @@ impl JobMonitor {
                 self.events.push((unix_ms(), Event::Message { text }));
             }
             Progress(progress, _) if self.record.method == Method::Transactions => {
-                self.has_progressed |=
-                    progress.done > *self.first_done.get_or_insert(progress.done);
+                let first_done = *self.first_done.get_or_insert(progress.done);
+                self.has_progressed |= progress.done > first_done;
                 self.record.state = State::Running;
             }
             _ => return,
@@ -159,6 +173,7 @@ impl JobMonitor {
         }
     }
 
+    /// Continues the record of the job's previous run, and starts to publish it.
     fn on_set_up(&mut self, view: &ProgressView) {
         self.is_set_up = true;
         let Some(dir) = &self.dir else { return };
@@ -191,39 +206,55 @@ impl JobMonitor {
         incarnation == execution.incarnation && stats.team.checkpoints.is_some_and(is_behind)
     }
 
+    /// Updates the record from the cluster's status at the time `now`.
     fn on_status(&mut self, status: &Status, now: u64, view: &ProgressView) {
         let stores = status.shards.stores.iter();
         self.record.stored_bytes = status.log_bytes + stores.map(|it| it.bytes).sum::<u64>();
         let Some((incarnation, stats)) = latest_report(status) else {
             if self.record.method == Method::Checkpoints {
-                (self.record.state, self.record.transfer) = (State::Starting, None);
+                self.record.state = State::Starting;
+                self.record.transfer = None;
             }
             return;
         };
         let health = &stats.team;
         let program = health.program.clone().unwrap_or_default();
+        // A team's warning explains missing checkpoints only if one is overdue.
         let warning = (health.warning.clone()).filter(|_| health.checkpoint_overdue_ms > 0);
         self.record.conflicts = program.conflicts;
         self.record.obstacle = program.obstacle.or(warning);
-        let bytes = program.transfer.map_or(0, |it| it.bytes);
-        if self.record.transfer.is_none_or(|old| old.bytes > bytes) {
-            self.transfer_report_at = now + TRANSFER_NOTICE_MS;
-        }
-        self.record.transfer = program.transfer;
-        if let Some(transfer) = program.transfer.filter(|_| self.is_interactive)
-            && now >= self.transfer_report_at
-        {
-            self.transfer_report_at = now + TRANSFER_REPORT_MS;
-            view.info(format_args!("plurix: {}", describe_transfer(transfer)));
-        }
+        self.on_transfer(program.transfer, now, view);
+
         let is_running = health.checkpoints.is_some() || self.record.method == Method::None;
-        self.record.state = [State::Starting, State::Running][usize::from(is_running)];
+        self.record.state = if is_running {
+            State::Running
+        } else {
+            State::Starting
+        };
         if let Some(timing) = health.checkpoints {
             self.on_timing(incarnation, timing, now, view);
         }
         self.on_processes(program.processes, now);
     }
 
+    /// Records the checkpoint or restore in progress, and reports a long one on a terminal.
+    fn on_transfer(&mut self, transfer: Option<Transfer>, now: u64, view: &ProgressView) {
+        let bytes = transfer.map_or(0, |it| it.bytes);
+        let is_new = self.record.transfer.is_none_or(|old| old.bytes > bytes);
+        if is_new {
+            self.transfer_report_at = now + TRANSFER_NOTICE_MS;
+        }
+        self.record.transfer = transfer;
+        if let Some(transfer) = transfer
+            && self.is_interactive
+            && now >= self.transfer_report_at
+        {
+            self.transfer_report_at = now + TRANSFER_REPORT_MS;
+            view.info(format_args!("plurix: {}", describe_transfer(transfer)));
+        }
+    }
+
+    /// Adds the work and the checkpoints since the previous `timing` to the job's totals.
     fn on_timing(
         &mut self,
         incarnation: u64,
@@ -231,47 +262,67 @@ impl JobMonitor {
         now: u64,
         view: &ProgressView,
     ) {
-        let is_current = |it: &Execution| {
-            it.incarnation == incarnation && it.latest.elapsed_ms <= timing.elapsed_ms
+        let is_current = |execution: &Execution| {
+            execution.incarnation == incarnation && execution.latest.elapsed_ms <= timing.elapsed_ms
         };
         let mut execution = match self.record.execution.take().filter(is_current) {
             Some(execution) => execution,
             None => self.on_new_execution(incarnation, timing, now, view),
         };
-        let record = &mut self.record;
         let old = std::mem::replace(&mut execution.latest, timing);
-        let had_checkpoint = record.checkpoints > 0;
-        let saved_ms = timing.elapsed_ms.saturating_sub(timing.at_risk_ms);
+        let new_checkpoints = timing.count.saturating_sub(old.count);
         let spent_ms = timing.spent_ms.saturating_sub(old.spent_ms);
-        record.checkpoints += timing.count.saturating_sub(old.count);
+
+        let record = &mut self.record;
+        let had_checkpoint = record.checkpoints > 0;
+        record.checkpoints += new_checkpoints;
         record.checkpointing_ms += spent_ms;
         record.work_ms = execution.base_ms + timing.elapsed_ms;
         record.at_risk_ms = timing.at_risk_ms;
         record.next_checkpoint_ms = Some(timing.due_in_ms);
         record.checkpoint_cost_ms = timing.cost_ms;
+
+        let saved_ms = timing.elapsed_ms.saturating_sub(timing.at_risk_ms);
         self.has_progressed |= saved_ms >= execution.first.elapsed_ms + PROGRESS_MIN_MS;
-        if timing.count > old.count
-            && now >= self.checkpoint_logged_at + record.work_ms / RESOLUTION
-        {
-            let duration_ms = spent_ms / (timing.count - old.count);
-            let at = now.saturating_sub(timing.at_risk_ms.saturating_sub(duration_ms));
-            let event = Event::Checkpoint {
-                number: record.checkpoints,
-                duration_ms,
-            };
-            self.events.push((at, event));
-            self.checkpoint_logged_at = now;
-        }
-        if self.is_interactive && !had_checkpoint && record.checkpoints > 0 {
-            view.info(match &self.dir {
-                Some(dir) => format!("plurix: the job is protected; see 'plurix status {}'", quote(dir.as_os_str())),
-                None => "plurix: the job is protected until this command ends; with --dir, it could be resumed".to_owned(),
-            });
+        if let Some(duration_ms) = spent_ms.checked_div(new_checkpoints) {
+            self.log_checkpoint(duration_ms, now);
+            if self.is_interactive && !had_checkpoint {
+                self.announce_protection(view);
+            }
         }
         if timing != old {
             self.seen_at = now;
         }
         self.record.execution = Some(execution);
+    }
+
+    /// Adds the latest checkpoint to the history, unless it is too close to the previous entry.
+    fn log_checkpoint(&mut self, duration_ms: u64, now: u64) {
+        if now < self.checkpoint_logged_at + self.record.work_ms / RESOLUTION {
+            return;
+        }
+        // The work at risk counts from the start of the checkpoint.
+        let age_ms = self.record.at_risk_ms.saturating_sub(duration_ms);
+        let event = Event::Checkpoint {
+            number: self.record.checkpoints,
+            duration_ms,
+        };
+        self.events.push((now.saturating_sub(age_ms), event));
+        self.checkpoint_logged_at = now;
+    }
+
+    /// Reports that the job has its first checkpoint.
+    fn announce_protection(&self, view: &ProgressView) {
+        match &self.dir {
+            Some(dir) => view.info(format_args!(
+                "plurix: the job is protected; see 'plurix status {}'",
+                quote(dir.as_os_str())
+            )),
+            None => view.info(
+                "plurix: the job is protected until this command ends; with --dir, it could be \
+                 resumed",
+            ),
+        }
     }
 
     /// Accounts for the work that the previous execution has lost.
@@ -284,11 +335,15 @@ impl JobMonitor {
     ) -> Execution {
         self.on_processes(Vec::new(), self.seen_at);
         let record = &mut self.record;
-        // A checkpoint may have been committed after the last sample of the previous execution.
+        // The count includes the checkpoint that the new execution may already have stored.
         let has_saved = timing.at_risk_ms + 1 < timing.elapsed_ms;
         let restored = timing.count.saturating_sub(has_saved.into());
-        let is_recent = restored > record.checkpoints;
-        let lost_ms = record.at_risk_ms * u64::from(!is_recent);
+        // A checkpoint may have been committed after the last sample of the previous execution.
+        let lost_ms = if restored > record.checkpoints {
+            0
+        } else {
+            record.at_risk_ms
+        };
         if record.at_risk_ms > 0 {
             record.recoveries += 1;
             record.repeated_ms += lost_ms;
@@ -313,40 +368,18 @@ impl JobMonitor {
         }
     }
 
+    /// Records the running processes, and adds those that have ended to the history.
     fn on_processes(&mut self, samples: Vec<ProcessStats>, now: u64) {
-        let key = |it: &ProcessStats| (it.pid, it.name.clone());
-        let is_known =
-            |it: &ProcessStats| self.processes.get(&key(it)).is_some_and(|old| old.0 == *it);
-        let period = now.saturating_sub(self.sampled_at).max(1);
-        // The status is polled more often than the processes are sampled.
-        if samples.len() == self.processes.len()
-            && samples.iter().all(is_known)
-            && period < TRANSFER_REPORT_MS
-        {
+        let Some(changes) = self.processes.update(samples, now) else {
             return;
-        }
-        let mut previous = std::mem::take(&mut self.processes);
-        self.record.processes.clear();
-        for sample in samples {
-            let old = previous.remove(&key(&sample));
-            let used_ms = old.as_ref().map_or(sample.cpu_ms, |it| it.0.cpu_ms);
-            self.record.processes.push(Process {
-                pid: sample.pid,
-                name: sample.name.clone(),
-                cpu_percent: 100 * sample.cpu_ms.saturating_sub(used_ms) / period,
-                resident_bytes: sample.resident_bytes,
-            });
-            self.processes
-                .insert(key(&sample), (sample, old.map_or(now, |it| it.1)));
-        }
-        for ((_, name), (_, since)) in previous {
-            let duration_ms = now.saturating_sub(since);
+        };
+        self.record.processes = changes.running;
+        for (name, duration_ms) in changes.ended {
             if duration_ms >= self.record.work_ms / RESOLUTION {
                 self.events
                     .push((now, Event::Process { name, duration_ms }));
             }
         }
-        self.sampled_at = now;
     }
 
     /// Returns the next request of a command, or that to stop before the time limit.
@@ -358,12 +391,14 @@ impl JobMonitor {
             return Some(UserRequest::Stop("the time limit is near"));
         }
         let request = self.publisher.as_ref()?.next_request()?;
-        // The user's stop is final.
-        self.allocation
-            .take_if(|_| matches!(request, UserRequest::Stop(_)));
+        if let UserRequest::Stop(_) = request {
+            // A job that the user has stopped is not requeued.
+            self.allocation = None;
+        }
         Some(request)
     }
 
+    /// Publishes the final record, and waits until it has been written.
     pub(super) fn finish(
         mut self,
         outcome: &plurix_launcher::Result<Outcome>,

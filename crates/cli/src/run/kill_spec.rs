@@ -34,14 +34,10 @@ impl FromStr for KillSpec {
         let target = match target {
             "leader" => Victim::Leader,
             "server" => Victim::Member(MemberId::Server(0)),
-            number => {
-                let of_server = number.strip_prefix("server");
-                let number = of_server.unwrap_or(number).parse().map_err(|_| invalid())?;
-                Victim::Member(match of_server {
-                    Some(_) => MemberId::Server(number),
-                    None => MemberId::Station(number),
-                })
-            }
+            _ => Victim::Member(match target.strip_prefix("server") {
+                Some(number) => MemberId::Server(number.parse().map_err(|_| invalid())?),
+                None => MemberId::Station(target.parse().map_err(|_| invalid())?),
+            }),
         };
         let at = parse_duration(at)?;
         Ok(Self { target, at })

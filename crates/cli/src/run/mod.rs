@@ -11,6 +11,7 @@ mod job_monitor;
 mod kill_spec;
 mod monitor;
 pub(crate) mod options;
+mod process_samples;
 mod progress;
 mod recovery_times;
 mod requeue;
@@ -19,10 +20,11 @@ mod summary;
 mod workload;
 
 use clap::ArgMatches;
+use plurix_jobs::app::Report;
 use plurix_launcher::{EXIT_PREEMPTED, Error, Outcome};
 
 use crate::{Exit, output};
-use job_monitor::JobMonitor;
+use job_monitor::{Ending, JobMonitor};
 use monitor::Monitor;
 pub(crate) use options::Options;
 pub(crate) use workload::Workload;
@@ -35,58 +37,48 @@ pub(crate) fn run(
 ) -> anyhow::Result<Exit> {
     options.forwarded = options::ForwardedArgs::from_matches(matches);
     let program = app.name();
-    options.verbose |= app.executable().is_none();
-    let has_summary = options.verbose || options.chaos.chaos.is_some();
-    let json = options.json;
-    let allocation = requeue::prepare(&mut options, app.executable().is_some())?;
-    let job = app.executable();
-    let mut job = job.and_then(|it| JobMonitor::new(it, (&options, matches), allocation));
+    let is_executable = app.executable().is_some();
+    if !is_executable {
+        // A built-in application has no output of its own.
+        options.verbose = true;
+    }
+    let allocation = requeue::prepare(&mut options, is_executable)?;
+    let mut job = app
+        .executable()
+        .and_then(|program| JobMonitor::new(program, &options, matches, allocation));
     let config = config::resolve(app, &mut options, matches)?;
-    let cluster = config.cluster;
-    options.timeline.iter().try_for_each(|file| file.check())?;
+    if let Some(file) = &options.timeline {
+        file.check()?;
+    }
+    if let Some(job) = &mut job {
+        job.configure(&config.cluster);
+    }
     let mut monitor = Monitor::new(&options, program, config.chaos);
-    job.iter_mut().for_each(|it| it.configure(&cluster));
-    (monitor.job, monitor.hides_members) = (job, cluster.is_unmodified && !options.verbose);
-    let outcome = plurix_launcher::run(cluster, config.app, &mut monitor);
+    monitor.job = job;
+    monitor.hides_members = config.cluster.is_unmodified && !options.verbose;
+
+    let outcome = plurix_launcher::run(config.cluster, config.app, &mut monitor);
+
     let job = monitor.job.take();
-    let ending = job.map(|it| it.finish(&outcome, &monitor.view));
+    let ending = job.map(|job| job.finish(&outcome, &monitor.view));
+    match outcome {
+        Ok(Outcome::Finished(report)) => conclude_finished(report, monitor, &options),
+        outcome => conclude_unfinished(outcome, ending.unwrap_or_default(), monitor, &options),
+    }
+}
+
+/// Prints the summary of a program that has ended, and returns the command's exit status.
+fn conclude_finished(
+    report: Report,
+    mut monitor: Monitor<'_>,
+    options: &Options,
+) -> anyhow::Result<Exit> {
     let backup_error = monitor.backup_error.take();
-    let backup_error = backup_error.map(|it| format!("error: {it}"));
-    let Ok(Outcome::Finished(report)) = outcome else {
-        monitor.abort();
-        backup_error.iter().for_each(output::eprint_line);
-        let exit = match outcome {
-            Err(Error::App(error)) => return Err(error.into()),
-            Err(error) => return Err(error.into()),
-            Ok(Outcome::Preempted) if backup_error.is_some() => Exit::Failed,
-            Ok(Outcome::Preempted) => Exit::Code(EXIT_PREEMPTED),
-            Ok(_) => Exit::Interrupted,
-        };
-        let ending = ending.unwrap_or_default();
-        if let Some(allocation) = ending.expired {
-            return allocation.requeue(ending.has_progressed, &monitor.view);
-        }
-        match &options.dir {
-            Some(dir) if exit == Exit::Code(EXIT_PREEMPTED) => monitor.view.info(format_args!(
-                "stopped with all work saved in {}; run the same command to resume",
-                dir.display()
-            )),
-            Some(dir) => monitor.view.info(format_args!(
-                "interrupted; the job is in {}, run the same command to resume",
-                dir.display()
-            )),
-            None if ending.is_executable => monitor.view.announce(
-                "warning: the job's work is discarded, because it has no directory; a job that is \
-                 started with --dir can be resumed",
-            ),
-            None => {}
-        }
-        return Ok(exit);
-    };
-    let (exit_code, summary) = (report.exit_code, monitor.finish(report));
-    if json {
+    let exit_code = report.exit_code;
+    let summary = monitor.finish(report);
+    if options.json {
         output::print_line(serde_json::to_string_pretty(&summary)?);
-    } else if has_summary {
+    } else if options.verbose || options.chaos.chaos.is_some() {
         // Print the summary on stderr, because stdout may carry the program's result.
         output::eprint_line(&summary);
     } else if !options.quiet && !summary.kills_skipped.is_empty() {
@@ -95,7 +87,9 @@ pub(crate) fn run(
             "warning: the program ended before these kills: {kills}"
         ));
     }
-    backup_error.iter().for_each(output::eprint_line);
+    if let Some(error) = &backup_error {
+        output::eprint_line(format_args!("error: {error}"));
+    }
     Ok(match exit_code {
         Some(code) if code != 0 => Exit::Code(code as u8),
         _ if summary.verified == Some(false) => {
@@ -105,4 +99,45 @@ pub(crate) fn run(
         _ if backup_error.is_some() => Exit::Failed,
         _ => Exit::Done,
     })
+}
+
+/// Ends a run that has failed or was stopped. Requeues a job that has reached its time limit, and
+/// otherwise explains how to continue.
+fn conclude_unfinished(
+    outcome: plurix_launcher::Result<Outcome>,
+    ending: Ending,
+    mut monitor: Monitor<'_>,
+    options: &Options,
+) -> anyhow::Result<Exit> {
+    monitor.abort();
+    if let Some(error) = &monitor.backup_error {
+        output::eprint_line(format_args!("error: {error}"));
+    }
+    let exit = match outcome {
+        // `main` chooses the exit code by the type of the error.
+        Err(Error::App(error)) => return Err(error.into()),
+        Err(error) => return Err(error.into()),
+        Ok(Outcome::Preempted) if monitor.backup_error.is_some() => Exit::Failed,
+        Ok(Outcome::Preempted) => Exit::Code(EXIT_PREEMPTED),
+        Ok(_) => Exit::Interrupted,
+    };
+    if let Some(allocation) = ending.expired {
+        return allocation.requeue(ending.has_progressed, &monitor.view);
+    }
+    match &options.dir {
+        Some(dir) if exit == Exit::Code(EXIT_PREEMPTED) => monitor.view.info(format_args!(
+            "stopped with all work saved in {}; run the same command to resume",
+            dir.display()
+        )),
+        Some(dir) => monitor.view.info(format_args!(
+            "interrupted; the job is in {}, run the same command to resume",
+            dir.display()
+        )),
+        None if ending.is_executable => monitor.view.announce(
+            "warning: the job's work is discarded, because it has no directory; a job that is \
+             started with --dir can be resumed",
+        ),
+        None => {}
+    }
+    Ok(exit)
 }

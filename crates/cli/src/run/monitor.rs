@@ -20,6 +20,7 @@ use crate::timeline::{Kind, Lane, Timeline, Track};
 use crate::timestamp::Timestamp;
 use crate::units::{format_duration, millis};
 
+/// The launcher's observer for `plurix run` and `plurix demo`.
 pub(super) struct Monitor<'a> {
     options: &'a Options,
     pub(super) view: ProgressView,
@@ -155,6 +156,7 @@ impl<'a> Monitor<'a> {
         }
     }
 
+    /// Handles the start, the output or the exit of a member's process.
     fn on_report(&mut self, at: Instant, member: MemberId, host: Option<String>, report: Report) {
         match report {
             Report::Started(pid) => {
@@ -177,7 +179,8 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// `is_local` is set if the member uses this host's clock.
+    /// Prints or measures an event that a member has reported. `is_local` is set if the member uses
+    /// this host's clock.
     fn on_member_event(&mut self, member: MemberId, is_local: bool, event: MemberEvent) {
         if self.options.timeline.is_some() {
             event.record(self.track(member));
@@ -195,27 +198,22 @@ impl<'a> Monitor<'a> {
             }
             MemberEvent::Begin(_, Operation::Leader, _) => self.injector.leader = Some(member),
             MemberEvent::Recovered(formed, [restore, recomputation]) => {
-                // Survivors also report, but the replacement has the most to restore. If another
-                // station has failed meanwhile, the recovery belongs to that failure.
-                let latest = self.summary.failures.iter_mut();
-                if let Some(failure) = latest.rev().find(|it| !it.member.is_server())
-                    && failure.member == member
-                    && let stages @ RecoveryStages {
-                        restore_ms: None, ..
-                    } = &mut failure.stages
-                {
-                    let restart = formed.since(failure.noticed_at.into());
-                    stages.restart_ms = is_local.then_some(millis(restart));
-                    stages.restore_ms = Some(millis(restore));
-                    // After a rollback of the heap, the station cannot know how much work was lost.
-                    let is_known = !self.options.settings.loses_commits();
-                    stages.recomputation_ms = is_known.then_some(millis(recomputation));
-                }
+                let Some(failure) = self.summary.unmeasured_recovery(member) else {
+                    return;
+                };
+                let restart = formed.since(failure.noticed_at.into());
+                let stages = &mut failure.stages;
+                stages.restart_ms = is_local.then_some(millis(restart));
+                stages.restore_ms = Some(millis(restore));
+                // After a rollback of the heap, the station cannot know how much work was lost.
+                let is_known = !self.options.settings.loses_commits();
+                stages.recomputation_ms = is_known.then_some(millis(recomputation));
             }
             _ => {}
         }
     }
 
+    /// Reports the failure of a member, and records it in the timeline and the summary.
     fn on_failure(
         &mut self,
         at: Instant,
@@ -235,10 +233,10 @@ impl<'a> Monitor<'a> {
         let at_s = self.set_up.map(|it| (at - it).as_secs_f64());
         let when = at_s.map(|it| format!("at {it:.2} s"));
         let when = when.as_deref().unwrap_or("before the program was set up");
-        let subject = match (self.hides_members, member.is_server()) {
-            (false, _) => &member.to_string(),
-            (true, false) => "plurix: a process that runs the job",
-            (true, true) => "plurix: a process that stores the job",
+        let subject = match member {
+            _ if !self.hides_members => &member.to_string(),
+            MemberId::Station(_) => "plurix: a process that runs the job",
+            MemberId::Server(_) => "plurix: a process that stores the job",
         };
         self.view.info(format!("{subject} failed ({cause}) {when}"));
 
@@ -257,6 +255,7 @@ impl<'a> Monitor<'a> {
         }
     }
 
+    /// Records that a member is ready, and reports its recovery if it replaces a failed process.
     fn on_ready(&mut self, at: Instant, member: MemberId, ready: &Ready) {
         let injector = &mut self.injector;
         let (incarnation, detail) = match ready {
@@ -272,11 +271,11 @@ impl<'a> Monitor<'a> {
                 }
                 self.summary.cluster.clone_from(&server.cluster);
                 injector.term = server.term;
-                injector.leader = server.is_leader.then_some(member).or(injector.leader);
-                (
-                    None,
-                    format!("in term {}: {}", server.term, server.replay()),
-                )
+                if server.is_leader {
+                    injector.leader = Some(member);
+                }
+                let detail = format!("in term {}: {}", server.term, server.replay());
+                (None, detail)
             }
             Ready::Store { .. } => (None, "as a store-only server".to_owned()),
             Ready::Station { incarnation, .. } => {
@@ -299,7 +298,9 @@ impl<'a> Monitor<'a> {
     pub(super) fn abort(&mut self) {
         if self.ended.is_some() {
             let report = self.injector.chaos_report().map(|it| it.to_string());
-            report.iter().for_each(output::eprint_line);
+            if let Some(report) = &report {
+                output::eprint_line(report);
+            }
             let (program, stations) = (&self.summary.program, self.summary.stations);
             self.write_timeline(format!("{program}, {stations} stations: aborted"), report);
         }
@@ -327,8 +328,8 @@ impl<'a> Monitor<'a> {
 
     fn write_timeline(&mut self, title: String, report: Option<String>) {
         self.timeline.finish(Timestamp::now(), title, report);
-        if let Some(Err(error)) =
-            (self.options.timeline.as_ref()).map(|it| it.write(&self.timeline))
+        if let Some(file) = &self.options.timeline
+            && let Err(error) = file.write(&self.timeline)
         {
             // The program's result is still reported.
             output::defer_failure(error);

@@ -81,21 +81,20 @@ impl ProgressView {
         since: Duration,
     ) {
         let now = Instant::now();
-        let (begin, first) = *self.rate_window.get_or_insert((now, commit));
-        let elapsed = now.duration_since(begin);
-        if elapsed >= RATE_PERIOD {
-            self.commits_per_second = commit.saturating_sub(first) as f64 / elapsed.as_secs_f64();
-            self.rate_window = Some((now, commit));
+        self.measure_rate(commit, now);
+        if self.verbosity < Level::Progress {
+            return;
         }
-        let period = match self.bar {
-            _ if self.verbosity < Level::Progress => return,
-            None => LINE_PERIOD,
-            Some(_) => BAR_PERIOD,
+        let period = if self.bar.is_some() {
+            BAR_PERIOD
+        } else {
+            LINE_PERIOD
         };
         if now < *self.next_update.get_or_insert(now + period) {
             return;
         }
         self.next_update = Some(now + period);
+
         let rate = format_count(self.commits_per_second);
         let restarts = match restarts {
             0 => String::new(),
@@ -115,6 +114,16 @@ impl ProgressView {
                 bar.set_message(format!("{rate} commits/s{restarts}"));
                 bar.set_position(*done);
             }
+        }
+    }
+
+    /// Updates the commit rate at the end of each window. `commit` is the latest commit number.
+    fn measure_rate(&mut self, commit: u64, now: Instant) {
+        let (begin, first) = *self.rate_window.get_or_insert((now, commit));
+        let elapsed = now.duration_since(begin);
+        if elapsed >= RATE_PERIOD {
+            self.commits_per_second = commit.saturating_sub(first) as f64 / elapsed.as_secs_f64();
+            self.rate_window = Some((now, commit));
         }
     }
 

@@ -91,6 +91,7 @@ pub(super) struct Recovery {
 }
 
 impl FaultRecord {
+    /// Records that a process of the fault's member has become ready in `term`.
     fn on_ready(&mut self, at: Instant, ready: &Ready, term: u64) {
         let Some(after) = at.checked_duration_since(self.injected_at) else {
             return; // This report came from the victim, just before the fault.
@@ -114,8 +115,10 @@ impl FaultRecord {
         }
     }
 
+    /// Records the first commits after the fault that `status`, received `at` an instant, shows.
     fn status(&mut self, at: Instant, status: &Status) {
         let (recovery, after_ms) = (&mut self.recovery, millis(at - self.injected_at));
+        // A leader counts its commits from the start of its term.
         let has_commit = if status.term > self.term_before {
             status.commits > 0
         } else {
@@ -177,8 +180,9 @@ impl FaultLog {
     /// Records that a replacement process for `member` became ready in `term`.
     pub(super) fn on_ready(&mut self, member: MemberId, at: Instant, ready: &Ready, term: u64) {
         let open = self.records[self.first_unrecovered..].iter_mut();
-        let of_member = open.filter(|fault| fault.member == member);
-        of_member.for_each(|fault| fault.on_ready(at, ready, term));
+        for fault in open.filter(|fault| fault.member == member) {
+            fault.on_ready(at, ready, term);
+        }
     }
 
     /// Updates the commit times from a status that was requested at `requested_at` and received at
@@ -186,8 +190,9 @@ impl FaultLog {
     pub(super) fn status(&mut self, requested_at: Instant, at: Instant, status: &Status) {
         let open = self.records[self.first_unrecovered..].iter_mut();
         // A status that was requested before a fault may not reflect it.
-        let earlier = open.filter(|fault| fault.injected_at <= requested_at);
-        earlier.for_each(|fault| fault.status(at, status));
+        for fault in open.filter(|fault| fault.injected_at <= requested_at) {
+            fault.status(at, status);
+        }
     }
 
     /// Returns whether the cluster is still recovering from any fault at `now`.

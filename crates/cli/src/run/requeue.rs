@@ -46,7 +46,9 @@ pub(super) fn prepare(
     let id = task.or(variable("JOB_ID"));
     let usage = || UsageError::new("--requeue applies only to a program in a script of sbatch");
     let id = id.filter(|_| is_executable).ok_or_else(usage)?;
-    let (queried_at, job) = (Instant::now(), scontrol(&["show", "job", &id])?);
+
+    let queried_at = Instant::now();
+    let job = scontrol(&["show", "job", &id])?;
     ensure!(field(&job, "BatchFlag") != Some("0"), usage());
     if field(&job, "Requeue") == Some("0") {
         scontrol(&["update", &format!("JobId={id}"), "Requeue=1"])
@@ -83,6 +85,7 @@ impl Allocation {
             bail!("job {id} is not requeued, because it has been canceled");
         }
         view.info(format_args!("plurix: requeueing job {id}"));
+        // Slurm ends a requeued job with SIGTERM, which must now terminate this process.
         signal_hook::flag::register_conditional_default(SIGTERM, Arc::new(true.into()))?;
         scontrol(&["requeue", id]).context("cannot requeue the job; submit it again")?;
         // The batch script must not continue as if the program had ended.
@@ -100,11 +103,13 @@ fn usable_time(remaining: Duration, cost: Duration) -> Duration {
 /// Returns a value in the output of `scontrol show job`.
 fn field<'t>(job: &'t str, name: &str) -> Option<&'t str> {
     let mut pairs = job.split_whitespace().filter_map(|it| it.split_once('='));
-    pairs.find(|it| it.0 == name).map(|it| it.1)
+    pairs.find_map(|(key, value)| (key == name).then_some(value))
 }
 
-/// Returns `Some(None)` for a job without a time limit.
+/// Returns the time until the limit in the output of `scontrol show job`: `Some(None)` without a
+/// limit, and `None` if the output is invalid.
 fn remaining_time(job: &str) -> Option<Option<Duration>> {
+    // The format is [DAYS-]HOURS:MINUTES:SECONDS.
     let parse = |text: &str| {
         let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
         let seconds = parts.map(|(count, unit)| Some(count.parse::<u64>().ok()? * unit));

@@ -38,9 +38,12 @@ pub(crate) struct Summary {
     pub(super) commits_per_s: f64,
     /// Number of conflicts. Misses those that a failed leader counted after its last status reply.
     pub(super) conflicts: u64,
-    /// The current term, and the conflicts of all earlier ones.
+    /// The leader's current term.
     #[serde(skip)]
-    term: (u64, u64),
+    term: u64,
+    /// Number of conflicts in all earlier terms.
+    #[serde(skip)]
+    earlier_conflicts: u64,
     pub(super) checkpoints: CheckpointTotals,
     pub(super) memory: PeakMemory,
     pub(super) restarts: Restarts,
@@ -92,25 +95,41 @@ impl Restarts {
 
 impl Summary {
     pub(super) fn new(program: String, stations: u32) -> Self {
-        let mut summary = Self::default();
-        (summary.program, summary.stations) = (program, stations);
-        summary.restarts.stations = vec![0; stations as usize];
-        summary
+        Self {
+            program,
+            stations,
+            restarts: Restarts {
+                server: 0,
+                stations: vec![0; stations as usize],
+            },
+            ..Self::default()
+        }
     }
 
     /// Updates the conflict count. A leader's counter restarts at zero in each term.
     pub(super) fn on_status(&mut self, status: &Status) {
         self.cluster.clone_from(&status.cluster);
-        if status.term != self.term.0 {
-            self.term = (status.term, self.conflicts);
+        if status.term != self.term {
+            self.term = status.term;
+            self.earlier_conflicts = self.conflicts;
         }
-        self.conflicts = self.term.1 + status.conflicts;
+        self.conflicts = self.earlier_conflicts + status.conflicts;
     }
 
     /// Returns the failure that `member` has not yet recovered from.
     pub(super) fn open_failure(&mut self, member: MemberId) -> Option<&mut Failure> {
         let latest = self.failures.iter_mut().rfind(|it| it.member == member);
         latest.filter(|it| it.stages.ready_after_ms.is_none())
+    }
+
+    /// Returns the failure to which a recovery that `station` has reported belongs, unless that has
+    /// been measured already.
+    ///
+    /// Survivors also report, but the replacement has the most to restore. If another station has
+    /// failed meanwhile, the recovery belongs to that failure.
+    pub(super) fn unmeasured_recovery(&mut self, station: MemberId) -> Option<&mut Failure> {
+        let latest = self.failures.iter_mut().rfind(|it| !it.member.is_server());
+        latest.filter(|failure| failure.member == station && failure.stages.restore_ms.is_none())
     }
 
     /// Records that a process of `member` is ready. Returns the downtime if it is a replacement.
@@ -127,8 +146,9 @@ impl Summary {
         match member {
             MemberId::Server(_) => self.restarts.server += 1,
             MemberId::Station(number) => {
-                let count = self.restarts.stations.get_mut(number as usize - 1);
-                count.into_iter().for_each(|count| *count += 1);
+                if let Some(count) = self.restarts.stations.get_mut(number as usize - 1) {
+                    *count += 1;
+                }
             }
         }
         Some(downtime)

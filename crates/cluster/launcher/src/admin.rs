@@ -42,10 +42,10 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
          the heap with --peers first"
     );
     let stores = status.shards.stores.iter().map(|it| it.address.as_str());
-    let (own, others): (Vec<_>, Vec<_>) =
+    let (on_host, others): (Vec<_>, Vec<_>) =
         stores.partition(|it| it.parse().is_ok_and(|address| is_named(&address)));
     ensure!(
-        !own.is_empty(),
+        !on_host.is_empty(),
         Refused: "no page server on {host} reports to the leader; use an address that 'plurix \
          cluster status' shows"
     );
@@ -54,11 +54,11 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
         Refused: "cannot drain {host}, which is the last host with a page server; add another one \
          first"
     );
-    for store in &own {
+    for store in &on_host {
         admin.close_store(store)?;
     }
     admin.await_checkpoint()?;
-    for store in &own {
+    for store in &on_host {
         admin.await_shards(store)?;
         admin.remove_voter(&store.parse().expect("parsed above"))?;
     }
@@ -89,7 +89,8 @@ impl Admin {
 
     /// Returns the leader's status. Retries during an election, for up to the connect timeout.
     pub(crate) fn status(&mut self) -> Result<Status> {
-        let (started_at, limit) = (Instant::now(), plurix::Options::default().connect_timeout);
+        let started_at = Instant::now();
+        let limit = plurix::Options::default().connect_timeout;
         loop {
             match self.cluster.status() {
                 Ok(status) => return Ok(status),
@@ -104,7 +105,8 @@ impl Admin {
         &mut self,
         mut pending: impl FnMut(&mut Self, &Status) -> Result<Option<String>>,
     ) -> Result<()> {
-        let (started_at, mut printed) = (Instant::now(), String::new());
+        let started_at = Instant::now();
+        let mut printed = String::new();
         loop {
             let status = self.status()?;
             let Some(text) = pending(self, &status)? else {
@@ -161,8 +163,9 @@ impl Admin {
     /// Waits until the latest checkpoints are fully replicated without `store`.
     pub(crate) fn await_shards(&mut self, store: &str) -> Result<()> {
         self.wait(|admin, status| {
-            let own = status.shards.stores.iter().filter(|it| it.address == store);
-            let count = own.fold(status.shards.copying, |count, it| count.max(it.needed));
+            let stores = status.shards.stores.iter();
+            let needed = stores.filter(|it| it.address == store).map(|it| it.needed);
+            let count = needed.max().unwrap_or(0).max(status.shards.copying);
             let copying = (count > 0).then(|| format!("shards to be copied ({count} left)"));
             // A store that has restarted has forgotten the request.
             Ok(admin.request_drain(store, status).or(copying))
@@ -174,7 +177,7 @@ impl Admin {
         let name = server.to_string();
         if self.status()?.servers.iter().any(|it| it.address == name) {
             (self.print)(format!("removing the voting page server {name}"));
-            change_membership(&self.cluster, server, false)?;
+            change_membership(&self.cluster, server, MembershipChange::Remove)?;
         }
         Ok(())
     }
@@ -203,21 +206,38 @@ impl Admin {
     }
 }
 
+/// A change to the Raft membership of the page servers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MembershipChange {
+    /// Add a page server.
+    Add,
+    /// Remove a page server.
+    Remove,
+}
+
 /// Requests that a page server be added or removed, and waits until a quorum has accepted the
 /// change.
-pub fn change_membership(cluster: &Cluster, server: &Address, is_add: bool) -> Result<Status> {
-    let (started_at, name) = (Instant::now(), server.to_string());
+pub fn change_membership(
+    cluster: &Cluster,
+    server: &Address,
+    change: MembershipChange,
+) -> Result<Status> {
+    let started_at = Instant::now();
+    let name = server.to_string();
     let is_member = |status: &Status| status.servers.iter().any(|it| it.address == name);
-    if !is_add {
+    let should_be_member = change == MembershipChange::Add;
+    if change == MembershipChange::Remove {
         let status = cluster.status()?;
         ensure!(
             status.servers.is_empty() || is_member(&status),
             Refused: "{name} is not a member; use an address that 'plurix cluster members list' shows"
         );
     }
+
     let mut sent_at = started_at;
-    let mut status = cluster.change_servers(server, is_add)?;
-    while !status.servers.is_empty() && is_member(&status) != is_add {
+    let mut status = cluster.change_servers(server, change)?;
+    // A standalone page server lists no members.
+    while !status.servers.is_empty() && is_member(&status) != should_be_member {
         let mut named = status.servers.iter().filter(|it| it.address == name);
         if let Some(reason) = named.find_map(|it| it.removal_refused.as_ref()) {
             bail!(Refused: "refusing to remove {name}: {reason}");
@@ -228,13 +248,12 @@ pub fn change_membership(cluster: &Cluster, server: &Address, is_add: bool) -> R
              still complete; check with 'plurix cluster members list'"
         );
         std::thread::sleep(POLL_PERIOD);
-        let result = match sent_at.elapsed() > RESEND_INTERVAL {
+        let result = if sent_at.elapsed() > RESEND_INTERVAL {
             // Resend the request, because the leader may have changed before completing it.
-            true => {
-                sent_at = Instant::now();
-                cluster.change_servers(server, is_add)
-            }
-            false => cluster.status(),
+            sent_at = Instant::now();
+            cluster.change_servers(server, change)
+        } else {
+            cluster.status()
         };
         // Requests fail while a departing leader transfers its leadership.
         status = result.unwrap_or(status);

@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use plurix::team::request_checkpoint;
-use plurix::{Station, Status, Transaction};
+use plurix::{CheckpointTiming, Station, Status, Transaction};
 use plurix_jobs::{Job, State};
 
 use crate::clock::format_duration;
@@ -64,6 +64,7 @@ fn started_jobs(station: &mut Station) -> plurix::Result<usize> {
     Ok(jobs.iter().filter(is_started).count())
 }
 
+/// Returns whether the heap has a running job or unfinished tasks.
 pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
     let jobs = plurix_jobs::list(station)?;
     let is_running = jobs.iter().any(|it| it.state == State::Running);
@@ -84,18 +85,14 @@ pub(crate) fn take(
     options.connect_timeout = START_TIMEOUT;
     let mut station = Station::join(&cluster.address(), options)?;
     let request = station.transaction(send_request)?;
-    let (mut requested_at, mut timeout) = (Instant::now(), start_timeout);
-    let computing = |status: &Status| -> (BTreeSet<_>, Vec<_>) {
-        let connected = status.stations.iter().filter(|it| it.connected);
-        connected
-            .filter_map(|it| Some((it.incarnation, it.stats.as_ref()?.team.checkpoints?)))
-            .unzip()
-    };
+    let mut requested_at = Instant::now();
+    let mut timeout = start_timeout;
     // The sessions that were computing first. A later one has been rolled back.
-    let (mut original, _) = earlier.map(computing).unwrap_or_default();
+    let (mut original, _) = earlier.map(computing_sessions).unwrap_or_default();
     let mut has_warned = false;
     while start.elapsed() < timeout {
-        if start.elapsed() > start_timeout && !std::mem::replace(&mut has_warned, true) {
+        if start.elapsed() > start_timeout && !has_warned {
+            has_warned = true;
             tracing::warn!(
                 target: "plurix::progress",
                 "there is no new checkpoint yet; if the job is killed now, it will \
@@ -104,15 +101,17 @@ pub(crate) fn take(
         }
         // The status is unavailable while the page servers elect a leader.
         let status = cluster.status().unwrap_or_default();
-        let (sessions, timings) = computing(&status);
+        let (sessions, timings) = computing_sessions(&status);
         if original.is_empty() {
             original.clone_from(&sessions);
         }
         let is_served = timings.iter().map(|it| it.served_request).min() >= Some(request);
         // Give a second job that has just started the time to appear in the status.
         if is_served && (has_warned || timings.len() >= started_jobs(&mut station)?) {
-            let has_survived = !original.is_disjoint(&sessions);
-            return has_survived.then_some(()).ok_or(CheckpointError::Restarted);
+            if original.is_disjoint(&sessions) {
+                return Err(CheckpointError::Restarted);
+            }
+            return Ok(());
         }
         // The result of a job that has ended is in the heap.
         if timings.is_empty() && !has_work(&mut station)? {
@@ -121,14 +120,8 @@ pub(crate) fn take(
                 _ => Ok(()),
             };
         }
-        let mut stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
-        if !timings.is_empty() && stats.all(|it| it.team.checkpoint_overdue_ms == 0) {
-            timeout = timeout.max(EXTENDED_TIMEOUT.min(start.elapsed() + EXTENSION));
-        }
-        for timing in timings {
-            let cost = Duration::from_millis(timing.cost_ms);
-            timeout = timeout.max(start_timeout + cost * COST_MARGIN);
-        }
+        let needed = time_needed(&status, &timings, start.elapsed(), start_timeout);
+        timeout = timeout.max(needed);
         if requested_at.elapsed() >= REQUEST_PERIOD {
             station.transaction(send_request)?;
             requested_at = Instant::now();
@@ -136,4 +129,30 @@ pub(crate) fn take(
         sleep(POLL_PERIOD);
     }
     Err(CheckpointError::Timeout(timeout))
+}
+
+/// Returns the incarnations of the connected stations that take checkpoints, and their timings.
+fn computing_sessions(status: &Status) -> (BTreeSet<u64>, Vec<CheckpointTiming>) {
+    let connected = status.stations.iter().filter(|it| it.connected);
+    connected
+        .filter_map(|it| Some((it.incarnation, it.stats.as_ref()?.team.checkpoints?)))
+        .unzip()
+}
+
+/// Returns the total time to allow for a checkpoint that was requested `elapsed` ago.
+fn time_needed(
+    status: &Status,
+    timings: &[CheckpointTiming],
+    elapsed: Duration,
+    start_timeout: Duration,
+) -> Duration {
+    let Some(cost_ms) = timings.iter().map(|it| it.cost_ms).max() else {
+        return Duration::ZERO;
+    };
+    let expected = start_timeout + Duration::from_millis(cost_ms) * COST_MARGIN;
+    let mut stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
+    if stats.any(|it| it.team.checkpoint_overdue_ms > 0) {
+        return expected;
+    }
+    expected.max(EXTENDED_TIMEOUT.min(elapsed + EXTENSION))
 }

@@ -39,21 +39,26 @@ impl Claim {
         if let Some(generation) = self.generation {
             return station.transaction(|tx| defend(tx, generation));
         }
+        // Zero means that there is no challenge.
         let challenge = crate::random() | 1;
         if self.is_attaching {
-            update(station, |it| it.challenge = challenge)?;
+            update(station, |record| record.challenge = challenge)?;
             std::thread::sleep(CHALLENGE_TIMEOUT);
         }
-        self.generation = update(station, |it| {
-            (!self.is_attaching || it.challenge == challenge).then(|| {
-                (it.generation, it.challenge) = (it.generation + 1, 0);
-                it.generation
-            })
+        self.generation = update(station, |record| {
+            if self.is_attaching && record.challenge != challenge {
+                // The current launcher has cleared the challenge, or a third one has replaced it.
+                return None;
+            }
+            record.generation += 1;
+            record.challenge = 0;
+            Some(record.generation)
         })?;
         Ok(self.generation.is_some())
     }
 }
 
+/// Returns whether the launcher of `generation` still has the claim, and then clears any challenge.
 fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
     let Some(record) = tx.find_root::<Record>(ROOT)? else {
         return Ok(true);
@@ -65,6 +70,7 @@ fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
     Ok(is_held)
 }
 
+/// Applies `change` to the record, which is created if necessary.
 fn update<T>(station: &mut Station, change: impl Fn(&mut Record) -> T) -> plurix::Result<T> {
     station.transaction(|tx| {
         if tx.find_root::<Record>(ROOT)?.is_none() {

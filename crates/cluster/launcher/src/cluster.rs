@@ -1,23 +1,14 @@
-//! Access to a running cluster, and a probe that polls its leader's status. The probe is not a
-//! member: each request uses a new connection and changes nothing in the heap.
+//! Access to the page servers of a running cluster, and queries on its leader's status.
 
-use std::io;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use plurix::net::{Address, Credentials};
 use plurix::platform::IDLE_PERIOD;
 use plurix::{CheckpointTiming, Options, RaftRole, Station, Status};
 
-use crate::pacer::{Pacer, backoff};
-use crate::threads::{lock, spawn};
-
-/// Interval between status requests while a recovery is measured, and therefore the resolution of
-/// the measured times. The leader needs about 0.1 ms for a request.
-pub const FAST_PERIOD: Duration = Duration::from_millis(1);
-/// Maximum interval between requests to a leader that responds slowly.
-const SLOW_PERIOD: Duration = Duration::from_secs(2);
+use crate::admin::MembershipChange;
+use crate::threads::lock;
 
 /// The page servers of a cluster. All clones learn of a new leader or page server together.
 #[derive(Debug, Clone)]
@@ -77,7 +68,12 @@ impl Cluster {
     }
 
     /// Asks the leader to add a page server to the Raft membership, or to remove it.
-    pub(crate) fn change_servers(&self, server: &Address, is_add: bool) -> plurix::Result<Status> {
+    pub(crate) fn change_servers(
+        &self,
+        server: &Address,
+        change: MembershipChange,
+    ) -> plurix::Result<Status> {
+        let is_add = change == MembershipChange::Add;
         plurix::change_servers(&self.address(), &self.credentials, server, is_add)
     }
 }
@@ -85,9 +81,11 @@ impl Cluster {
 /// Returns the options for joining as an observer: a member that runs no tasks or jobs.
 pub fn observer_options(credentials: Credentials) -> Options {
     let mut options = Options::default();
-    (options.observer, options.credentials) = (true, credentials);
+    options.observer = true;
+    options.credentials = credentials;
     // Spinning and frequent polling would take processor time from the job.
-    (options.spin, options.service_period) = (Duration::ZERO, IDLE_PERIOD);
+    options.spin = Duration::ZERO;
+    options.service_period = IDLE_PERIOD;
     options
 }
 
@@ -102,62 +100,13 @@ pub(crate) fn role(status: &Status, address: &str) -> Option<RaftRole> {
     Some(status.servers.iter().find(|it| it.address == address)?.role)
 }
 
+/// Whether `station` is a member, even if it has lost its connection.
 pub(crate) fn is_listed(status: &Status, station: u32) -> bool {
     status.stations.iter().any(|it| it.station == station)
 }
 
+/// Whether `station` is a member, and connected to the leader.
 pub(crate) fn is_connected(status: &Status, station: u32) -> bool {
     let mut stations = status.stations.iter();
     stations.any(|it| it.station == station && it.connected)
-}
-
-/// A thread that polls the leader's status until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Probe(Sender<Duration>);
-
-impl Probe {
-    /// Starts an idle probe that passes the time of each request and its result to `report`.
-    pub(crate) fn spawn(
-        cluster: Cluster,
-        report: impl Fn(Instant, plurix::Result<Box<Status>>) + Send + 'static,
-    ) -> io::Result<Self> {
-        let (sender, periods) = channel();
-        spawn("plurix-probe", move || {
-            let (mut pacer, mut outage_start) = (Pacer::new(Duration::ZERO, SLOW_PERIOD), None);
-            let (mut period, mut pause) = (Duration::MAX, Duration::ZERO);
-            let mut changed_at = Instant::now();
-            loop {
-                // Frequent requests would slow down a long, uneventful run.
-                let quiet = (changed_at.elapsed() / 8).min(SLOW_PERIOD / 2);
-                let is_fast = period == FAST_PERIOD;
-                let delay = if is_fast { period } else { period.max(quiet) };
-                match periods.recv_timeout(delay.saturating_sub(pause)) {
-                    Ok(new) => {
-                        period = periods.try_iter().last().unwrap_or(new);
-                        changed_at = Instant::now();
-                    }
-                    Err(RecvTimeoutError::Timeout) => {}
-                    Err(RecvTimeoutError::Disconnected) => return,
-                }
-                let (requested_at, status) = (Instant::now(), cluster.status());
-                let since = outage_start.unwrap_or(requested_at);
-                outage_start = status.is_err().then_some(since);
-                pause = match outage_start {
-                    _ if period == FAST_PERIOD => Duration::ZERO,
-                    Some(since) => backoff(since),
-                    None => pacer.pause_after(requested_at.elapsed()),
-                };
-                report(requested_at, status.map(Box::new));
-                // Each request costs the page servers a handshake, so nothing skips this pause.
-                std::thread::sleep(pause);
-            }
-        })?;
-        Ok(Self(sender))
-    }
-
-    /// Requests the status now, and then every `period`.
-    pub(crate) fn poll_every(&self, period: Duration) {
-        // The thread ends only after the sender has been dropped.
-        let _ = self.0.send(period);
-    }
 }

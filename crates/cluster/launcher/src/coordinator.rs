@@ -18,8 +18,9 @@ use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::resume_gate::{self, Resumption};
 use crate::threads::{Sink, spawn};
 
-/// Maximum interval between two polls of the program's progress.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Bounds of the interval between two polls of the program's progress.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
 /// After this long without a commit, the coordinator waits for one instead of polling.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 /// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
@@ -89,8 +90,9 @@ impl Coordinator {
         let has_run = station.roots()?.iter().any(|found| found.name == root);
         // Report a resumed run only if an earlier command started it, not when this coordinator
         // merely rejoins after a lost session.
-        let mut is_resuming = has_run && !self.has_joined;
+        let is_resuming = has_run && !self.has_joined;
         self.has_joined = true;
+
         self.app.setup(&mut station)?;
         let placement = self.apply_options(&mut station)?.unwrap_or_default();
         if is_resuming {
@@ -105,48 +107,64 @@ impl Coordinator {
             resume_gate::open(&mut station, id)?;
         }
         self.send(CoordinatorEvent::SetUp(station.snapshot().0));
-        let (start, mut changed_at, mut reported) = (Instant::now(), Instant::now(), None);
-        loop {
-            let is_last = self.should_stop.load(Ordering::Acquire);
-            if is_last {
-                station.latest()?;
-            }
-            self.hold_claim(&mut station)?;
-            let progress = self.app.progress(&mut station)?;
-            if is_last {
-                self.app.interrupt(&mut station)?;
-                return Err(plurix::Error::from(ErrorKind::Interrupted).into());
-            }
-            let commit = station.snapshot().0;
-            if reported.replace((progress, commit)) != reported {
-                changed_at = Instant::now();
-                self.send(CoordinatorEvent::Progress(progress, commit));
-            }
-            if std::mem::take(&mut is_resuming) && progress.is_finished() {
-                self.print("that run had already finished: this is its stored result");
-            }
-            if progress.is_finished() {
-                break;
-            }
-            if self.app.is_streaming() {
-                std::thread::sleep(POLL_INTERVAL / 20);
-            } else if changed_at.elapsed() < IDLE_AFTER
-                || station.wait_for_update(until_tick(IDLE_PERIOD))?
-            {
-                // A wake-up for every commit would slow down the workers. A short run is polled
-                // more often, so that its end is noticed soon.
-                let period = (start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL);
-                std::thread::sleep(until_tick(period));
-            }
-        }
+
+        self.await_program(&mut station, is_resuming)?;
         (self.inputs)(Input::status_of(&self.cluster));
         station.latest()?;
         self.app.finish(&mut station)
     }
 
+    /// Polls and reports the program's progress until it has finished. Fails with `Interrupted`
+    /// if the run stops first. `is_resuming` is set if an earlier command has started the program.
+    fn await_program(&mut self, station: &mut Station, is_resuming: bool) -> Result<(), AppError> {
+        let start = Instant::now();
+        let mut changed_at = start;
+        let mut reported = None;
+        loop {
+            let is_last = self.should_stop.load(Ordering::Acquire);
+            if is_last {
+                station.latest()?;
+            }
+            self.hold_claim(station)?;
+            let progress = self.app.progress(station)?;
+            if is_last {
+                self.app.interrupt(station)?;
+                return Err(plurix::Error::from(ErrorKind::Interrupted).into());
+            }
+
+            let is_first_poll = reported.is_none();
+            let commit = station.snapshot().0;
+            if reported != Some((progress, commit)) {
+                reported = Some((progress, commit));
+                changed_at = Instant::now();
+                self.send(CoordinatorEvent::Progress(progress, commit));
+            }
+            if progress.is_finished() {
+                if is_resuming && is_first_poll {
+                    self.print("that run had already finished: this is its stored result");
+                }
+                return Ok(());
+            }
+
+            if self.app.is_streaming() {
+                std::thread::sleep(POLL_INTERVAL_MIN);
+            } else if changed_at.elapsed() < IDLE_AFTER
+                || station.wait_for_update(until_tick(IDLE_PERIOD))?
+            {
+                // A wake-up for every commit would slow down the workers. A short run is polled
+                // more often, so that its end is noticed soon.
+                let period = (start.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+                std::thread::sleep(until_tick(period));
+            }
+        }
+    }
+
+    /// Fails if another launcher has the right to coordinate the job.
     fn hold_claim(&mut self, station: &mut Station) -> Result<(), AppError> {
-        let claim = self.claim.as_mut();
-        if claim.map_or(Ok(true), |it| it.hold(station))? {
+        let Some(claim) = &mut self.claim else {
+            return Ok(());
+        };
+        if claim.hold(station)? {
             return Ok(());
         }
         self.send(CoordinatorEvent::Displaced);
@@ -173,6 +191,7 @@ impl Coordinator {
         }))
     }
 
+    /// Has the run print `text`, and waits until it has done so.
     fn print(&self, text: &str) {
         let (sender, printed) = channel();
         self.send(CoordinatorEvent::Message(text.to_owned(), sender));

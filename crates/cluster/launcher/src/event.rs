@@ -42,7 +42,7 @@ pub struct Injection {
     pub faults: Vec<(i32, Fault)>,
     /// Time until the next fault.
     pub next: Option<Duration>,
-    /// Whether to request the status every [`FAST_PERIOD`](crate::cluster::FAST_PERIOD).
+    /// Whether to request the status every [`FAST_PERIOD`](crate::FAST_PERIOD).
     pub is_measuring: bool,
 }
 
@@ -103,11 +103,26 @@ impl Input {
 }
 
 /// Shared access to the observer of a run.
-pub(crate) struct View<'a>(pub(crate) RefCell<&'a mut dyn Observer>);
+pub(crate) struct View<'a> {
+    observer: RefCell<&'a mut dyn Observer>,
+}
 
-impl View<'_> {
+impl<'a> View<'a> {
+    pub(crate) fn new(observer: &'a mut dyn Observer) -> Self {
+        let observer = RefCell::new(observer);
+        Self { observer }
+    }
+
+    pub(crate) fn poll_injection(&self) -> Injection {
+        self.observer.borrow_mut().poll()
+    }
+
+    pub(crate) fn poll_request(&self) -> Option<UserRequest> {
+        self.observer.borrow_mut().poll_request()
+    }
+
     pub(crate) fn emit(&self, at: Instant, event: Event) {
-        self.0.borrow_mut().on_event(at, event);
+        self.observer.borrow_mut().on_event(at, event);
     }
 
     pub(crate) fn print(&self, level: Level, text: impl Display) {

@@ -35,6 +35,7 @@ pub fn join_running(
     join_retrying(address, options, is_electing, on_wait)
 }
 
+/// Joins the cluster, and retries after each error that `is_temporary`, until the connect timeout.
 fn join_retrying(
     address: &Address,
     options: &Options,
@@ -49,7 +50,8 @@ fn join_retrying(
     loop {
         match Station::join(address, options.clone()) {
             Err(error) if is_temporary(&error) && begin.elapsed() < options.connect_timeout => {
-                if !std::mem::replace(&mut has_reported, true) {
+                if !has_reported {
+                    has_reported = true;
                     on_wait(&error);
                 }
                 std::thread::sleep(backoff(begin).max(RETRY_DELAY));

@@ -15,7 +15,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -45,14 +45,11 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_secs(300);
 /// The start of a lease file whose holder is running its job.
 const ACTIVE: &str = "active";
 /// The offset of a byte in a lease file that is 1 while a scheduler has suspended its holder.
-const SUSPENDED: usize = 64;
+const SUSPENDED_OFFSET: usize = 64;
 const FORMAT: Format = Format::new("lease", 1);
 
 /// The subdirectory in which the caller of a run may keep files of its own.
 pub const CONTROL_DIRECTORY: &str = "plurix-control";
-/// The other entries of a data directory, except for those whose names contain numbers.
-const ENTRIES: &str = "cluster hard-state images incoming lock log manifest.0 manifest.1 peers \
-                       shards socket store timeline";
 
 /// The file of the latest lease that this process has acquired.
 static ACQUIRED: Mutex<Option<PathBuf>> = Mutex::new(None);
@@ -106,24 +103,26 @@ impl Lease {
         loop {
             let (own, others) = list(dir, run)?;
             if others.is_empty() {
-                let lease = Self::create(dir, run)?;
-                let (own, others) = list(dir, run)?;
-                // Another run may have removed the file before it was locked.
-                if others.is_empty() && own.iter().any(|it| lease.path.ends_with(it)) {
-                    *lock(&ACQUIRED) = Some(lease.path.canonicalize()?);
+                if let Some(lease) = Self::try_acquire(dir, run)? {
                     return Ok(Ok(lease));
                 }
-                drop(lease);
+                // Two runs that have both withdrawn must not collide again.
                 thread::sleep(POLL_PERIOD * (random() % 8) as u32);
             }
             for name in others {
                 let path = dir.join(&name);
                 let holder = holders.entry(name).or_insert_with_key(|it| Holder::new(it));
                 // Report first, because NFS can block the access to a crashed host's file.
-                if holder.waited == REPORT_AFTER * u32::from(holder.is_local) {
-                    let (dir, holder) = (dir.display(), &holder.description);
+                let report_after = if holder.is_local {
+                    REPORT_AFTER
+                } else {
+                    Duration::ZERO
+                };
+                if holder.waited == report_after {
                     report(format!(
-                        "{dir} is held by {holder}; waiting in case it has failed or is stopping"
+                        "{} is held by {}; waiting in case it has failed or is stopping",
+                        dir.display(),
+                        holder.description
                     ));
                 }
                 // Page servers briefly outlive the process that started them.
@@ -139,8 +138,24 @@ impl Lease {
         }
     }
 
+    /// Creates a lease file. Withdraws it and returns `None` if another run has one too.
+    fn try_acquire(dir: &Path, run: u64) -> io::Result<Option<Self>> {
+        let lease = Self::create(dir, run)?;
+        let (own, others) = list(dir, run)?;
+        // Another run may have removed the file before it was locked.
+        let exists = own.iter().any(|name| lease.path.ends_with(name));
+        if !exists || !others.is_empty() {
+            return Ok(None);
+        }
+        *lock(&ACQUIRED) = Some(lease.path.canonicalize()?);
+        Ok(Some(lease))
+    }
+
+    /// Creates and locks a lease file, and starts the thread that renews it.
     fn create(dir: &Path, run: u64) -> io::Result<Self> {
-        let (kernel, unique, pid) = (kernel_id(), random() as u32, std::process::id());
+        let kernel = kernel_id();
+        let unique = random() as u32;
+        let pid = std::process::id();
         let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
         let host = host.trim();
         let path = dir.join(format!(
@@ -151,26 +166,12 @@ impl Lease {
         let _ = file.lock();
         // Allocate the space for renewals before the job can fill the disk. They report a failure.
         let _ = renew(&file, true);
-        let (is_active, (stop, stopped)) = (Arc::new(AtomicBool::new(true)), channel());
-        let (state, dir) = (Arc::clone(&is_active), dir.to_owned());
-        let renew_until_stopped = move || {
-            let mut has_warned = false;
-            while stopped.recv_timeout(RENEW_PERIOD) == Err(RecvTimeoutError::Timeout) {
-                match renew(&file, state.load(Ordering::Relaxed)) {
-                    Err(error) if is_gone(&error) => abort_run(&dir),
-                    Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                        let dir = dir.display();
-                        tracing::warn!(
-                            target: "plurix::progress",
-                            "cannot renew the lease on {dir}: {error}"
-                        );
-                    }
-                    _ => {}
-                }
-            }
-        };
+        let is_active = Arc::new(AtomicBool::new(true));
+        let (stop, stopped) = channel();
+        let state = Arc::clone(&is_active);
+        let dir = dir.to_owned();
         let renewer = thread::Builder::new().name("plurix-lease".to_owned());
-        let renewer = Some(renewer.spawn(renew_until_stopped)?);
+        let renewer = Some(renewer.spawn(move || keep_renewing(&file, &dir, &state, &stopped))?);
         Ok(Self {
             run,
             path,
@@ -189,71 +190,14 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         let _ = self.stop.send(());
-        self.renewer.take().map(JoinHandle::join);
-        let _ = self.path.parent().map(version::remove_if_unused);
+        if let Some(renewer) = self.renewer.take() {
+            let _ = renewer.join();
+        }
+        if let Some(dir) = self.path.parent() {
+            let _ = version::remove_if_unused(dir);
+        }
         // The next run removes a file that remains.
         let _ = fs::remove_file(&self.path);
-    }
-}
-
-/// Deletes the job in `dir`, and then the directory unless the user has other files in it.
-///
-/// # Errors
-/// [`InUse`] if a run has reserved the directory.
-pub fn remove_job(dir: &Path, report: impl Fn(String)) -> Result<()> {
-    let lease = Lease::acquire(dir, random(), &report)?;
-    let is_own = |name: &str| {
-        let name = name.trim_end_matches(".new");
-        let number = name.strip_prefix("server-").or(name.strip_prefix("store-"));
-        let is_number = |it: &str| it.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-');
-        ENTRIES.split_whitespace().any(|it| it == name)
-            || name.starts_with("input.spool")
-            || name.starts_with("output.spool")
-            || number.is_some_and(is_number)
-    };
-    // A directory without a page server of its own may have files of the user under such names.
-    let is_heap = dir.join("cluster").exists();
-    let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    let names = entries.flatten().map(|it| it.file_name().into_string());
-    let mut names = Vec::from_iter(names.flatten());
-    let is_server = |name: &str| dir.join(name).join(LOCK_FILE).exists();
-    names.retain(|it| {
-        is_own(it) && (is_heap || is_server(it) || it == "peers" || it.contains(".spool"))
-    });
-    // The record goes last, so that a failed removal can be repeated.
-    names.push(CONTROL_DIRECTORY.to_owned());
-    for path in names.iter().map(|it| dir.join(it)) {
-        remove_entry(&path).with_context(|| format!("cannot delete {}", path.display()))?;
-    }
-    drop(lease);
-    if fs::remove_dir(dir).is_err_and(|it| it.kind() == io::ErrorKind::DirectoryNotEmpty) {
-        let dir = dir.display();
-        report(format!("{dir} remains, because it has other files"));
-    }
-    Ok(())
-}
-
-/// Deletes an entry of a data directory. A program may have written its own files to the
-/// subdirectories with common names, and those remain.
-fn remove_entry(path: &Path) -> io::Result<()> {
-    let suffix = match path.file_name().and_then(|it| it.to_str()) {
-        Some("log") => ".log",
-        Some("images") => ".image",
-        Some("shards") => ".shard",
-        _ => return fs::remove_file(path).or_else(|_| fs::remove_dir_all(path)),
-    };
-    let is_id =
-        |it: &str| it.len() >= 10 && it.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
-    for entry in fs::read_dir(path)? {
-        let name = entry?.file_name().into_string().unwrap_or_default();
-        let (stem, rest) = name.split_once(suffix).unwrap_or_default();
-        if (is_id(stem) && (rest.is_empty() || rest.ends_with(".new"))) || name == "fetched" {
-            remove_entry(&path.join(name))?;
-        }
-    }
-    match fs::remove_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-        removed => removed,
     }
 }
 
@@ -264,14 +208,16 @@ pub(crate) fn environment() -> Option<(&'static str, PathBuf)> {
 
 /// Renews the lease of the parent process while that exists, and exits if the lease is lost.
 pub fn renew_inherited() -> Result<()> {
-    let (Some(path), parent) = (std::env::var_os(LEASE_VARIABLE), getppid()) else {
+    let Some(path) = std::env::var_os(LEASE_VARIABLE) else {
         return Ok(());
     };
-    // Slurm announces a suspension with SIGTSTP.
+    let parent = getppid();
+    // A suspended holder does not renew its lease, so other hosts that cannot see its lock need a
+    // flag in the file. Slurm announces a suspension with SIGTSTP.
     if has_local_locks(Path::new(&path))? {
         let file = File::options().write(true).open(&path)?;
         crate::signals::on_signals([SIGTSTP, SIGCONT], move |signal| {
-            let written = file.write_all_at(&[(signal == SIGTSTP).into()], SUSPENDED as u64);
+            let written = file.write_all_at(&[(signal == SIGTSTP).into()], SUSPENDED_OFFSET as u64);
             // The parent reports a lease that cannot be written.
             let _ = written.and(file.sync_data());
         })?;
@@ -279,7 +225,8 @@ pub fn renew_inherited() -> Result<()> {
     spawn("plurix-lease", move || {
         let path = Path::new(&path);
         while getppid() == parent {
-            let (file, text) = (File::options().write(true).open(path), random().to_string());
+            let file = File::options().write(true).open(path);
+            let text = random().to_string();
             // Keep the state, which only the parent knows.
             let offset = FORMAT.wrap(ACTIVE.as_bytes()).len() as u64;
             let renewed = file.and_then(|it| it.write_all_at(text.as_bytes(), offset));
@@ -318,9 +265,12 @@ fn prepare(dir: &Path) -> io::Result<()> {
     if others.is_empty() || is_heap || !dir.symlink_metadata().is_ok_and(is_own) {
         return private::secure_dir(dir);
     }
-    let paths = servers.iter().map(|it| dir.join(it));
-    let mut directories = paths.filter(|it| it.is_dir());
-    directories.try_for_each(|it| private::secure_dir(&it))
+    for path in servers.iter().map(|name| dir.join(name)) {
+        if path.is_dir() {
+            private::secure_dir(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Ends this process after the loss of its lease. Its members are killed, because a page server
@@ -338,6 +288,22 @@ fn abort_run(dir: &Path) -> ! {
     let problem = "has been removed, or taken over by another run; stopping";
     let _ = writeln!(io::stderr(), "error: {} {problem}", dir.display());
     std::process::exit(1)
+}
+
+/// Renews the lease `file` in `dir` until it is `stopped`. Ends the process if the file is removed.
+fn keep_renewing(file: &File, dir: &Path, is_active: &AtomicBool, stopped: &Receiver<()>) {
+    let mut has_warned = false;
+    while stopped.recv_timeout(RENEW_PERIOD) == Err(RecvTimeoutError::Timeout) {
+        match renew(file, is_active.load(Ordering::Relaxed)) {
+            Err(error) if is_gone(&error) => abort_run(dir),
+            Err(error) if !has_warned => {
+                has_warned = true;
+                let dir = dir.display();
+                tracing::warn!(target: "plurix::progress", "cannot renew the lease on {dir}: {error}");
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Changes the contents of a lease file, unless the file has been removed.
@@ -379,7 +345,8 @@ impl Holder {
     /// Reads the lease file, and removes it if its holder and the holder's members have ended.
     fn observe(&mut self, path: &Path, has_members: impl Fn() -> bool) -> io::Result<()> {
         self.waited += POLL_PERIOD;
-        let (mut file, mut contents) = (private::open_with(path, OFlags::NONBLOCK)?, Vec::new());
+        let mut file = private::open_with(path, OFlags::NONBLOCK)?;
+        let mut contents = Vec::new();
         file.read_to_end(&mut contents)?;
         let state = match FORMAT.payload(&contents) {
             // The holder has not written the file yet.
@@ -391,11 +358,12 @@ impl Holder {
             self.renewals = if is_active { self.renewals + 1 } else { 0 };
             self.renewed_at = self.waited;
         }
-        let is_suspended = contents.get(SUSPENDED) == Some(&1);
+        let is_suspended = contents.get(SUSPENDED_OFFSET) == Some(&1);
         self.contents = Some(contents);
         let has_ended = match file.try_lock_shared() {
             Err(TryLockError::WouldBlock) => false,
             Ok(()) if self.is_local => true,
+            // The lock of another host may be invisible here.
             _ => !is_suspended && self.waited - self.renewed_at > EXPIRY,
         };
         if has_ended && !has_members() {
@@ -455,8 +423,10 @@ mod tests {
 
     #[test]
     fn lease_of_another_host_expires_only_if_unlocked_and_not_renewed() {
-        let (dir, name) = (tempfile::tempdir().unwrap(), "lease-1-2-3-4-node-5");
-        let (path, mut holder) = (dir.path().join(name), Holder::new(name));
+        let dir = tempfile::tempdir().unwrap();
+        let name = "lease-1-2-3-4-node-5";
+        let path = dir.path().join(name);
+        let mut holder = Holder::new(name);
         let file = private::create(&path).unwrap();
         let mut survives = |time: Duration| {
             for _ in 0..time.as_millis() / POLL_PERIOD.as_millis() {
@@ -468,7 +438,7 @@ mod tests {
             renew(&file, true).unwrap();
             assert!(survives(EXPIRY / 2), "the lock may be invisible");
         }
-        file.write_all_at(&[1], SUSPENDED as u64).unwrap();
+        file.write_all_at(&[1], SUSPENDED_OFFSET as u64).unwrap();
         assert!(survives(EXPIRY * 2), "the holder is suspended");
         file.set_len(0).unwrap();
         file.lock().unwrap();

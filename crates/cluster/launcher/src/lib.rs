@@ -34,10 +34,12 @@ mod machine;
 mod member;
 mod pacer;
 mod protocol;
+mod remove_job;
 pub mod resume_gate;
 mod run;
 pub mod signals;
 mod stall;
+mod status_probe;
 pub mod threads;
 pub mod version;
 
@@ -47,7 +49,9 @@ pub use error::{Error, Result};
 pub use event::{Event, Injection, Level, Observer, UserRequest};
 pub use local::{SERVERS_MAX, create_network};
 pub use member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
+pub use remove_job::remove_job;
 pub use run::{EXIT_PREEMPTED, Outcome, run};
+pub use status_probe::FAST_PERIOD;
 
 /// Returns a random number that is not suitable for secrets.
 pub fn random() -> u64 {

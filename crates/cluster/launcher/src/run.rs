@@ -1,6 +1,5 @@
 //! The event loop of a run: it starts the agents and the coordinator, and ends them gracefully.
 
-use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -14,7 +13,7 @@ use signal_hook::consts::SIGINT;
 use crate::checkpoint::{self, CheckpointError, EXTENDED_TIMEOUT, START_TIMEOUT};
 use crate::claim::Claim;
 use crate::clock::format_duration;
-use crate::cluster::{Cluster, FAST_PERIOD, Probe, checkpoint_timings};
+use crate::cluster::{Cluster, checkpoint_timings};
 use crate::config::{Config, Recovery};
 use crate::coordinator::{Coordinator, CoordinatorEvent};
 use crate::error::{Context, Error, Result, ensure};
@@ -28,7 +27,8 @@ use crate::member::{Alert, Report};
 use crate::protocol::{Reply, Request};
 use crate::signals::{self, IS_STOPPING};
 use crate::stall::StallDetector;
-use crate::threads::spawn;
+use crate::status_probe::{FAST_PERIOD, Probe};
+use crate::threads::{Sink, spawn};
 
 /// Exit code for [`Outcome::Preempted`]. HTCondor's examples use the same code for this.
 pub const EXIT_PREEMPTED: u8 = 85;
@@ -56,7 +56,8 @@ pub enum Outcome {
 /// Runs `app` on a new cluster, or attaches to the cluster that already runs it, and then shuts
 /// that cluster down. Installs handlers for the [stop signals](signals).
 pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -> Result<Outcome> {
-    let (started_at, view) = (Instant::now(), View(RefCell::new(observer)));
+    let started_at = Instant::now();
+    let view = View::new(observer);
     // This precedes the signal handlers, so that a signal ends the wait for the data directory.
     let local = match config.hosts {
         None => Some(Local::prepare(&config, &view)?),
@@ -77,7 +78,11 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     remote.connect()?;
     let has_checkpoints = config.settings.recovery == Recovery::Checkpoint;
     // After a shrinking recovery, failed stations are not expected to rejoin.
-    let expected = config.stations * u32::from(!config.settings.shrinks_on_failure);
+    let expected = if config.settings.shrinks_on_failure {
+        0
+    } else {
+        config.stations
+    };
     let mut run = Run {
         preemption: Preemption::new(has_checkpoints && config.dir.is_some()),
         obstacles: Obstacles::default(),
@@ -90,8 +95,12 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     };
     let result = run.drive(local.as_ref(), app);
     run.view.emit(Instant::now(), Event::Stopping);
-    if let Some(commit) = result.as_ref().ok().and_then(|it| it.final_commit) {
-        (run.remote.hosts.iter()).for_each(|it| it.send(Request::Shrink(commit)));
+    if let Ok(report) = &result
+        && let Some(commit) = report.final_commit
+    {
+        for host in &run.remote.hosts {
+            host.send(Request::Shrink(commit));
+        }
     }
     let result = run.conclude(result);
     run.shut_down();
@@ -136,7 +145,9 @@ impl Run<'_> {
             Some(local) => (self.start_local(local)?, LOCAL_PERIOD),
             None => (startup::start(self)?, REMOTE_PERIOD),
         };
-        if let Some(dir) = self.remote.shared_directory().filter(|_| local.is_none()) {
+        if local.is_none()
+            && let Some(dir) = self.remote.shared_directory()
+        {
             app.set_shared_directory(dir.to_owned());
         }
         let is_attachable = local.is_none() && self.config.dir.is_some();
@@ -151,11 +162,18 @@ impl Run<'_> {
         };
         coordinator.spawn()?;
         self.program.is_running = true;
-        let (probe, mut period) = (self.probe(&cluster)?, Duration::ZERO);
+        self.supervise(&cluster, normal_period)
+    }
+
+    /// The event loop while the program runs. It serves the observer's requests and faults, and has
+    /// the status polled every `normal_period`, or faster while a recovery is measured.
+    fn supervise(&mut self, cluster: &Cluster, normal_period: Duration) -> Result<app::Report> {
+        let probe = self.probe(cluster)?;
+        let mut period = Duration::ZERO;
         loop {
-            self.serve_request(&cluster)?;
-            self.request_final_checkpoint(&cluster)?;
-            let injection = self.view.0.borrow_mut().poll();
+            self.serve_request(cluster)?;
+            self.request_final_checkpoint(cluster)?;
+            let injection = self.view.poll_injection();
             for (pid, fault) in injection.faults {
                 self.remote.hosts[0].send(Request::Inject(pid, fault));
             }
@@ -164,7 +182,8 @@ impl Run<'_> {
             } else {
                 normal_period
             };
-            if std::mem::replace(&mut period, wanted) != wanted {
+            if period != wanted {
+                period = wanted;
                 probe.poll_every(period);
             }
             let polled = self.poll(injection.next.unwrap_or(Duration::MAX));
@@ -216,6 +235,7 @@ impl Run<'_> {
         Ok(now)
     }
 
+    /// Handles an input that has arrived `at` an instant. `now` is on the connections' clock.
     fn handle(&mut self, now: Duration, at: Instant, input: Input) {
         match input {
             Input::Event(event) => {
@@ -254,13 +274,15 @@ impl Run<'_> {
         }
     }
 
+    /// Follows the program through its stages, and takes its result.
     fn handle_coordinator(&mut self, now: Duration, at: Instant, event: CoordinatorEvent) {
         match event {
             CoordinatorEvent::Joined(interrupt) => self.program.interrupt = Some(interrupt),
             CoordinatorEvent::Message(text, _printed) => self.view.print(Level::Warnings, text),
             CoordinatorEvent::SetUp(commit) if self.preemption.stage == Stage::Setup => {
                 // The job on the hosts matches this command, so this launcher may now stop it.
-                (self.remote.is_owner, self.preemption.stage) = (true, Stage::Work);
+                self.remote.is_owner = true;
+                self.preemption.stage = Stage::Work;
                 self.view.emit(at, Event::SetUp(commit));
             }
             CoordinatorEvent::SetUp(_) => {}
@@ -276,6 +298,7 @@ impl Run<'_> {
             CoordinatorEvent::Displaced => self.remote.is_owner = false,
             CoordinatorEvent::Finished(result) => {
                 self.program.is_running = false;
+                // If the output cannot be written, save the job's work before reporting that.
                 let can_save = self.preemption.is_resumable && self.preemption.stage == Stage::Work;
                 match result {
                     Err(error @ AppError::File { .. }) if can_save => {
@@ -303,22 +326,14 @@ impl Run<'_> {
         }
     }
 
+    /// Executes the user's next request, if there is one.
     fn serve_request(&mut self, cluster: &Cluster) -> Result<()> {
-        let request = self.view.0.borrow_mut().poll_request();
-        match request {
+        match self.view.poll_request() {
             Some(UserRequest::Checkpoint(id)) => {
-                let (cluster, inputs) = (cluster.clone(), self.remote.inputs.clone());
+                let cluster = cluster.clone();
+                let inputs = self.remote.inputs.clone();
                 spawn("plurix-request", move || {
-                    let result =
-                        checkpoint::take(&cluster, request_checkpoint, EXTENDED_TIMEOUT, None);
-                    let status = cluster.status();
-                    let has_ended = |it| checkpoint_timings(it).count() == 0;
-                    let result = result.and(match status.as_ref().is_ok_and(has_ended) {
-                        true => Err(CheckpointError::Ended),
-                        false => Ok(()),
-                    });
-                    inputs(Input::Status(Instant::now(), status.map(Box::new)));
-                    inputs(Input::Event(Event::Checkpointed(id, result)));
+                    take_requested_checkpoint(id, &cluster, &inputs)
                 })?;
             }
             Some(UserRequest::Stop(reason)) => {
@@ -334,7 +349,8 @@ impl Run<'_> {
     fn request_final_checkpoint(&mut self, cluster: &Cluster) -> Result<()> {
         if let Some(waited) = self.preemption.take_request(self.remote.clock.now()) {
             self.remote.hold();
-            let (cluster, inputs) = (cluster.clone(), self.remote.inputs.clone());
+            let cluster = cluster.clone();
+            let inputs = self.remote.inputs.clone();
             let earlier = self.program.status.take();
             let timeout = START_TIMEOUT.saturating_sub(waited);
             spawn("plurix-preempt", move || {
@@ -353,6 +369,7 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Reports what the run is waiting for, if it has made no progress for a while.
     fn report_stall(&mut self, now: Duration) {
         match self.stall.check(now, self.program.done) {
             // The coordinator is verifying the result.
@@ -367,8 +384,12 @@ impl Run<'_> {
 
     /// Reports whether a run that has ended with `result` has a final checkpoint.
     fn conclude(&mut self, result: Result<app::Report>) -> Result<Outcome> {
-        let (preemption, view) = (&mut self.preemption, &self.view);
-        self.remote.is_owner |= matches!(result, Err(Error::Interrupted));
+        let preemption = &mut self.preemption;
+        let view = &self.view;
+        if matches!(result, Err(Error::Interrupted)) {
+            // The user wants the job to stop, even if this launcher has only just attached.
+            self.remote.is_owner = true;
+        }
         if preemption.since.is_some() && result.is_err() {
             preemption.abandon(CheckpointError::JobFailed);
         }
@@ -408,7 +429,9 @@ impl Run<'_> {
         } else if is_working {
             self.await_coordinator(COORDINATOR_GRACE);
         }
-        self.program.interrupt.iter().for_each(Interrupt::interrupt);
+        if let Some(interrupt) = &self.program.interrupt {
+            interrupt.interrupt();
+        }
         self.await_coordinator(COORDINATOR_GRACE);
         let has_backup = self.config.settings.backup.is_some();
         self.remote
@@ -435,6 +458,18 @@ impl Run<'_> {
             }
         }
     }
+}
+
+/// Takes the checkpoint of the user's request `id`. Reports the new status, and then the result.
+fn take_requested_checkpoint(id: u64, cluster: &Cluster, inputs: &Sink<Input>) {
+    let mut result = checkpoint::take(cluster, request_checkpoint, EXTENDED_TIMEOUT, None);
+    let status = cluster.status();
+    let has_ended = |status| checkpoint_timings(status).count() == 0;
+    if result.is_ok() && status.as_ref().is_ok_and(has_ended) {
+        result = Err(CheckpointError::Ended);
+    }
+    inputs(Input::Status(Instant::now(), status.map(Box::new)));
+    inputs(Input::Event(Event::Checkpointed(id, result)));
 }
 
 /// Adds context for the user to an error of the coordinator.

@@ -61,6 +61,7 @@ pub(crate) fn retain_exit_statuses() -> Result<()> {
     Ok(())
 }
 
+/// Returns whether this process ignores `signal`, or `true` if that cannot be determined.
 fn is_ignored(signal: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -57,7 +57,8 @@ impl StallDetector {
     }
 
     pub(crate) fn on_status(&mut self, now: Duration, status: Status) {
-        (self.status, self.error) = (Some((now, status)), None);
+        self.status = Some((now, status));
+        self.error = None;
     }
 
     pub(crate) fn on_error(&mut self, error: String) {
@@ -67,7 +68,9 @@ impl StallDetector {
     /// Returns a report if one is due. `progress` is the number of finished units.
     pub(crate) fn check(&mut self, now: Duration, progress: u64) -> Option<StallReport> {
         if progress != self.progress {
-            (self.progress, self.since, self.report_after) = (progress, now, REPORT_AFTER);
+            self.progress = progress;
+            self.since = now;
+            self.report_after = REPORT_AFTER;
         }
         let stalled = now - self.since;
         if stalled < self.report_after {

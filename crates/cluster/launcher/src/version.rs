@@ -24,7 +24,8 @@ const SEPARATOR: &str = ", job format ";
 /// # Errors
 /// [`Error::Directory`](crate::Error::Directory), which names the version that the job needs.
 pub fn check(dir: &Path) -> Result<()> {
-    let (path, mut bytes) = (dir.join(VERSION_FILE), Vec::new());
+    let path = dir.join(VERSION_FILE);
+    let mut bytes = Vec::new();
     match private::open(&path).and_then(|mut file| file.read_to_end(&mut bytes)) {
         // The caller reports a directory that is missing or inaccessible.
         Err(_) if path.symlink_metadata().is_err() => return Ok(()),

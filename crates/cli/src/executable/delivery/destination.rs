@@ -77,6 +77,13 @@ impl History {
     }
 }
 
+/// Whether a file is known to continue with the job's output at some offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Match {
+    Confirmed,
+    Uncertain,
+}
+
 /// Standard output or standard error.
 #[derive(Debug)]
 pub(super) struct Destination {
@@ -101,21 +108,30 @@ pub(super) struct Destination {
 }
 
 impl Destination {
+    /// Inspects a standard stream. Until [`resume`](Self::resume), the output starts at its
+    /// current position.
     pub(super) fn open(stream: impl AsFd) -> io::Result<Self> {
         let file = File::from(stream.as_fd().try_clone_to_owned()?);
         let metadata = file.metadata()?;
+        // Opening this link creates a descriptor with its own flags and offset.
         let link = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let pipe = (metadata.file_type().is_fifo())
-            .then(|| rustix::fs::open(&link, flags, Mode::empty()).ok());
-        let link = metadata.is_file().then_some(link);
-        // Two unnamed files have the same path if the second reuses the inode of the first.
-        let named = link.as_ref().filter(|_| metadata.nlink() > 0);
-        let path = named.map(fs::read_link).transpose()?;
+        let mut pipe = None;
+        let mut contents = None;
+        let mut path = None;
+        if metadata.file_type().is_fifo() {
+            let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            pipe = rustix::fs::open(&link, flags, Mode::empty()).ok();
+        } else if metadata.is_file() {
+            // Two unnamed files have the same path if the second reuses the inode of the first.
+            if metadata.nlink() > 0 {
+                path = Some(fs::read_link(&link)?.display().to_string());
+            }
+            contents = File::open(&link).ok();
+        }
         let mut destination = Self {
-            pipe: pipe.flatten(),
+            pipe,
             id: (metadata.dev(), metadata.ino()),
-            contents: link.and_then(|it| File::open(it).ok()),
+            contents,
             initial_length: metadata.len(),
             is_appending: fcntl_getfl(&file)?.contains(OFlags::APPEND),
             is_written_by_job: false,
@@ -123,7 +139,7 @@ impl Destination {
             may_be_damaged: false,
             last_seen: None,
             history: History {
-                path: path.map(|it| it.display().to_string()),
+                path,
                 ..History::default()
             },
             file,
@@ -166,7 +182,8 @@ impl Destination {
     }
 
     /// Chooses where to continue the `old` history of `record`. Returns `false`, and continues with
-    /// the rest, if entries before `retained` would be needed.
+    /// the rest, if entries before `retained` would be needed. The record `is_outdated` if a newer
+    /// copy of the heap has written to this file.
     pub(super) fn resume(
         &mut self,
         old: &History,
@@ -174,47 +191,28 @@ impl Destination {
         retained: u64,
         is_outdated: bool,
     ) -> io::Result<bool> {
-        let path = self.history.path.clone();
-        let is_same = path.is_some() && path == old.path;
+        let is_same = self.history.path.is_some() && self.history.path == old.path;
         let may_be_moved = old.has_output && self.contents.is_some() && old.synced.length > 0;
+        // A finished job prints all of its output again, if the file got only the end of it.
         let is_partial = record.is_complete && old.first.position != Position::default();
         if (is_same || may_be_moved) && self.has(old.synced) && !is_partial && !old.is_damaged {
-            self.history = History {
-                path,
-                ..old.clone()
-            };
-            self.file.seek(SeekFrom::End(0))?;
-            self.may_be_damaged = !record.is_exact;
-            let can_compare = self.contents.is_some() || self.initial_length == old.synced.length;
-            if !record.is_exact && can_compare {
-                self.history.written = old.synced.position;
-                // Without a synced part, the file may have been truncated, and have a new header.
-                if old.has_output && old.synced.length <= old.first.length {
-                    self.history.has_output = false;
-                    self.expect_output(old.first.length, false)?;
-                } else {
-                    self.expect_output(old.synced.length, true)?;
-                }
-            } else {
-                // The heap may be an older copy.
-                self.expect_output(old.synced.length, false)?;
-            }
-            self.history.is_ahead = self.overlap.is_some() && (is_outdated || old.is_ahead);
-            if let Some(overlap) = self.overlap.as_mut().filter(|_| self.history.is_ahead) {
-                overlap.expect_later_run();
-            }
+            self.continue_file(old, record, is_outdated)?;
             return Ok(true);
         }
+
+        // This is another destination, or the file has lost the earlier output.
         self.may_be_damaged = is_same;
         self.history.earlier_offset = match old.path {
             Some(_) => old.first.length,
             None => old.earlier_offset,
         };
-        let is_elsewhere = |it: &String| self.is_appending || Path::new(it).exists();
-        let prints_again = match &old.path {
-            _ if record.is_complete || is_same => true,
-            Some(old) if is_elsewhere(old) => false,
-            _ => path.is_some() && retained == 0,
+        let is_elsewhere = |path: &String| self.is_appending || Path::new(path).exists();
+        let prints_again = if record.is_complete || is_same {
+            true
+        } else if old.path.as_ref().is_some_and(is_elsewhere) {
+            false
+        } else {
+            self.history.path.is_some() && retained == 0
         };
         let first = if is_same && !is_partial {
             old.first
@@ -225,15 +223,55 @@ impl Destination {
             }
         };
         if prints_again && first.position.entry >= retained {
-            self.expect_output(first.length, false)?;
+            self.expect_output(first.length, Match::Uncertain)?;
             self.start_at(first.position)?;
             return Ok(true);
         }
+
         self.start_at(old.written)?;
         if !old.has_output {
             self.history.first.position = old.first.position;
         }
         Ok(!prints_again || (!old.has_output && !is_partial))
+    }
+
+    /// Continues the `old` history in a file that still has the synced part of the output. The file
+    /// may have further output, which is then recognized and not written again.
+    fn continue_file(
+        &mut self,
+        old: &History,
+        record: &Record,
+        is_outdated: bool,
+    ) -> io::Result<()> {
+        self.history = History {
+            path: self.history.path.clone(),
+            ..old.clone()
+        };
+        self.file.seek(SeekFrom::End(0))?;
+        self.may_be_damaged = !record.is_exact;
+        let can_compare = self.contents.is_some() || self.initial_length == old.synced.length;
+        if !record.is_exact && can_compare {
+            // After a crash, only the synced part is certain.
+            self.history.written = old.synced.position;
+            // Without a synced part, the file may have been truncated, and have a new header.
+            if old.has_output && old.synced.length <= old.first.length {
+                self.history.has_output = false;
+                self.expect_output(old.first.length, Match::Uncertain)?;
+            } else {
+                self.expect_output(old.synced.length, Match::Confirmed)?;
+            }
+        } else {
+            // The heap may be an older copy.
+            self.expect_output(old.synced.length, Match::Uncertain)?;
+        }
+        self.history.is_ahead = false;
+        if let Some(overlap) = &mut self.overlap
+            && (is_outdated || old.is_ahead)
+        {
+            self.history.is_ahead = true;
+            overlap.expect_later_run();
+        }
+        Ok(())
     }
 
     /// Starts no later than `other` if that rewrites a file which both streams used to share.
@@ -269,19 +307,18 @@ impl Destination {
                 self.history.first = self.mark(self.history.first.position)?;
             }
             let bytes = &entry.bytes[self.history.written.offset..];
-            let skipped = self.overlap.as_mut().map(|it| it.skip(bytes, entry));
-            let count = match skipped.transpose()? {
-                _ if self.overlap.as_ref().is_some_and(Overlap::has_ended) => {
+            let mut count = 0;
+            if let Some(overlap) = &mut self.overlap {
+                count = overlap.skip(bytes, entry)?;
+                if overlap.has_ended() {
                     self.end_overlap(bytes)?;
                     continue;
                 }
-                Some(count @ 1..) => count,
-                _ => {
-                    let count = self.write_some(bytes, Timespec::try_from(timeout).ok())?;
-                    self.history.length = self.file.metadata()?.len();
-                    count
-                }
-            };
+            }
+            if count == 0 {
+                count = self.write_some(bytes, Timespec::try_from(timeout).ok())?;
+                self.history.length = self.file.metadata()?.len();
+            }
             self.history.written.offset += count;
             self.history.has_output |= count > 0;
             if self.last_seen.is_none() && count > 0 {
@@ -360,6 +397,7 @@ impl Destination {
         Ok(())
     }
 
+    /// Warns if the file has lost output since the previous call.
     fn detect_truncation(&mut self) -> io::Result<()> {
         let (Some(old), Some(path)) = (self.last_seen, &self.history.path) else {
             return Ok(());
@@ -378,24 +416,29 @@ impl Destination {
         Ok(())
     }
 
+    /// Makes `position` the start of this destination's part of the output.
     pub(super) fn start_at(&mut self, position: Position) -> io::Result<()> {
-        let (mark, history) = (self.mark(position)?, &mut self.history);
-        (history.first, history.synced, history.written) = (mark, mark, position);
+        let mark = self.mark(position)?;
+        self.history.first = mark;
+        self.history.synced = mark;
+        self.history.written = position;
         Ok(())
     }
 
     /// Skips the output that the file already has from `offset` on. See [`Overlap::new`].
-    fn expect_output(&mut self, offset: u64, is_confirmed: bool) -> io::Result<()> {
+    fn expect_output(&mut self, offset: u64, found: Match) -> io::Result<()> {
         if let Some(contents) = &self.contents
             && offset < self.initial_length
         {
             let range = offset..self.initial_length;
+            let is_confirmed = found == Match::Confirmed;
             self.overlap = Some(Overlap::new(contents.try_clone()?, range, is_confirmed)?);
             self.file.seek(SeekFrom::End(0))?;
         }
         Ok(())
     }
 
+    /// Returns a mark that ties `position` to the offset of the next output in the file.
     fn mark(&self, position: Position) -> io::Result<Mark> {
         let length = match &self.overlap {
             Some(overlap) => overlap.offset(),
@@ -410,10 +453,12 @@ impl Destination {
         })
     }
 
+    /// Returns whether the file had the contents of `mark` when this run started.
     fn has(&self, mark: Mark) -> bool {
         mark.length <= self.initial_length && self.checksum(mark.length) == mark.checksum
     }
 
+    /// Returns the checksum of the last bytes before the offset `length`, if they can be read.
     fn checksum(&self, length: u64) -> Option<u32> {
         let start = length.saturating_sub(CHECKED_BYTES);
         let mut bytes = vec![0; (length - start) as usize];

@@ -123,10 +123,11 @@ impl Delivery {
     /// Stops tracking the contents of the streams that the job writes itself. They then receive
     /// only the messages of Plurix.
     pub(super) fn leave_to_job(&mut self, is_written_by_job: [bool; 2]) {
-        let destinations = self.destinations.iter_mut().zip(is_written_by_job);
-        destinations
-            .filter(|it| it.1)
-            .for_each(|it| it.0.leave_to_job());
+        for (destination, is_written) in self.destinations.iter_mut().zip(is_written_by_job) {
+            if is_written {
+                destination.leave_to_job();
+            }
+        }
     }
 
     /// Continues the output of job `number` with the first byte that the destinations lack.
@@ -134,59 +135,70 @@ impl Delivery {
     /// # Errors
     /// If standard output lacks a part that the heap no longer has.
     pub(super) fn attach(&mut self, station: &mut Station, number: u64) -> Result<(), AppError> {
-        if let Some(record) = &mut self.record {
-            *record = station.transaction(Record::load)?;
-            let stored_revision = record.revision;
-            let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
-            let retained =
-                station.transaction(|tx| match UnmodifiedState::exists(tx, number)? {
-                    true => Ok(UnmodifiedState::get(tx, number)?.output.start),
-                    false => Ok(0),
-                })?;
-            let stderr_index = self.destinations.len() - 1;
-            for (index, destination) in self.destinations.iter_mut().enumerate() {
-                let store = destination.revisions(job.submitted);
-                let revision = store.as_ref().and_then(RevisionStore::load);
-                self.revisions.extend(store);
-                let Some(old) = record.histories.get(index).or(record.histories.first()) else {
-                    continue;
-                };
-                if destination.is_written_by_job {
-                    destination
-                        .start_at(old.written)
-                        .map_err(AppError::file(NAMES[index]))?;
-                    continue;
-                }
-                let updated = destination.catch_up(old, index == stderr_index);
-                updated.map_err(AppError::file(NAMES[index]))?;
-                record.revision = record.revision.max(revision.unwrap_or(0));
-                let is_outdated = revision > Some(stored_revision);
-                let resumed = destination.resume(old, record, retained, is_outdated);
-                let is_possible = resumed.map_err(AppError::file(NAMES[index]))?;
-                if index == 0 && !is_possible {
-                    return Err(AppError::Input(describe_loss(record.is_complete)));
-                }
-                let is_continued = destination.history.has_output && !destination.is_exact();
-                if index == 0 && revision.is_none() && is_continued {
-                    output::eprint_line(
-                        "warning: cannot check whether a newer copy of --dir has written the end \
-                         of the output file; set XDG_STATE_HOME to a directory that all hosts share",
-                    );
-                }
-                if index == 0 && destination.lacks_start() {
-                    warn_of_rest(old, retained == 0);
-                }
-            }
-            if let ([_], [stdout, stderr]) = (&record.histories[..], &mut self.destinations[..]) {
-                let split = stderr.split_from(&stdout.history);
-                split.map_err(AppError::file(NAMES[1]))?;
-            }
-        }
+        self.continue_record(station, number)?;
         self.store(station, number, Stage::Attached)?;
         let start = self.destinations.iter().map(|it| it.history.written.entry);
         let start = start.min().unwrap_or(0);
-        self.tail.iter().for_each(|it| it.on_start(start));
+        if let Some(tail) = &self.tail {
+            tail.on_start(start);
+        }
         self.reader = OutputReader::at(number, start);
+        Ok(())
+    }
+
+    /// Loads the record of the earlier runs, and lets each destination continue its history.
+    fn continue_record(&mut self, station: &mut Station, number: u64) -> Result<(), AppError> {
+        let Some(record) = &mut self.record else {
+            return Ok(());
+        };
+        *record = station.transaction(Record::load)?;
+        let stored_revision = record.revision;
+        let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
+        let retained = station.transaction(|tx| first_retained_entry(tx, number))?;
+
+        let stderr_index = self.destinations.len() - 1;
+        for (index, destination) in self.destinations.iter_mut().enumerate() {
+            let file_error = |error| AppError::file(NAMES[index])(error);
+            let store = destination.revisions(job.submitted);
+            let revision = store.as_ref().and_then(RevisionStore::load);
+            self.revisions.extend(store);
+            // If both streams went to one file, they have one history.
+            let Some(old) = record.histories.get(index).or(record.histories.first()) else {
+                continue;
+            };
+            if destination.is_written_by_job {
+                destination.start_at(old.written).map_err(file_error)?;
+                continue;
+            }
+            destination
+                .catch_up(old, index == stderr_index)
+                .map_err(file_error)?;
+            record.revision = record.revision.max(revision.unwrap_or(0));
+            let is_outdated = revision > Some(stored_revision);
+            let resumed = destination.resume(old, record, retained, is_outdated);
+            let is_possible = resumed.map_err(file_error)?;
+
+            // Only gaps in standard output are reported.
+            if index > 0 {
+                continue;
+            }
+            if !is_possible {
+                return Err(AppError::Input(describe_loss(record.is_complete)));
+            }
+            if revision.is_none() && destination.history.has_output && !destination.is_exact() {
+                output::eprint_line(
+                    "warning: cannot check whether a newer copy of --dir has written the end of \
+                     the output file; set XDG_STATE_HOME to a directory that all hosts share",
+                );
+            }
+            if destination.lacks_start() {
+                warn_of_rest(old, retained == 0);
+            }
+        }
+        if let ([_], [stdout, stderr]) = (&record.histories[..], &mut self.destinations[..]) {
+            let split = stderr.split_from(&stdout.history);
+            split.map_err(AppError::file(NAMES[1]))?;
+        }
         Ok(())
     }
 
@@ -240,6 +252,7 @@ impl Delivery {
         Err(AppError::Input(text))
     }
 
+    /// Writes or captures the queued entries, until the queue is empty or the `deadline` passes.
     fn write_queue(&mut self, deadline: Instant) -> Result<(), AppError> {
         while let Some(entry) = self.queue.front() {
             let index = (entry.stream as usize).min(self.destinations.len() - 1);
@@ -248,13 +261,17 @@ impl Delivery {
                 if !written.map_err(AppError::file(NAMES[index]))? {
                     break;
                 }
-            } else if let Some(captured) = self.captured.as_mut().filter(|_| !entry.is_diagnostic) {
+            } else if let Some(captured) = &mut self.captured
+                && !entry.is_diagnostic
+            {
                 captured.extend_from_slice(&entry.bytes);
             }
             for Destination { history, .. } in &mut self.destinations {
                 history.written = history.written.max(Position::after(entry));
             }
-            self.tail.iter().for_each(|it| it.push(entry));
+            if let Some(tail) = &self.tail {
+                tail.push(entry);
+            }
             self.queue.pop_front();
         }
         Ok(())
@@ -271,19 +288,17 @@ impl Delivery {
 
     /// Updates the record, and allows the job's worker to free the output that has been synced.
     fn store(&mut self, station: &mut Station, number: u64, stage: Stage) -> plurix::Result<()> {
-        let is_closed = stage == Stage::Closed;
-        let is_old = |it: Instant| it.elapsed() >= REVISION_PERIOD;
-        let is_due = self.changed_at.is_some_and(is_old);
+        let is_due = self
+            .changed_at
+            .is_some_and(|at| at.elapsed() >= REVISION_PERIOD);
         let is_new_revision = (stage != Stage::Printing || is_due) && self.record.is_some();
-        let histories = || self.destinations.iter().map(|it| &it.history);
-        let synced = histories().map(|it| it.synced.position.entry);
+        let record = self.updated_record(stage, is_new_revision);
+        let synced = self
+            .destinations
+            .iter()
+            .map(|it| it.history.synced.position.entry);
         let synced = synced.min().unwrap_or(0);
-        let record = self.record.as_ref().map(|old| Record {
-            histories: histories().cloned().collect(),
-            is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),
-            is_complete: old.is_complete || (is_closed && self.is_finished()),
-            revision: old.revision + u64::from(is_new_revision),
-        });
+
         let stored = station.transaction(|tx| {
             if is_new_revision {
                 tx.durable();
@@ -296,8 +311,10 @@ impl Delivery {
                     Ok(())
                 })?;
             }
-            let changed = record.as_ref().filter(|_| record != self.record);
-            changed.map_or(Ok(()), |it| it.store(tx))
+            match &record {
+                Some(changed) if record != self.record => changed.store(tx),
+                _ => Ok(()),
+            }
         });
         match stored {
             // A full log must not stop the job.
@@ -305,9 +322,9 @@ impl Delivery {
             stored => stored?,
         }
         if is_new_revision && let Some(record) = &record {
-            self.revisions
-                .iter()
-                .for_each(|it| it.store(record.revision));
+            for store in &self.revisions {
+                store.store(record.revision);
+            }
             self.changed_at = None;
         } else if record != self.record && !self.revisions.is_empty() {
             self.changed_at.get_or_insert_with(Instant::now);
@@ -315,8 +332,30 @@ impl Delivery {
         self.record = record;
         Ok(())
     }
+
+    /// Returns the record with the current histories, or `None` if the run keeps no record.
+    fn updated_record(&self, stage: Stage, is_new_revision: bool) -> Option<Record> {
+        let old = self.record.as_ref()?;
+        let is_closed = stage == Stage::Closed;
+        let histories = self.destinations.iter().map(|it| it.history.clone());
+        Some(Record {
+            histories: histories.collect(),
+            is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),
+            is_complete: old.is_complete || (is_closed && self.is_finished()),
+            revision: old.revision + u64::from(is_new_revision),
+        })
+    }
 }
 
+/// Returns the position before which the heap has freed the output of job `number`.
+fn first_retained_entry(tx: &mut Transaction<'_>, number: u64) -> plurix::Result<u64> {
+    if !UnmodifiedState::exists(tx, number)? {
+        return Ok(0);
+    }
+    Ok(UnmodifiedState::get(tx, number)?.output.start)
+}
+
+/// Returns the error message for output that standard output lacks, and the heap has freed.
 fn describe_loss(is_complete: bool) -> String {
     let remedy = match is_complete {
         true => "use a new --dir to compute it again",
@@ -330,6 +369,8 @@ fn describe_loss(is_complete: bool) -> String {
     )
 }
 
+/// Warns that the start of the output went to the `old` destination. The output `is_retained` if
+/// the heap still has all of it.
 fn warn_of_rest(old: &History, is_retained: bool) {
     let place = old.path.as_deref().unwrap_or("a pipe or a device");
     let remedy = match is_retained {

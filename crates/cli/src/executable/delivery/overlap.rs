@@ -83,6 +83,7 @@ impl Overlap {
             self.misses_left = 0;
             return Ok(0);
         }
+        // The file lacks the line, unless another writer has interrupted it.
         let has_more = self.is_confirmed && start < end;
         if has_more && let count @ 1.. = self.skip_interrupted(expected)? {
             return Ok(count);
@@ -105,8 +106,9 @@ impl Overlap {
     fn skip_interrupted(&mut self, expected: &[u8]) -> io::Result<usize> {
         self.file.seek(SeekFrom::Start(self.range.start))?;
         let pairs = (&mut self.file).bytes().zip(expected);
-        let common = pairs.take_while(|(a, b)| a.as_ref().ok() == Some(b));
+        let common = pairs.take_while(|(found, expected)| found.as_ref().ok() == Some(expected));
         let counts = 1..expected.len().min(common.count() + 1);
+        // The last bytes that match may already belong to the other writer's line.
         for count in counts.rev().take(COINCIDENCE_BYTES_MAX + 1) {
             self.file.seek(SeekFrom::Start(self.range.start))?;
             if let Some(rest) = self.find(&expected[count..])? {
@@ -117,7 +119,8 @@ impl Overlap {
         Ok(0)
     }
 
-    /// Reads from the start of the range through the first line that matches `expected`.
+    /// Reads lines from the start of the range, and returns the offsets of the first that is a
+    /// prefix of `expected`. Gives up at a zero byte, or after [`FOREIGN_BYTES_MAX`].
     fn find(&mut self, expected: &[u8]) -> io::Result<Option<Range<u64>>> {
         let Range { start, end } = self.range;
         let (mut offset, mut line) = (start, Vec::new());
@@ -128,6 +131,7 @@ impl Overlap {
             if expected.starts_with(&line) {
                 return Ok((offset > at).then_some(at..offset));
             }
+            // Skip the rest of another writer's line.
             if !line.ends_with(b"\n") {
                 let length = (end - offset).min(FOREIGN_BYTES_MAX);
                 offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;

@@ -39,11 +39,14 @@ impl RevisionStore {
 
     /// Returns the highest revision that can be read.
     pub(super) fn load(&self) -> Option<u64> {
-        let mut copies = [[0; 64]; 2];
-        let _ = fgetxattr(&self.output, &self.attribute, &mut copies[0]);
+        // A copy that cannot be read stays zero, and fails to decode.
+        let mut attribute = [0; 64];
+        let mut state = [0; 64];
+        let _ = fgetxattr(&self.output, &self.attribute, &mut attribute);
         if let Some(path) = &self.state_file {
-            let _ = private::open(path).and_then(|mut it| it.read(&mut copies[1]));
+            let _ = private::open(path).and_then(|mut file| file.read(&mut state));
         }
+        let copies = [attribute, state];
         let revisions = copies.iter().filter_map(|it| FORMAT.decode(it).ok());
         revisions.map(u64::from_le_bytes).max()
     }

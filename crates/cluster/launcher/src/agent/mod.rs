@@ -20,9 +20,10 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::admin::MembershipChange;
 use crate::checkpoint::{self, CheckpointError};
 use crate::clock::ActiveClock;
-use crate::cluster::{Cluster, Probe};
+use crate::cluster::Cluster;
 use crate::error::{Result, ensure};
 use crate::job::{HostState, Job, agent_number};
 use crate::machine::voters::{Action, next_action};
@@ -30,6 +31,7 @@ use crate::machine::{Command, Event, Supervisor, Task};
 use crate::member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
 use crate::protocol::{Reply, Request};
 use crate::signals::SHUT_DOWN;
+use crate::status_probe::Probe;
 use crate::threads::{Sink, sink, spawn};
 use presence::Presence;
 use process::Process;
@@ -79,7 +81,8 @@ impl Agent {
     pub(crate) fn spawn(job: Job, host: usize, site: Site, replies: Sink<Reply>) -> Result<Self> {
         crate::signals::retain_exit_statuses()?;
         let (sender, inbox) = channel();
-        let (requests, inputs) = (sink(&sender, Input::Request), sink(&sender, |it| it));
+        let requests = sink(&sender, Input::Request);
+        let inputs = sink(&sender, |it| it);
         let report = move |at, status| drop(sender.send(Input::Status(at, status)));
         let liveness = Arc::<JobLiveness>::default();
         let mut driver = Driver {
@@ -121,6 +124,7 @@ impl Agent {
     }
 }
 
+/// The state of an agent's thread.
 struct Driver {
     supervisor: Supervisor,
     host: usize,
@@ -136,21 +140,14 @@ struct Driver {
 }
 
 impl Driver {
+    /// Passes events to the supervisor and executes its commands, until it orders the exit.
     fn run(mut self, inbox: &Receiver<Input>) {
         let mut clock = ActiveClock::new();
         loop {
-            let event = match self.supervisor.deadline().checked_sub(clock.now()) {
-                Some(wait) => {
-                    let input = inbox.recv_timeout(wait).ok();
-                    input.and_then(|it| self.translate(it, clock.now()))
-                }
-                None => {
-                    let suspended = self.processes.iter().filter(|it| it.1.is_suspended());
-                    Some(Event::Tick(suspended.map(|it| *it.0).collect()))
-                }
+            let Some(event) = self.next_event(inbox, &mut clock) else {
+                continue;
             };
-            let commands = event.map(|it| self.supervisor.handle(clock.now(), it));
-            for command in commands.unwrap_or_default() {
+            for command in self.supervisor.handle(clock.now(), event) {
                 match command {
                     Command::Start(member) => self.start(member),
                     // A suspended process handles a signal only after SIGCONT.
@@ -163,6 +160,18 @@ impl Driver {
                 }
             }
         }
+    }
+
+    /// Returns a tick if the supervisor's deadline has passed. Otherwise waits for an input until
+    /// then, and returns its event, if it has one.
+    fn next_event(&mut self, inbox: &Receiver<Input>, clock: &mut ActiveClock) -> Option<Event> {
+        let Some(wait) = self.supervisor.deadline().checked_sub(clock.now()) else {
+            let processes = self.processes.iter();
+            let suspended = processes.filter(|(_, process)| process.is_suspended());
+            return Some(Event::Tick(suspended.map(|(member, _)| *member).collect()));
+        };
+        let input = inbox.recv_timeout(wait).ok()?;
+        self.translate(input, clock.now())
     }
 
     /// Returns the supervisor's event for `input`, if it calls for a decision.
@@ -199,6 +208,8 @@ impl Driver {
         None
     }
 
+    /// Forwards a line of a member's output to the launchers. Returns an event if the member reports
+    /// that it is ready.
     fn handle_line(&mut self, member: MemberId, line: String) -> Option<Event> {
         if let Ok(alert) = serde_json::from_str(&line) {
             self.reply(Reply::Alert(member, alert));
@@ -209,14 +220,17 @@ impl Driver {
             self.processes.get_mut(&member)?.last_line.clone_from(&line);
         }
         let ready = json.filter(|it| it.ready.is_some());
+        // A page server that is seeding restarts immediately, so it is not reported as ready.
         if ready.is_none() || !self.supervisor.is_seeding() {
             self.reply(Reply::Member(member, Report::Line(line)));
         }
+        let addresses = ready?.addresses;
         self.site
-            .on_ready(self.supervisor.job(), member, &ready?.addresses);
+            .on_ready(self.supervisor.job(), member, &addresses);
         Some(Event::Ready(member))
     }
 
+    /// Collects the exit status of a member's process, and completes an injected disk loss.
     fn reap(&mut self, member: MemberId) -> Option<Event> {
         let mut process = self.processes.remove(&member)?;
         let cause = process.wait();
@@ -227,7 +241,8 @@ impl Driver {
             && let Some(server) = self.supervisor.job().server(member)
         {
             let dir = self.site.dir_of(server);
-            let (removed, dir) = (std::fs::remove_dir_all(&dir), dir.display());
+            let removed = std::fs::remove_dir_all(&dir);
+            let dir = dir.display();
             self.reply(Reply::Notice(match removed {
                 Ok(()) => format!("simulating disk loss of {member}: deleted {dir}"),
                 Err(error) => format!("cannot simulate disk loss of {member}: {error}"),
@@ -238,8 +253,10 @@ impl Driver {
         Some(Event::Exited(member, cause, message.to_owned()))
     }
 
+    /// Starts a process for `member`. A failure reaches the supervisor as a fatal exit.
     fn start(&mut self, member: MemberId) {
-        let (job, is_seeding) = (self.supervisor.job(), self.supervisor.is_seeding());
+        let job = self.supervisor.job();
+        let is_seeding = self.supervisor.is_seeding();
         let command = self.site.command(job, member, is_seeding);
         match command.and_then(|it| Process::start(member, it, self.inputs.clone())) {
             Ok(process) => {
@@ -256,10 +273,13 @@ impl Driver {
 
     fn signal(&self, member: MemberId, signals: &[Signal]) {
         if let Some(process) = self.processes.get(&member) {
-            signals.iter().for_each(|it| process.signal(*it));
+            for signal in signals {
+                process.signal(*signal);
+            }
         }
     }
 
+    /// Sends `reply` to the launchers, after applying its consequences on this host.
     fn reply(&mut self, reply: Reply) {
         match reply {
             // Release the agent's station number, so that the other hosts take its stations over.
@@ -274,43 +294,35 @@ impl Driver {
     /// Replaces the agent's session by one with the station number `number`, or with any.
     fn join(&mut self, number: Option<u32>) -> Result<()> {
         self.presence = None;
-        let (cluster, liveness) = (self.site.cluster.clone(), Arc::clone(&self.liveness));
+        let cluster = self.site.cluster.clone();
+        let liveness = Arc::clone(&self.liveness);
         let presence = Presence::spawn(cluster, number, liveness, self.inputs.clone())?;
         self.presence = Some(presence);
         Ok(())
     }
 
+    /// Runs `task` on a new thread, and passes its result to the supervisor.
     fn spawn_task(&self, task: Task) {
-        let (job, host) = (self.supervisor.job().clone(), self.host);
-        let (cluster, inputs) = (self.site.cluster.clone(), self.inputs.clone());
+        let job = self.supervisor.job().clone();
+        let host = self.host;
+        let cluster = self.site.cluster.clone();
+        let inputs = self.inputs.clone();
         let finished = move |is_ok| Input::Event(Event::Finished(task, is_ok));
-        let run = move || match task {
-            Task::Checkpoint => matches!(
-                checkpoint::take(
-                    &cluster,
-                    plurix::team::request_checkpoint,
-                    HANDOVER_TIMEOUT,
-                    None
-                ),
-                Ok(()) | Err(CheckpointError::JobFailed)
-            ),
-            Task::Rebalance => cluster
-                .join()
-                .is_ok_and(|mut it| plurix_jobs::rebalance(&mut it).is_ok()),
-            Task::Voters(action) => change_voters(action, job, host, &cluster).is_ok(),
-        };
-        if spawn("plurix-task", move || inputs(finished(run()))).is_err() {
+        let run = move || inputs(finished(run_task(task, job, host, &cluster)));
+        if spawn("plurix-task", run).is_err() {
             (self.inputs)(finished(false));
         }
     }
 
+    /// Deletes the data of this host's stopped page servers, as far as it is no longer needed.
     fn free_space(&self) {
         let job = self.supervisor.job();
         for server in job.all_servers().filter(|it| it.host == self.host) {
             let dir = self.site.dir_of(server);
             if job.states[self.host] == HostState::Drained {
                 replicas::remove_drained(&self.site.dir, server);
-            } else if let Some(Err(error)) = self.final_commit.map(|it| replicas::shrink(&dir, it))
+            } else if let Some(commit) = self.final_commit
+                && let Err(error) = replicas::shrink(&dir, commit)
             {
                 let dir = dir.display();
                 let text = format!("cannot delete the old checkpoints in {dir}: {error}");
@@ -320,10 +332,28 @@ impl Driver {
     }
 }
 
+/// Executes a task for the agent on `host`, and returns whether it has succeeded.
+fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> bool {
+    match task {
+        Task::Checkpoint => {
+            let request = plurix::team::request_checkpoint;
+            let result = checkpoint::take(cluster, request, HANDOVER_TIMEOUT, None);
+            // A job that has failed has no work to lose.
+            matches!(result, Ok(()) | Err(CheckpointError::JobFailed))
+        }
+        Task::Rebalance => {
+            let station = cluster.join();
+            station.is_ok_and(|mut station| plurix_jobs::rebalance(&mut station).is_ok())
+        }
+        Task::Voters(action) => change_voters(action, job, host, cluster).is_ok(),
+    }
+}
+
 /// Executes `action` if the latest layout and status still call for it. The agent's own layout may
 /// be outdated, for example after a partition.
 fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -> Result<()> {
-    let (mut station, status) = (cluster.join()?, cluster.status()?);
+    let mut station = cluster.join()?;
+    let status = cluster.status()?;
     let is_due = |job: &Job| next_action(job, host, &status) == Some(action);
     match action {
         Action::Replace(lost) => job.update(&mut station, |job| {
@@ -334,8 +364,14 @@ fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -
         Action::Invite(subject) | Action::Remove(subject) => {
             station.latest()?;
             station.transaction(|tx| job.refresh(tx))?;
-            if let Some(server) = job.server_on(subject).filter(|_| is_due(&job)) {
-                cluster.change_servers(&server.endpoint(), action == Action::Invite(subject))?;
+            if let Some(server) = job.server_on(subject)
+                && is_due(&job)
+            {
+                let change = match action {
+                    Action::Invite(_) => MembershipChange::Add,
+                    _ => MembershipChange::Remove,
+                };
+                cluster.change_servers(&server.endpoint(), change)?;
             }
             Ok(())
         }

@@ -56,18 +56,21 @@ impl Presence {
 }
 
 impl Session {
+    /// Joins the cluster again whenever the session ends, until the [`Presence`] is dropped.
     fn rejoin_loop(&self, cluster: &Cluster) {
         let mut options = observer_options(cluster.credentials.clone());
         options.station = self.number;
         options.join_timeout = Duration::ZERO;
-        let (mut outage_start, mut is_reported) = (Instant::now(), false);
+        let mut outage_start = Instant::now();
+        let mut is_reported = false;
         while self.presence.strong_count() > 0 {
             match Station::join(&cluster.address(), options.clone()) {
                 Ok(mut station) => {
                     // A lasting problem also prevents the next join, which reports it.
                     let _ = self.observe(&mut station);
                     (self.inputs)(Input::Event(Event::Session(None)));
-                    (outage_start, is_reported) = (Instant::now(), false);
+                    outage_start = Instant::now();
+                    is_reported = false;
                 }
                 Err(error) if !is_reported && outage_start.elapsed() > REPORT_AFTER => {
                     is_reported = true;
@@ -81,8 +84,10 @@ impl Session {
 
     /// Reports changes until the session ends or the [`Presence`] is dropped.
     fn observe(&self, station: &mut Station) -> plurix::Result<()> {
-        let (incarnation, mut pacer) = (station.incarnation(), Pacer::new(PERIOD, PERIOD_MAX));
-        let (mut stored, mut members) = (Vec::new(), None);
+        let incarnation = station.incarnation();
+        let mut pacer = Pacer::new(PERIOD, PERIOD_MAX);
+        let mut stored = Vec::new();
+        let mut members = None;
         // A removed station rejoins automatically, possibly under another number.
         while self.presence.strong_count() > 0
             && self.number.is_none_or(|it| it == station.number())
@@ -97,7 +102,8 @@ impl Session {
                 stored = bytes;
                 (self.inputs)(Input::Event(Event::Layout(Box::new(layout))));
             }
-            if members.replace(station.members()) != members {
+            if members != Some(station.members()) {
+                members = Some(station.members());
                 (self.inputs)(Input::Event(Event::Session(members)));
             }
             let is_idle = self.liveness.wants_idle.load(Ordering::Relaxed) && !has_work(station)?;

@@ -26,6 +26,7 @@ pub(super) struct Process {
 }
 
 impl Process {
+    /// Starts `command`, and a thread that passes its lines and the end of its output to `inputs`.
     pub(super) fn start(
         member: MemberId,
         mut command: Command,

@@ -29,7 +29,8 @@ const SHARDS: &str = "shards";
 /// # Errors
 /// If there are replicas but none is readable. Starting over would discard their progress.
 pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
-    let (mut replicas, mut failure) = (Vec::new(), None);
+    let mut replicas = Vec::new();
+    let mut failure = None;
     for name in names(dir).chain([".".to_owned()]) {
         let path = dir.join(&name);
         if !path.join(IDENTITY).exists() {
@@ -50,7 +51,9 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
         }
     }
     let newest = replicas.iter().max_by_key(|it| it.commit);
-    newest.map_or(Ok(()), |it| it.check_same_job(&replicas))?;
+    if let Some(newest) = newest {
+        newest.check_same_job(&replicas)?;
+    }
     match failure {
         Some((path, error)) if replicas.is_empty() => {
             Err(error).with_context(|| format!("cannot resume from {}", path.display()))
@@ -75,13 +78,17 @@ pub(crate) fn inherit_shards(dir: &Path, server: &Server) -> Result<()> {
         let inherit = || -> io::Result<()> {
             plurix::private::create_dir(&target)?;
             let sync = |path: &Path| File::open(path)?.sync_all();
-            target.ancestors().skip(1).take(2).try_for_each(sync)?;
+            // The new directories must survive a power failure before they hold the only copies.
+            for parent in target.ancestors().skip(1).take(2) {
+                sync(parent)?;
+            }
             for file in shard_files(&source) {
                 fs::rename(file.path(), target.join(file.file_name()))?;
             }
             sync(&target)
         };
-        let (from, to) = (source.display(), target.display());
+        let from = source.display();
+        let to = target.display();
         inherit().with_context(|| format!("cannot move the shards in {from} to {to}"))?;
     }
     Ok(())
@@ -99,11 +106,7 @@ fn shard_files(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 pub(crate) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
     // What cannot be removed now is removed after the next launch.
     let _ = spawn("plurix-remove", move || {
-        let is_ours = |name: &String| {
-            let id = name.splitn(3, '-').nth(2).unwrap_or_default();
-            id.len() == 8 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
-        };
-        for name in names(&dir).filter(|it| is_ours(it) && !current.contains(it)) {
+        for name in names(&dir).filter(|it| has_launch_id(it) && !current.contains(it)) {
             let path = dir.join(name);
             if let Some(_lock) = lock(&path) {
                 // Remove the identity first, so that a partly removed directory is not a replica.
@@ -114,6 +117,12 @@ pub(crate) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
             }
         }
     });
+}
+
+/// Returns whether the directory `name` ends in the id of a launch, as in `server-1-0123abcd`.
+fn has_launch_id(name: &str) -> bool {
+    let id = name.splitn(3, '-').nth(2).unwrap_or_default();
+    id.len() == 8 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// Removes the directories of a drained host's page server, so that no launch resumes from them.
@@ -129,11 +138,13 @@ pub(crate) fn remove_drained(dir: &Path, server: &Server) {
 /// Deletes the shards and the history in the directory of a stopped page server, whose job has
 /// ended with `commit`.
 pub(crate) fn shrink(path: &Path, commit: u64) -> io::Result<()> {
-    shard_files(path).try_for_each(|it| fs::remove_file(it.path()))?;
-    match path.join(IDENTITY).exists() {
-        true => plurix::checkpoints::shrink(path, commit),
-        false => Ok(()),
+    for file in shard_files(path) {
+        fs::remove_file(file.path())?;
     }
+    if path.join(IDENTITY).exists() {
+        plurix::checkpoints::shrink(path, commit)?;
+    }
+    Ok(())
 }
 
 /// Locks a replica's directory, unless a page server holds its shared lock on it.

@@ -70,10 +70,14 @@ impl Site {
         }
     }
 
+    /// Returns the command that starts `member`. First moves the shards that a page server inherits
+    /// into its directory. A page server that `is_seeding` runs standalone.
     pub(super) fn command(&self, job: &Job, member: MemberId, is_seeding: bool) -> Result<Command> {
-        let (mut command, mut join) = (Command::new(&self.executable), self.cluster.address());
+        let mut command = Command::new(&self.executable);
+        let mut join = self.cluster.address();
         if let Some(wrapper) = self.emulated.get(member.number() as usize) {
-            (command, join) = (Command::new(wrapper.get_program()), job.address());
+            command = Command::new(wrapper.get_program());
+            join = job.address();
             command.args(wrapper.get_args());
         }
         if let Some(server) = job.server(member) {
@@ -101,6 +105,7 @@ impl Site {
         Ok(command)
     }
 
+    /// Adds the addresses of a voting page server, and its options for restores and backups.
     fn add_voter_arguments(
         &self,
         command: &mut Command,
@@ -109,18 +114,22 @@ impl Site {
         is_seeding: bool,
     ) {
         let listen = format!("--listen={}", server.address);
-        match job.address() {
-            _ if is_seeding => {
-                command.arg(format!("--listen=unix:@plurix-seed-{:x}", job.id));
-                command.arg("--force-new-cluster")
+        let peers = job.address();
+        if is_seeding {
+            // The server only has to forget its earlier peers, so no member may connect to it.
+            command.arg(format!("--listen=unix:@plurix-seed-{:x}", job.id));
+            command.arg("--force-new-cluster");
+        } else if matches!(peers, Address::Any(_)) {
+            command.arg(listen).arg(format!("--peers={peers}"));
+        } else if job.is_local {
+            command.arg(format!("--listen={}", self.cluster.address()));
+            if !self.emulated.is_empty() {
+                command.arg(listen);
             }
-            peers @ Address::Any(_) => command.arg(listen).arg(format!("--peers={peers}")),
-            _ if job.is_local => {
-                command.arg(format!("--listen={}", self.cluster.address()));
-                command.args((!self.emulated.is_empty()).then_some(listen))
-            }
-            _ => command.arg(listen).arg("--force-new-cluster"),
-        };
+        } else {
+            // The only page server may resume from a replica of a larger cluster.
+            command.arg(listen).arg("--force-new-cluster");
+        }
         if !job.is_committed {
             command.args(&job.settings.restore_arguments);
         }

@@ -70,6 +70,20 @@ struct Members {
     busy_at: Duration,
 }
 
+struct HeldLease {
+    lease: Lease,
+    /// The number of the launcher that last used the lease.
+    launcher: u64,
+}
+
+/// Whether the daemon keeps running after an input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Continue,
+    Exit,
+}
+
+/// The connection to one launcher, through its relay.
 struct Launcher {
     stream: UnixStream,
     replies: Sink<Reply>,
@@ -89,8 +103,8 @@ struct Daemon {
     /// Reserves the page server's port between `Prepare` and `Start`.
     responder: Option<Responder>,
     members: Option<Members>,
-    /// The lease on the data directory, and the number of the launcher that last used it.
-    lease: Option<(Lease, u64)>,
+    /// The lease on the data directory.
+    lease: Option<HeldLease>,
     /// Number of `Reserve` requests that are waiting for a lease.
     contenders: u32,
     stop_signal: Option<StopSignal>,
@@ -106,7 +120,8 @@ pub fn serve(in_step: bool) -> Result<()> {
     }
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let (inputs, inbox) = channel();
-    let (terminate, accepted) = (inputs.clone(), inputs.clone());
+    let terminate = inputs.clone();
+    let accepted = inputs.clone();
     signals::on_signals(signals::stop_signals(), move |_| {
         drop(terminate.send(Input::Terminate))
     })?;
@@ -136,28 +151,34 @@ pub fn serve(in_step: bool) -> Result<()> {
     if let Err(error) = &result {
         daemon.broadcast(&Reply::Failed(Failure::Error(error.to_string())));
     }
-    daemon.stop_members();
-    daemon.lease = None;
-    for input in inbox.try_iter() {
-        if let Input::Agent(_, reply) = input {
-            daemon.broadcast(&reply);
-        }
-    }
-    // Connections close only when the process exits, so a launcher that sees the close knows that
-    // all members have stopped.
-    for launcher in daemon.launchers.into_values() {
-        drop(launcher.replies);
-        let _ = launcher.flushed.recv_timeout(FLUSH_TIMEOUT);
-    }
+    daemon.shut_down(&inbox);
     result
 }
 
 impl Daemon {
+    /// Stops the members, releases the lease, and delivers the last replies.
+    fn shut_down(mut self, inbox: &Receiver<Input>) {
+        self.stop_members();
+        self.lease = None;
+        for input in inbox.try_iter() {
+            if let Input::Agent(_, reply) = input {
+                self.broadcast(&reply);
+            }
+        }
+        // Connections close only when the process exits, so a launcher that sees the close knows
+        // that all members have stopped.
+        for launcher in self.launchers.into_values() {
+            drop(launcher.replies);
+            let _ = launcher.flushed.recv_timeout(FLUSH_TIMEOUT);
+        }
+    }
+
+    /// Handles inputs and timeouts until the daemon should exit.
     fn serve(&mut self, inbox: &Receiver<Input>) -> Result<()> {
         loop {
             let first = inbox.recv_timeout(WAIT_MAX);
             for input in first.into_iter().chain(inbox.try_iter()) {
-                if !self.handle(input)? {
+                if self.handle(input)? == Next::Exit {
                     return Ok(());
                 }
             }
@@ -169,14 +190,14 @@ impl Daemon {
                 members.status_at = now;
             }
             self.update_lease(now);
-            if self.poll_stop_signal(now)? || self.is_abandoned(now) {
+            if self.poll_stop_signal(now)? == Next::Exit || self.is_abandoned(now) {
                 return Ok(());
             }
         }
     }
 
-    /// Returns whether the daemon should exit because of a stop signal.
-    fn poll_stop_signal(&mut self, now: Duration) -> io::Result<bool> {
+    /// Executes the reaction to a stop signal that is due, if any.
+    fn poll_stop_signal(&mut self, now: Duration) -> io::Result<Next> {
         let is_held = self.launchers.values().any(|it| it.is_holding);
         let members = self.members.as_ref().filter(|it| it.job.is_committed);
         let signal = self.stop_signal.as_mut();
@@ -193,20 +214,21 @@ impl Daemon {
                 })?;
             }
             (Some(Reaction::Continue), _) => self.stop_signal = None,
-            (reaction, _) => return Ok(reaction == Some(Reaction::Exit)),
+            (Some(Reaction::Exit), _) => return Ok(Next::Exit),
+            (None, _) | (Some(Reaction::Checkpoint), None) => {}
         }
-        Ok(false)
+        Ok(Next::Continue)
     }
 
-    /// Passes on a reply of the agent for the job `id`. Returns `false` if the daemon should exit.
-    fn forward(&mut self, id: u64, reply: &Reply) -> bool {
+    /// Passes on a reply of the agent for the job `id`.
+    fn forward(&mut self, id: u64, reply: &Reply) -> Next {
         let Some(members) = self.members.as_mut().filter(|it| it.job.id == id) else {
-            return true;
+            return Next::Continue;
         };
         match reply {
             Reply::Alert(_, Alert::Signaled) => {
                 self.stop_signal.get_or_insert_default();
-                return true;
+                return Next::Continue;
             }
             Reply::Layout(layout) => _ = members.job.adopt(*layout.clone()),
             Reply::Stations(_) => members.stations = Some(reply.clone()),
@@ -214,12 +236,17 @@ impl Daemon {
             _ => {}
         }
         self.broadcast(reply);
-        !matches!(reply, Reply::Failed(_) | Reply::Stopped)
+        match reply {
+            Reply::Failed(_) | Reply::Stopped => Next::Exit,
+            _ => Next::Continue,
+        }
     }
 
-    /// Handles one input event. Returns `false` if the daemon should exit.
-    fn handle(&mut self, input: Input) -> Result<bool> {
-        self.contenders -= u32::from(matches!(input, Input::Reserved(..)));
+    /// Handles one input event.
+    fn handle(&mut self, input: Input) -> Result<Next> {
+        if matches!(input, Input::Reserved(..)) {
+            self.contenders -= 1;
+        }
         match input {
             Input::Connected(stream) => self.attach(stream)?,
             Input::Received(number, request) => {
@@ -232,7 +259,10 @@ impl Daemon {
                 }
             }
             Input::Reserved(number, Ok(lease)) => {
-                self.lease = Some((lease, number));
+                self.lease = Some(HeldLease {
+                    lease,
+                    launcher: number,
+                });
                 self.reply(number, Reply::Reserved);
             }
             Input::Reserved(number, Err(Error::InUse(error))) => {
@@ -255,13 +285,15 @@ impl Daemon {
             }
             Input::Terminate => self.stop_signal.get_or_insert_default().is_leaving = true,
         }
-        Ok(true)
+        Ok(Next::Continue)
     }
 
+    /// Starts to serve a new launcher, and greets it with the job that this host runs, if any.
     fn attach(&mut self, stream: UnixStream) -> io::Result<()> {
         self.connections += 1;
         self.last_seen = self.clock.now();
-        let (number, inputs) = (self.connections, self.inputs.clone());
+        let number = self.connections;
+        let inputs = self.inputs.clone();
         let reader = BufReader::new(stream.try_clone()?);
         spawn("plurix-requests", move || {
             for line in reader.split(b'\n').map_while(Result::ok) {
@@ -287,21 +319,12 @@ impl Daemon {
         Ok(())
     }
 
-    /// Executes a request of the launcher `number`. Returns `false` if the daemon should exit.
-    fn execute(&mut self, number: u64, request: Request) -> Result<bool> {
+    /// Executes a request of the launcher `number`.
+    fn execute(&mut self, number: u64, request: Request) -> Result<Next> {
         match request {
             Request::Reserve { dir, run } => self.reserve(number, dir.into(), run)?,
             Request::Prepare { dir } => {
-                self.stop_members();
-                let responder = Responder::start().context("cannot listen on a TCP port")?;
-                let dir = dir.as_ref().map(Path::new);
-                let replica = dir.map(replicas::newest);
-                let info = HostInfo {
-                    endpoint: self.responder.insert(responder).endpoint.clone(),
-                    cpu: cpus::of_host(),
-                    replica: replica.transpose()?.flatten(),
-                    shard_dirs: dir.map(replicas::with_shards).unwrap_or_default(),
-                };
+                let info = self.prepare(dir.as_ref().map(Path::new))?;
                 self.reply(number, Reply::Prepared(info));
             }
             Request::Reach {
@@ -329,10 +352,27 @@ impl Daemon {
             }
             Request::Stop => {
                 self.broadcast(&Reply::Stopping);
-                return Ok(false);
+                return Ok(Next::Exit);
             }
         }
-        Ok(true)
+        Ok(Next::Continue)
+    }
+
+    /// Stops the current job, reserves a port, and describes this host and its data in `dir`.
+    fn prepare(&mut self, dir: Option<&Path>) -> Result<HostInfo> {
+        self.stop_members();
+        let responder = Responder::start().context("cannot listen on a TCP port")?;
+        let mut info = HostInfo {
+            endpoint: self.responder.insert(responder).endpoint.clone(),
+            cpu: cpus::of_host(),
+            replica: None,
+            shard_dirs: Vec::new(),
+        };
+        if let Some(dir) = dir {
+            info.replica = replicas::newest(dir)?;
+            info.shard_dirs = replicas::with_shards(dir);
+        }
+        Ok(info)
     }
 
     /// Executes [`Request::Start`] for the launcher `number`.
@@ -342,26 +382,11 @@ impl Daemon {
         }
         let mut members = match self.members.take_if(|it| it.job.id == job.id) {
             Some(members) => members,
-            None => {
-                self.stop_members();
-                self.responder = None;
-                let (site, id, now) = (Site::of_daemon(&job)?, job.id, self.clock.now());
-                let replies = sink(&self.inputs, move |reply| Input::Agent(id, reply));
-                Members {
-                    cluster: site.cluster.clone(),
-                    agent: Agent::spawn(*job.clone(), host, site, replies)?,
-                    job: *job.clone(),
-                    stations: None,
-                    retired: None,
-                    status_at: now,
-                    busy_at: now,
-                }
-            }
+            None => self.replace_members(&job, host)?,
         };
         if job.is_committed {
-            if !std::mem::replace(&mut members.job.is_committed, true)
-                && let Some(dir) = &job.dir
-            {
+            let was_committed = std::mem::replace(&mut members.job.is_committed, true);
+            if !was_committed && let Some(dir) = &job.dir {
                 let current = job.all_servers().map(|it| it.name.clone());
                 replicas::remove_obsolete(dir.into(), current.collect());
             }
@@ -372,6 +397,26 @@ impl Daemon {
             self.reply(number, retired);
         }
         Ok(())
+    }
+
+    /// Stops the current job, and starts an agent for `job` as its host number `host`.
+    fn replace_members(&mut self, job: &Job, host: usize) -> Result<Members> {
+        self.stop_members();
+        // This frees the port for the page server.
+        self.responder = None;
+        let site = Site::of_daemon(job)?;
+        let id = job.id;
+        let now = self.clock.now();
+        let replies = sink(&self.inputs, move |reply| Input::Agent(id, reply));
+        Ok(Members {
+            cluster: site.cluster.clone(),
+            agent: Agent::spawn(job.clone(), host, site, replies)?,
+            job: job.clone(),
+            stations: None,
+            retired: None,
+            status_at: now,
+            busy_at: now,
+        })
     }
 
     /// Starts to acquire a lease for the launcher `number`, which has found no job with a quorum.
@@ -393,35 +438,44 @@ impl Daemon {
 
     /// Acquires the lease of `run` if this host joins the run late or its agent was restarted.
     fn ensure_lease(&mut self, number: u64, dir: &Path, run: u64) -> Result<()> {
-        let lease = match self.lease.take_if(|(lease, _)| lease.run == run) {
-            Some((lease, _)) => lease,
+        let lease = match self.lease.take_if(|held| held.lease.run == run) {
+            Some(held) => held.lease,
             None => {
                 self.stop_members();
                 self.lease = None;
                 Lease::acquire(dir, run, |text| self.reply(number, Reply::Notice(text)))?
             }
         };
-        self.lease = Some((lease, number));
+        self.lease = Some(HeldLease {
+            lease,
+            launcher: number,
+        });
         Ok(())
     }
 
     /// Releases an unused lease, and lets other runs wait for a job that cannot continue.
     fn update_lease(&mut self, now: Duration) {
-        let lease = self.lease.as_ref();
-        let launcher = lease.and_then(|(_, it)| self.launchers.get(it));
+        let Some(held) = &self.lease else {
+            // Without a lease, no launcher is known to be working on the job.
+            if self.contenders > 0 {
+                self.stop_members();
+            }
+            return;
+        };
+        let launcher = self.launchers.get(&held.launcher);
         let silence = launcher.map_or(Duration::MAX, |it| now - it.last_seen);
         if self.contenders > 0 && silence >= SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT {
             self.stop_members();
             self.lease = None;
-        }
-        let members = self.members.as_ref();
-        self.lease
-            .take_if(|(_, it)| members.is_none() && !self.launchers.contains_key(it));
-        let is_running =
-            members.is_some_and(|it| it.job.is_committed && now - it.status_at < FAILURE_TIMEOUT);
-        if let Some((lease, _)) = &self.lease {
+        } else if self.members.is_none() && launcher.is_none() {
+            self.lease = None;
+        } else {
+            let is_running = self.members.as_ref().is_some_and(|members| {
+                members.job.is_committed && now - members.status_at < FAILURE_TIMEOUT
+            });
             // A launcher that has just failed must not cause the refusal of its successor.
-            lease.set_active(is_running || silence < FAILURE_TIMEOUT / 2);
+            held.lease
+                .set_active(is_running || silence < FAILURE_TIMEOUT / 2);
         }
     }
 
@@ -439,13 +493,16 @@ impl Daemon {
     }
 
     fn stop_members(&mut self) {
-        self.lease.iter().for_each(|(it, _)| it.set_active(false));
+        if let Some(held) = &self.lease {
+            held.lease.set_active(false);
+        }
         if let Some(members) = self.members.take() {
             members.agent.stop();
         }
     }
 
-    /// Whether no launcher is attached and there is no reason to wait for one any longer.
+    /// Disconnects silent launchers. Returns whether no launcher is attached, and there is no reason
+    /// to wait for one any longer.
     fn is_abandoned(&mut self, now: Duration) -> bool {
         let job = self.members.as_ref().map(|it| &it.job);
         let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.settings.failure_timeout);

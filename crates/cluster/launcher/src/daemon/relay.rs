@@ -78,6 +78,7 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<Unix
     let address = SocketAddr::from_abstract_name(&socket)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while Instant::now() < deadline {
+        // Binding succeeds only if no daemon runs.
         if let Ok(listener) = UnixListener::bind_addr(&address) {
             if let Some(daemon) = daemon {
                 bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);

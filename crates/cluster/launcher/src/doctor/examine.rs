@@ -97,6 +97,7 @@ pub fn probe() -> Vec<Check> {
     vec![Check::new("architecture", Status::Warning, text)]
 }
 
+/// Checks the resource limits that a large or distributed job can exceed.
 fn limits() -> [Check; 3] {
     let unlimited = |name, resource, option| match getrlimit(resource).current {
         None => Check::new(name, Status::Ok, "unlimited"),

@@ -82,7 +82,8 @@ fn wait(
     timeout: Duration,
     is_pending: impl Fn(&Host) -> bool,
 ) -> Result<Vec<Option<SystemTime>>> {
-    let (start, mut times) = (remote.clock.now(), vec![None; remote.hosts.len()]);
+    let start = remote.clock.now();
+    let mut times = vec![None; remote.hosts.len()];
     while times.contains(&None) {
         remote.poll(Duration::MAX)?;
         let is_late = remote.clock.now() - start > timeout;
@@ -113,7 +114,8 @@ fn ask(
 /// Checks `hosts`, or else this machine.
 pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
     let Some(hosts) = hosts else {
-        let (host, checks) = ("this machine".to_owned(), examine(&[])?.checks);
+        let host = "this machine".to_owned();
+        let checks = examine(&[])?.checks;
         return Ok(vec![HostReport { host, checks }]);
     };
     let mut remote = Connections::new(hosts, None, Duration::ZERO)?;
@@ -124,6 +126,7 @@ pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
     reports
 }
 
+/// Has each host examine itself and its connections, and compares the hosts with each other.
 fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     wait(remote, TIMEOUT, |it| it.state == State::Connecting)?;
     ask(remote, &Request::Prepare { dir: None }, TIMEOUT)?;
@@ -135,14 +138,15 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     let own_round_trips = round_trips(&endpoints)?;
     let asked_at = SystemTime::now();
     let times = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
-    let all = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
+    let all_findings = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
         Some(Reply::Examined(findings)) => Some(findings),
         _ => None,
     }));
-    let cpus = Vec::from_iter(all.iter().flatten().map(|it| &it.cpu));
-    let (first, resumed) = (most_portable(&cpus), resume_between_kinds(remote, &all)?);
+    let cpus = Vec::from_iter(all_findings.iter().flatten().map(|it| &it.cpu));
+    let first = most_portable(&cpus);
+    let resumed = resume_between_kinds(remote, &all_findings)?;
     let report = |(index, host): (usize, &Host)| {
-        let (Some(findings), Some(time)) = (&all[index], times[index]) else {
+        let (Some(findings), Some(time)) = (&all_findings[index], times[index]) else {
             return unreachable_host(host);
         };
         let mut checks = vec![Check::new("remote shell", Status::Ok, &findings.platform)];
@@ -153,9 +157,10 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
             check_clock(findings.times, [asked_at, time]),
         ]);
         for (index, peer) in peers.iter().enumerate() {
-            checks.push(match *peer == host.name {
-                true => check_connection("TCP from this machine", own_round_trips[index]),
-                false => check_connection(&format!("TCP to {peer}"), findings.round_trips[index]),
+            checks.push(if *peer == host.name {
+                check_connection("TCP from this machine", own_round_trips[index])
+            } else {
+                check_connection(&format!("TCP to {peer}"), findings.round_trips[index])
             });
         }
         let host = host.name.clone();
@@ -164,24 +169,52 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     Ok(remote.hosts.iter().enumerate().map(report).collect())
 }
 
+/// A host that represents all hosts with its kernel and CPU.
+struct Kind<'a> {
+    host: usize,
+    cpu: &'a Cpu,
+    /// The checkpoint of the test program that the host has taken.
+    checkpoint: &'a [u8],
+}
+
+/// Returns the first host of each kind that has taken a checkpoint.
+fn one_host_per_kind(findings: &[Option<Findings>]) -> Vec<Kind<'_>> {
+    let mut seen = BTreeSet::new();
+    let mut kinds = Vec::new();
+    for (host, found) in findings.iter().enumerate() {
+        if let Some(Findings {
+            platform,
+            cpu,
+            checkpoint: Some(checkpoint),
+            ..
+        }) = found
+            && seen.insert((platform, cpu))
+        {
+            kinds.push(Kind {
+                host,
+                cpu,
+                checkpoint,
+            });
+        }
+    }
+    kinds
+}
+
 /// Resumes a checkpoint from each kind of host on each other kind that has the necessary CPU
 /// extensions. Returns the checks of each host.
 fn resume_between_kinds(
     remote: &mut Connections,
-    all: &[Option<Findings>],
+    findings: &[Option<Findings>],
 ) -> Result<Vec<Vec<Check>>> {
-    let mut seen = BTreeSet::new();
-    let kinds = Vec::from_iter(all.iter().enumerate().filter_map(|(index, it)| {
-        let (it, checkpoint) = (it.as_ref()?, it.as_ref()?.checkpoint.as_ref()?);
-        seen.insert((&it.platform, &it.cpu))
-            .then_some((index, &it.cpu, checkpoint))
-    }));
-    let mut checks = vec![Vec::new(); all.len()];
-    for &(origin, cpu, checkpoint) in &kinds {
-        let targets = kinds.iter().filter(|it| it.1.is_superset(cpu));
-        for &(target, ..) in targets.filter(|it| it.0 != origin) {
-            let [origin, name] = [origin, target].map(|it| remote.hosts[it].name.clone());
-            let checkpoint = checkpoint.clone();
+    let kinds = one_host_per_kind(findings);
+    let mut checks = vec![Vec::new(); findings.len()];
+    for source in &kinds {
+        let can_resume =
+            |other: &&Kind<'_>| other.host != source.host && other.cpu.is_superset(source.cpu);
+        for target in kinds.iter().filter(can_resume).map(|kind| kind.host) {
+            let origin = remote.hosts[source.host].name.clone();
+            let name = remote.hosts[target].name.clone();
+            let checkpoint = source.checkpoint.to_vec();
             remote.hosts[target].send(Request::Resume { origin, checkpoint });
             let is_pending = |it: &Host| it.name == name && it.answer.is_none();
             wait(remote, JOBS_TIMEOUT, is_pending)?;

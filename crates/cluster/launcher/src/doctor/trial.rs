@@ -67,7 +67,8 @@ impl Workspace {
         command.current_dir(self.path("")).stdin(Stdio::null());
         command.stdout(Stdio::null()).stderr(log.try_clone()?);
         let mut child = command.spawn()?;
-        let (start, mut should_stop) = (Instant::now(), code == EXIT_PREEMPTED);
+        let start = Instant::now();
+        let mut should_stop = code == EXIT_PREEMPTED;
         let outcome = loop {
             match child.try_wait()? {
                 Some(status) if status.code() == Some(code.into()) => return Ok(()),
@@ -115,7 +116,8 @@ pub(super) fn checkpoint() -> Result<Vec<u8>> {
     let backup = "--backup-to ../backup --server-option backup-keep=1";
     let line = format!("{RUN} --dir ../heap {backup} ./test-program");
     workspace.run(&line, EXIT_PREEMPTED)?;
-    let (backup, mut objects) = (workspace.path("../backup"), Objects::new());
+    let backup = workspace.path("../backup");
+    let mut objects = Objects::new();
     let mut pending = vec![backup.clone()];
     while let Some(path) = pending.pop() {
         if path.is_dir() {
@@ -142,7 +144,9 @@ pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
     folders.recursive(true).mode(0o700);
     for (name, bytes) in postcard::from_bytes::<Objects>(&packed).context("invalid backup")? {
         let path = workspace.path("../backup").join(name);
-        path.parent().map_or(Ok(()), |it| folders.create(it))?;
+        if let Some(parent) = path.parent() {
+            folders.create(parent)?;
+        }
         fs::write(path, bytes)?;
     }
     workspace.run("restore --from ../backup --dir ../heap", 0)?;

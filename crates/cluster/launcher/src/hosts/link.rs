@@ -1,4 +1,5 @@
-//! The launcher's connection to one agent, through a remote shell.
+//! Starts the agent on a host through `ssh`, or through `srun` in a Slurm allocation. That process
+//! is then the launcher's *link* to the agent.
 //!
 //! The remote command is just `sh`, which works whether or not the remote shell passes its
 //! arguments through another shell. Everything else travels on standard input:
@@ -15,7 +16,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -35,6 +36,10 @@ const SRUN_OPTIONS: &str = "--nodes=1 --ntasks=1 --ntasks-per-node=1 --overlap -
 /// Time allowed for a remote shell's last error message to arrive after its output has closed.
 const LAST_ERROR_WAIT: Duration = Duration::from_millis(500);
 
+/// Maximum number of lines that are read from a remote shell's standard error, and that are shown.
+const ERROR_LINES_MAX: usize = 1000;
+const ERROR_LINES_SHOWN: usize = 3;
+
 /// How a command is started on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum Shell {
@@ -47,6 +52,7 @@ pub(crate) enum Shell {
 }
 
 impl Shell {
+    /// Returns the command that runs `sh` on `host`.
     fn command(&self, host: &str) -> Command {
         let mut command;
         match self {
@@ -72,7 +78,8 @@ impl Shell {
 /// Size and checksum of this process's executable. Hosts with the same identity need no copy.
 pub fn executable_identity() -> io::Result<String> {
     let mut file = BufReader::with_capacity(1 << 20, File::open(OWN_EXECUTABLE)?);
-    let (mut checksum, mut bytes) = (crc32fast::Hasher::new(), 0);
+    let mut checksum = crc32fast::Hasher::new();
+    let mut bytes = 0;
     while let chunk @ [_, ..] = file.fill_buf()? {
         let length = chunk.len();
         checksum.update(chunk);
@@ -114,10 +121,13 @@ pub(crate) enum LinkEvent {
 
 /// The local process of a remote shell.
 #[derive(Debug)]
-pub(crate) struct Link(Child);
+pub(crate) struct Link {
+    process: Child,
+}
 
 impl Link {
-    /// Starts the agent on `host`.
+    /// Starts the agent on `host` by passing `script` to a remote shell. Two threads read the
+    /// shell's output, and call `events`.
     pub(crate) fn open(
         shell: &Shell,
         host: &str,
@@ -154,33 +164,39 @@ impl Link {
                 events(event);
             };
             let result = bootstrap_and_forward(input, output, &script, &emit);
-            let lines = std::iter::from_fn(|| last_errors.recv_timeout(LAST_ERROR_WAIT).ok());
-            let lines: Vec<_> = lines.take(1000).filter(|it| !it.is_empty()).collect();
-            emit(LinkEvent::Closed(match result {
-                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => error.to_string(),
-                _ if lines.is_empty() => "the remote shell has ended".to_owned(),
-                _ => lines[lines.len().saturating_sub(3)..].join("; "),
-            }));
+            emit(LinkEvent::Closed(explain_end(result, &last_errors)));
         })?;
-        Ok(Self(child))
+        Ok(Self { process: child })
     }
 
     /// Kills the remote shell's local processes, which leads to [`LinkEvent::Closed`].
     pub(crate) fn kill(&self) {
         // The group is gone if its processes have already exited.
-        let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+        let _ = kill_process_group(Pid::from_child(&self.process), Signal::KILL);
     }
 
     pub(crate) fn has_exited(&mut self) -> bool {
-        !matches!(self.0.try_wait(), Ok(None))
+        !matches!(self.process.try_wait(), Ok(None))
     }
 
     /// Kills and reaps the process.
     pub(crate) fn close(mut self) {
         if !self.has_exited() {
             self.kill();
-            let _ = self.0.wait();
+            let _ = self.process.wait();
         }
+    }
+}
+
+/// Explains why a remote shell has ended, from the `result` of the link or the shell's last
+/// `errors`.
+fn explain_end(result: io::Result<()>, errors: &Receiver<String>) -> String {
+    let lines = std::iter::from_fn(|| errors.recv_timeout(LAST_ERROR_WAIT).ok());
+    let lines = Vec::from_iter(lines.take(ERROR_LINES_MAX).filter(|line| !line.is_empty()));
+    match result {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => error.to_string(),
+        _ if lines.is_empty() => "the remote shell has ended".to_owned(),
+        _ => lines[lines.len().saturating_sub(ERROR_LINES_SHOWN)..].join("; "),
     }
 }
 
@@ -196,8 +212,10 @@ fn bootstrap_and_forward(
     for line in BufReader::new(output).split(b'\n') {
         let line = line?;
         if let Ok(reply) = serde_json::from_slice(&line) {
+            // The first reply shows that the agent runs. From then on, the input carries requests.
             if let Some(input) = input.take() {
-                emit(LinkEvent::Opened(spawn_writer(input)?.0));
+                let (requests, _) = spawn_writer(input)?;
+                emit(LinkEvent::Opened(requests));
             }
             emit(LinkEvent::Reply(reply));
         } else if let Some(input) = &mut input {
@@ -212,6 +230,7 @@ fn bootstrap_and_forward(
     Ok(())
 }
 
+/// Sends this process's executable to a host, if the `platform` that it has reported is the same.
 fn copy_executable(
     input: &mut ChildStdin,
     platform: &str,

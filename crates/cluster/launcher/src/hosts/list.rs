@@ -67,7 +67,8 @@ impl Hosts {
             (1..=STATIONS_MAX).contains(&count),
             Usage: "{count} hosts are listed; expected 1 to {STATIONS_MAX}"
         );
-        let (mut names, mut slots) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut slots = Vec::new();
         for name in listed {
             // A leading hyphen would make the name an option of the remote shell.
             if name.is_empty() || name.starts_with('-') || name.contains(char::is_whitespace) {
@@ -99,6 +100,7 @@ fn read_hostfile(file: &Path) -> Result<Vec<String>> {
     hosts.map_err(|reason| Error::Usage(format!("--hosts @{}: {reason}", file.display())))
 }
 
+/// Parses lines of the form `HOST` or `HOST slots=N`. Returns each host once per slot.
 fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
     let mut hosts = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {

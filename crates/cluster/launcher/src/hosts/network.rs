@@ -51,7 +51,8 @@ impl Responder {
     pub(crate) fn start() -> io::Result<Self> {
         let addresses = local_addresses();
         let listener = bind(addresses.iter().any(IpAddr::is_ipv6))?;
-        let (port, token) = (listener.local_addr()?.port(), random());
+        let port = listener.local_addr()?.port();
+        let token = random();
         let accepting = listener.try_clone()?;
         let thread = std::thread::Builder::new().spawn(move || {
             loop {
@@ -79,12 +80,15 @@ impl Drop for Responder {
     fn drop(&mut self) {
         // Shutting the socket down makes the pending `accept` fail, which ends the thread. The port
         // is free only after that.
-        if shutdown(&self.listener, Shutdown::Read).is_ok() {
-            self.thread.take().map(JoinHandle::join);
+        if shutdown(&self.listener, Shutdown::Read).is_ok()
+            && let Some(thread) = self.thread.take()
+        {
+            let _ = thread.join();
         }
     }
 }
 
+/// Listens on a random one of the [`PORTS`], on all addresses of this host.
 fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
     let any: IpAddr = if has_ipv6 {
         Ipv6Addr::UNSPECIFIED.into()
@@ -109,8 +113,11 @@ pub(crate) fn local_addresses() -> Vec<IpAddr> {
     addresses
 }
 
+/// Returns the local IPv4 addresses in `text`, the contents of `/proc/net/fib_trie`. Each leaf of
+/// that routing table is followed by its routes.
 fn parse_fib_trie(text: &str) -> Vec<IpAddr> {
-    let (mut addresses, mut leaf) = (Vec::new(), None);
+    let mut addresses = Vec::new();
+    let mut leaf = None;
     for line in text.lines().map(str::trim) {
         if let Some(address) = line.strip_prefix("|-- ") {
             leaf = address.parse::<IpAddr>().ok();
@@ -136,7 +143,8 @@ pub(crate) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec
     let (sender, results) = channel();
     for (index, endpoint) in endpoints.iter().enumerate() {
         for address in &endpoint.addresses {
-            let (sender, token) = (sender.clone(), endpoint.token);
+            let sender = sender.clone();
+            let token = endpoint.token;
             let address = SocketAddr::new(*address, endpoint.port);
             spawn("plurix-reach", move || {
                 if read_token(address).is_ok_and(|found| found == token) {
@@ -176,6 +184,7 @@ pub(crate) fn round_trips(endpoints: &[Endpoint]) -> io::Result<Vec<Option<Durat
     Ok(endpoints.iter().zip(reached).map(measure).collect())
 }
 
+/// Connects to a [`Responder`], and returns its token.
 fn read_token(address: SocketAddr) -> io::Result<u64> {
     let mut stream = TcpStream::connect_timeout(&address, REACH_TIMEOUT)?;
     stream.set_read_timeout(Some(REACH_TIMEOUT))?;

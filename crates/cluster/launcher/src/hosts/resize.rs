@@ -18,13 +18,13 @@ use plurix::Status;
 use super::Hosts;
 use super::connections::{Connections, Host, State};
 use super::network::{choose, reach};
-use crate::admin::{Admin, Report};
+use crate::admin::{Admin, MembershipChange, Report};
 use crate::cluster::{Cluster, is_connected};
 use crate::config::Recovery;
 use crate::error::{Result, bail, ensure};
 use crate::job::placement::{place, rehome};
 use crate::job::{HostState, Job, Server, agent_number};
-use crate::protocol::{Reply, Request};
+use crate::protocol::{Reply, Request, StationList};
 
 /// Deadline for an agent's answer, and for any sign of life while it starts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -93,6 +93,8 @@ impl Resize<'_> {
         })
     }
 
+    /// Takes the host `name` through the stages of the module's diagram. After an interruption,
+    /// another call repeats them safely.
     fn drain(&mut self, name: &str) -> Result<Report> {
         let Some(host) = self.job.host_index(name) else {
             bail!(Refused: "the job lacks the host {name}");
@@ -110,7 +112,7 @@ impl Resize<'_> {
             job.promote_store(Some(host), is_spare);
             Ok(())
         })?;
-        self.await_servers(host, false)?;
+        self.await_servers(Some(host))?;
         let status = self.admin.status()?;
         self.job.update(&mut self.admin.station, |job| {
             check_drain(job, host, &status)?;
@@ -119,6 +121,7 @@ impl Resize<'_> {
         })?;
         self.await_stations(&[])?;
         if let Some(server) = server {
+            // Moving a station has already taken a checkpoint.
             if moved.is_empty() {
                 self.admin.await_checkpoint()?;
             }
@@ -138,6 +141,7 @@ impl Resize<'_> {
         self.admin.report(name, Some(moved))
     }
 
+    /// Starts an agent on the host `name`, and gives it a page server and its share of the stations.
     fn add(&mut self, name: &str) -> Result<Report> {
         check_movable(&self.job)?;
         let running = &self.remote.hosts[SUBJECT].running_job;
@@ -149,9 +153,10 @@ impl Resize<'_> {
             let host = job.host_index(name);
             host.is_none_or(|host| job.states[host] == HostState::Drained)
         };
-        let address = match is_new(&self.job) {
-            true => Some(self.choose_address(name)?),
-            false => None,
+        let address = if is_new(&self.job) {
+            Some(self.choose_address(name)?)
+        } else {
+            None
         };
         let host = self.job.update(&mut self.admin.station, |job| {
             ensure!(
@@ -175,7 +180,7 @@ impl Resize<'_> {
             rehome(&mut job.homes, &usable, host);
             Ok(place(&job.homes, &usable))
         })?;
-        self.await_servers(host, true)?;
+        self.await_servers(None)?;
         let moved = (1..).zip(placed).filter(|(_, it)| *it == host);
         let moved: Vec<_> = moved.map(|(number, _)| number).collect();
         self.await_stations(&moved)?;
@@ -187,7 +192,8 @@ impl Resize<'_> {
         let Reply::Prepared(info) = self.ask(SUBJECT, Request::Prepare { dir: None })? else {
             bail!(Hosts: "the agent on host {name} sent an unexpected reply");
         };
-        let (via, port) = (self.remote.hosts.len() - 1, info.endpoint.port);
+        let via = self.remote.hosts.len() - 1;
+        let port = info.endpoint.port;
         let endpoints = [info.endpoint];
         let request = Request::Reach {
             endpoints: endpoints.to_vec(),
@@ -214,13 +220,14 @@ impl Resize<'_> {
     }
 
     /// Invites the new voters, and waits until the page servers of the live hosts vote and store
-    /// shards. The page server on `host` is awaited only if `includes_host` is set.
-    fn await_servers(&mut self, host: usize, includes_host: bool) -> Result<()> {
-        let (remote, job) = (&mut *self.remote, &self.job);
+    /// shards. The page server on the host `leaving` is not awaited.
+    fn await_servers(&mut self, leaving: Option<usize>) -> Result<()> {
+        let remote = &mut *self.remote;
+        let job = &self.job;
         self.admin.wait(|admin, status| {
             poll(remote)?;
             let is_awaited = |server: &&Server| {
-                (includes_host || server.host != host)
+                Some(server.host) != leaving
                     && job.states[server.host] == HostState::Active
                     && is_connected(status, agent_number(server.host))
             };
@@ -228,7 +235,9 @@ impl Resize<'_> {
                 if !voter.votes(status) {
                     if !voter.is_member(status) {
                         // After a failure, the next iteration repeats the request.
-                        let _ = admin.cluster.change_servers(&voter.endpoint(), true);
+                        let _ = admin
+                            .cluster
+                            .change_servers(&voter.endpoint(), MembershipChange::Add);
                     }
                     let name = &job.hosts[voter.host];
                     return Ok(Some(format!("the page server on host {name} to vote")));
@@ -243,7 +252,8 @@ impl Resize<'_> {
     /// Waits until the host runs the stations `expected`, or none if that is empty and the host is
     /// being drained, and until all stations have joined again.
     fn await_stations(&mut self, expected: &[u32]) -> Result<()> {
-        let (remote, job) = (&mut *self.remote, &self.job);
+        let remote = &mut *self.remote;
+        let job = &self.job;
         let stage = match job.settings.recovery {
             Recovery::Checkpoint => "the next checkpoint, after which the stations move",
             _ => "the stations to move",
@@ -253,13 +263,14 @@ impl Resize<'_> {
             let host = &remote.hosts[SUBJECT];
             let is_active = job.host_index(&host.name).map(|it| job.states[it]);
             let is_active = is_active == Some(HostState::Active);
-            let is_done = host.stations.as_ref().is_some_and(|it| {
-                it.revision >= job.revision
-                    && expected.iter().all(|number| it.numbers.contains(number))
-                    && (is_active || (it.numbers.is_empty() && !it.is_handing_over))
-            });
-            let is_complete = job.stations().all(|it| is_connected(status, it));
-            Ok((!is_done || !is_complete).then(|| stage.to_owned()))
+            let is_final = |reported: &StationList| {
+                let has_all = expected.iter().all(|it| reported.numbers.contains(it));
+                let has_none = reported.numbers.is_empty() && !reported.is_handing_over;
+                reported.revision >= job.revision && has_all && (is_active || has_none)
+            };
+            let is_done = host.stations.as_ref().is_some_and(is_final)
+                && job.stations().all(|it| is_connected(status, it));
+            Ok((!is_done).then(|| stage.to_owned()))
         })
     }
 }
@@ -319,6 +330,7 @@ fn poll(remote: &mut Connections) -> Result<()> {
     }
 }
 
+/// Fails if moving a station would lose the job's work.
 fn check_movable(job: &Job) -> Result<()> {
     ensure!(
         job.settings.recovery != Recovery::Restart,

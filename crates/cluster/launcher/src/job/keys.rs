@@ -50,6 +50,7 @@ impl JobKeys {
         Self::issue(&dir, addresses)
     }
 
+    /// Issues a certificate for `addresses` from the `authority` in that directory.
     fn issue(authority: &Path, addresses: Vec<String>) -> Result<Self> {
         let machine = Machine {
             name: "plurix run".to_owned(),

@@ -61,9 +61,12 @@ impl Job {
     pub(crate) fn adopt(&mut self, layout: Layout) -> bool {
         let is_newer = layout.id == self.id && layout.revision > self.revision;
         if is_newer {
-            (self.revision, self.hosts) = (layout.revision, layout.hosts);
-            (self.states, self.homes) = (layout.states, layout.homes);
-            (self.servers, self.stores) = (layout.servers, layout.stores);
+            self.revision = layout.revision;
+            self.hosts = layout.hosts;
+            self.states = layout.states;
+            self.homes = layout.homes;
+            self.servers = layout.servers;
+            self.stores = layout.stores;
         }
         is_newer
     }
@@ -91,7 +94,10 @@ impl Job {
             }
             Ok((job, result))
         })?;
-        result.inspect(|_| *self = job)
+        if result.is_ok() {
+            *self = job;
+        }
+        result
     }
 }
 

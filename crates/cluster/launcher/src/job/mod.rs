@@ -132,7 +132,8 @@ impl Job {
     }
 
     pub(crate) fn resumption(&self) -> Option<Resumption> {
-        let (id, stations) = (self.id, self.homes.len() as u32);
+        let id = self.id;
+        let stations = self.homes.len() as u32;
         self.is_resumed.then_some(Resumption { id, stations })
     }
 

@@ -7,27 +7,32 @@ use std::cmp::Reverse;
 /// The host for each station: its home if that is `alive`, or else the least loaded live host.
 /// Later hosts win ties, because the first ones also run the page servers.
 pub(crate) fn place(homes: &[usize], alive: &[bool]) -> Vec<usize> {
-    let mut load = vec![0_usize; alive.len()];
-    homes.iter().for_each(|home| load[*home] += 1);
-    let place = |home: &usize| {
-        if alive[*home] {
-            return *home;
+    let mut load = count_per_host(homes, alive.len());
+    let mut placed = homes.to_vec();
+    for host in placed.iter_mut().filter(|home| !alive[**home]) {
+        let live = (0..alive.len()).filter(|other| alive[*other]);
+        if let Some(least_loaded) = live.min_by_key(|other| (load[*other], Reverse(*other))) {
+            *host = least_loaded;
+            load[least_loaded] += 1;
         }
-        let live = (0..alive.len()).filter(|host| alive[*host]);
-        let host = live.min_by_key(|host| (load[*host], Reverse(*host)));
-        let host = host.unwrap_or(*home);
-        load[host] += 1;
-        host
-    };
-    homes.iter().map(place).collect()
+    }
+    placed
+}
+
+/// Returns how many of the `placed` stations each of the `hosts` has.
+fn count_per_host(placed: &[usize], hosts: usize) -> Vec<usize> {
+    let mut load = vec![0; hosts];
+    for host in placed {
+        load[*host] += 1;
+    }
+    load
 }
 
 /// Makes `host` the home of stations from the most loaded hosts, until no host runs two more
 /// stations than `host` does.
 pub(crate) fn rehome(homes: &mut [usize], alive: &[bool], host: usize) {
     loop {
-        let mut load = vec![0_usize; alive.len()];
-        place(homes, alive).iter().for_each(|it| load[*it] += 1);
+        let load = count_per_host(&place(homes, alive), alive.len());
         let is_overloaded = |home: &&mut usize| alive[**home] && load[**home] > load[host] + 1;
         let movable = homes.iter_mut().filter(is_overloaded);
         match movable.max_by_key(|home| load[**home]) {

@@ -29,26 +29,32 @@ impl Job {
     /// directory with shards to one of them. A host that alone can access such a directory gets a
     /// page server regardless of `count`, because it may have the last copy of a shard.
     pub(crate) fn plan_stores(&mut self, candidates: &[Candidate<'_>], count: usize) {
-        let dirs_of = |it: &Server| {
-            let own = candidates.iter().filter(|other| other.host == it.host);
-            own.flat_map(|it| it.shard_dirs).collect::<BTreeSet<_>>()
-        };
-        for it in candidates {
-            let reachable: BTreeSet<_> = self.all_servers().flat_map(dirs_of).collect();
+        for candidate in candidates {
+            let servers = self.all_servers();
+            let reachable = BTreeSet::from_iter(servers.flat_map(|it| shard_dirs(it, candidates)));
             let is_needed = self.all_servers().count() < count
-                || it.shard_dirs.iter().any(|dir| !reachable.contains(dir));
-            if is_needed && self.server_on(it.host).is_none() {
-                self.add_store(it.host, it.address);
+                || candidate
+                    .shard_dirs
+                    .iter()
+                    .any(|dir| !reachable.contains(dir));
+            if is_needed && self.server_on(candidate.host).is_none() {
+                self.add_store(candidate.host, candidate.address);
             }
         }
-        // Hosts that share a file system list the same directories. Spread those over the hosts.
+        self.assign_shard_dirs(candidates);
+    }
+
+    /// Lets one page server inherit each old directory with shards. Hosts that share a file system
+    /// list the same directories, which are spread evenly over them.
+    fn assign_shard_dirs(&mut self, candidates: &[Candidate<'_>]) {
         let mut servers: Vec<_> = self.servers.iter_mut().chain(&mut self.stores).collect();
         let mut heirs = BTreeMap::<_, Vec<_>>::new();
         for (index, server) in servers.iter().enumerate() {
-            for dir in dirs_of(server) {
+            for dir in shard_dirs(server, candidates) {
                 heirs.entry(dir).or_default().push(index);
             }
         }
+        // The seed of a resumed job keeps its own directory.
         heirs.retain(|dir, _| servers.iter().all(|it| it.name != **dir));
         for (dir, heirs) in heirs {
             let load = |index: &usize| {
@@ -90,8 +96,11 @@ impl Job {
         let is_replaced = |it: &Server| self.stores.iter().any(|store| store.host == it.host);
         let stays = |it: &&Server| is_active(it) && !is_replaced(it) && Some(it.host) != leaving;
         let is_needed = self.servers.iter().filter(stays).count() < self.voter_count;
-        let spare = (self.stores.iter()).position(|it| is_active(it) && is_spare(it.host));
-        let Some(spare) = spare.filter(|_| is_needed) else {
+        if !is_needed {
+            return;
+        }
+        let Some(spare) = (self.stores.iter()).position(|it| is_active(it) && is_spare(it.host))
+        else {
             return;
         };
         let store = self.stores.remove(spare);
@@ -113,4 +122,10 @@ impl Job {
             self.stores.push(server);
         }
     }
+}
+
+/// Returns the directories with shards that the host of `server` can access.
+fn shard_dirs<'a>(server: &Server, candidates: &[Candidate<'a>]) -> BTreeSet<&'a String> {
+    let on_host = candidates.iter().filter(|it| it.host == server.host);
+    on_host.flat_map(|it| it.shard_dirs).collect()
 }

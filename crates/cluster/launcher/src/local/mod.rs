@@ -37,6 +37,7 @@ pub(crate) struct Local {
 }
 
 impl Local {
+    /// Reserves the data directory, and creates the emulated network if the run has one.
     pub(crate) fn prepare(config: &Config, view: &View<'_>) -> Result<Self> {
         let dir = RunDir::reserve(config, view)?;
         let create = |link| create_network(config.stations as usize + 1, link);
@@ -48,14 +49,16 @@ impl Local {
         std::path::absolute(&self.dir.heap)
     }
 
+    /// Checks the data directory against `config`, and returns the job and the site of its agent.
     pub(crate) fn plan(&self, config: &Config) -> Result<(Job, Site)> {
         let mut job = Job::new(random(), vec![String::new()], config.settings.clone());
-        (job.is_local, job.is_resumed) = (true, self.dir.has_files());
+        job.is_local = true;
+        job.is_resumed = self.dir.has_files();
         job.dir = config.dir.clone().map(Into::into);
         job.homes = vec![0; config.stations as usize];
         self.dir.check_layout()?;
         self.dir.record_layout()?;
-        let server = |it, name| Server::new(it, 0, self.dir.address(it), name);
+        let server = |number, name| Server::new(number, 0, self.dir.address(number), name);
         job.servers = match config.page_servers {
             1 => vec![server(0, String::new())],
             count => Vec::from_iter((1..=count).map(|it| server(it, format!("server-{it}")))),

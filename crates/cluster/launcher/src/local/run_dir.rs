@@ -64,16 +64,15 @@ impl RunDir {
     /// The run would otherwise start over, miss parts of its checkpoint, or never have a leader.
     pub(super) fn check_layout(&self) -> Result<()> {
         let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
-        let bytes = std::fs::read(self.heap.join(PEERS_FILE)).unwrap_or_default();
-        let recorded = (!bytes.is_empty()).then(|| PEERS.payload(&bytes));
-        let recorded = recorded.transpose().map_err(std::io::Error::other)?;
-        let recorded = recorded.and_then(|it| str::from_utf8(it).ok()?.parse().ok());
-        let peers = recorded.map_or_else(Vec::new, Address::into_vec);
+        let peers = self.recorded_peers()?;
+        // On several hosts, the directories are named `server-N-ID` and `store-N-ID`.
         let is_from_hosts = crate::file_names(&self.heap).any(|name| {
             let parts = Vec::from_iter(name.split('-'));
             matches!(parts[..], ["server" | "store", _, _])
         });
-        let remedy = match (0..=SERVERS_MAX).rfind(is_heap) {
+        // Number 0 is a standalone page server, and replicas count from 1.
+        let last_server = (0..=SERVERS_MAX).rfind(is_heap);
+        let remedy = match last_server {
             _ if is_from_hosts => "--hosts".to_owned(),
             None => return Ok(()),
             Some(0) if self.servers > 1 => "--page-servers 1".to_owned(),
@@ -94,12 +93,26 @@ impl RunDir {
         )
     }
 
+    /// Returns the addresses with which replicated page servers were last started, if any.
+    fn recorded_peers(&self) -> Result<Vec<Address>> {
+        let bytes = std::fs::read(self.heap.join(PEERS_FILE)).unwrap_or_default();
+        if bytes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let payload = PEERS.payload(&bytes).map_err(std::io::Error::other)?;
+        let address = str::from_utf8(payload)
+            .ok()
+            .and_then(|text| text.parse().ok());
+        Ok(address.map_or_else(Vec::new, Address::into_vec))
+    }
+
     /// Fails unless the `intact` page servers can replace the `lost` ones, which were at `peers`.
     fn check_lost_servers(&self, intact: &[u32], lost: &[u32], peers: &[Address]) -> Result<()> {
         let (Some(survivor), Some(lost_server)) = (intact.first(), lost.first()) else {
             return Ok(());
         };
-        let (dir, survivor) = (self.heap.display(), self.dir(*survivor));
+        let dir = self.heap.display();
+        let survivor = self.dir(*survivor);
         let survivor = survivor.display();
         ensure!(
             intact.len() > lost.len(),

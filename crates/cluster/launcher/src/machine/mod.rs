@@ -189,7 +189,8 @@ impl Supervisor {
 
     /// Handles an event at the time `now` of an [`ActiveClock`](crate::clock::ActiveClock).
     pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
-        let (cx, slots) = (&mut self.cx, &mut self.slots);
+        let cx = &mut self.cx;
+        let slots = &mut self.slots;
         cx.now = now;
         match event {
             Event::Tick(suspended) => slots.on_tick(&suspended, cx),
@@ -232,7 +233,9 @@ impl Supervisor {
 
     /// Starts the members that need no status of the cluster.
     fn start_due(&mut self) {
-        let (cx, slots) = (&mut self.cx, &mut self.slots);
+        let cx = &mut self.cx;
+        let slots = &mut self.slots;
+        // A local job starts its stores and stations only once its voters are ready.
         let is_forming = cx.job.is_local && !cx.job.is_committed;
         let has_formed = is_forming && cx.job.servers.iter().all(|it| slots.is_ready(it.member));
         let stores = cx.job.stores.iter().filter(|_| !is_forming || has_formed);
@@ -269,14 +272,16 @@ impl Supervisor {
         if members.is_empty() {
             cx.commands.push(Command::Exit);
         }
+        let grace = if is_graceful { grace } else { Duration::ZERO };
         for member in members {
-            let grace = grace * u32::from(is_graceful);
             self.slots.stop(member, StopReason::Shutdown, grace, cx);
         }
     }
 
+    /// Handles the exit of a process. Schedules its restart, unless the exit was intended.
     fn on_exit(&mut self, member: MemberId, mut cause: ExitCause, message: String) {
-        let (cx, slots) = (&mut self.cx, &mut self.slots);
+        let cx = &mut self.cx;
+        let slots = &mut self.slots;
         let process = slots.on_exit(member);
         let is_stopping = matches!(self.phase, Phase::Stopping { .. });
         self.stations.on_exit(process.stop, cx.now);
@@ -323,7 +328,8 @@ impl Supervisor {
     /// to accept shards again.
     fn adopt(&mut self, layout: Layout) {
         let cx = &mut self.cx;
-        let (old, old_state) = (cx.job.server_on(cx.host).cloned(), cx.job.states[cx.host]);
+        let old = cx.job.server_on(cx.host).cloned();
+        let old_state = cx.job.states[cx.host];
         if !cx.job.adopt(layout) {
             return;
         }

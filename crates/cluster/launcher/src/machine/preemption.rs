@@ -88,11 +88,15 @@ impl Preemption {
 
     /// Returns, once, for how long the checkpoint has been wanted if it must be requested now.
     pub(crate) fn take_request(&mut self, now: Duration) -> Option<Duration> {
-        let waited = now - self.since.filter(|_| !self.is_requested)?;
-        self.is_requested = self.stage != Stage::Setup;
-        self.is_requested.then_some(waited)
+        let since = self.since?;
+        if self.is_requested || self.stage == Stage::Setup {
+            return None;
+        }
+        self.is_requested = true;
+        Some(now - since)
     }
 
+    /// Returns whether the final checkpoint has ended. Gives it up if the setup takes too long.
     pub(crate) fn should_stop(&mut self, now: Duration) -> bool {
         if self.stage == Stage::Setup && self.since.is_some_and(|it| now - it > START_TIMEOUT) {
             self.abandon(CheckpointError::NotStarted);

@@ -72,8 +72,10 @@ impl World {
     fn new(seed: u64, mutant: Option<Mutant>) -> Self {
         let count = if seed.is_multiple_of(4) { 1 } else { 5 };
         let mut job = Job::new(seed, vec![String::new(); count], Default::default());
-        (job.is_local, job.is_committed) = (count == 1, count > 1);
-        (job.dir, job.voter_count) = (Some("dir".into()), 3);
+        job.is_local = count == 1;
+        job.is_committed = count > 1;
+        job.dir = Some("dir".into());
+        job.voter_count = 3;
         job.settings.recovery = Recovery::Checkpoint;
         job.settings.failure_timeout = FAILURE_TIMEOUT;
         job.settings.backup = seed.is_multiple_of(3).then(Default::default);
@@ -139,7 +141,8 @@ impl World {
 
     /// Passes an event to a supervisor, and checks and executes its commands.
     fn deliver(&mut self, index: usize, event: Event) -> Verdict {
-        let (was_saved, host) = (self.hosts[index].is_saved, &mut self.hosts[index]);
+        let was_saved = self.hosts[index].is_saved;
+        let host = &mut self.hosts[index];
         for command in self.supervisors[index].handle(self.now, event) {
             match command {
                 Command::Start(member) => {
@@ -182,7 +185,8 @@ impl World {
         let holder = self.sessions.get(&member).map(|it| it.0);
         let is_taken =
             holder.is_some_and(|it| it != index && self.hosts[it].processes.contains_key(&member));
-        let (is_slow, host) = (self.below(2) == 0, &mut self.hosts[index]);
+        let is_slow = self.below(2) == 0;
+        let host = &mut self.hosts[index];
         let is_online = host.offline_until <= self.now;
         match (&host.processes[&member], &mut host.failed_starts) {
             (Process::Ready, _) if is_online && holder == Some(index) => {
@@ -238,7 +242,8 @@ impl World {
         if !self.is_present(index) {
             self.deliver(index, Event::Session(None))?;
         }
-        let (choice, host) = (self.below(4), &mut self.hosts[index]);
+        let choice = self.below(4);
+        let host = &mut self.hosts[index];
         if host.offline_until > self.now {
             return Ok(());
         }
@@ -393,7 +398,8 @@ fn each_invariant_catches_its_mutant() {
 
 #[test]
 fn a_page_server_that_keeps_failing_slowly_is_given_up() {
-    let (oom, error) = (ExitCause::OutOfMemory(String::new()), ExitCause::Code(1));
+    let oom = ExitCause::OutOfMemory(String::new());
+    let error = ExitCause::Code(1);
     for (is_ready, causes) in [
         (true, vec![&oom, &error, &oom, &error, &oom]),
         (true, vec![&ExitCause::Code(EXIT_FATAL.into())]),

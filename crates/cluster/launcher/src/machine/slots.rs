@@ -110,8 +110,8 @@ impl Slots {
         }
     }
 
-    /// Asks the process of `member` to exit, and kills it after `grace`. Another call can only
-    /// shorten the grace period.
+    /// Asks the process of `member` to exit, and kills it after `grace`, or immediately if that is
+    /// zero. Another call can only shorten the grace period.
     pub(super) fn stop(
         &mut self,
         member: MemberId,
@@ -122,7 +122,8 @@ impl Slots {
         let Some(process) = self.processes.get_mut(&member) else {
             return;
         };
-        let (is_first, kill_at) = (process.stop.replace(reason).is_none(), cx.now + grace);
+        let is_first = process.stop.replace(reason).is_none();
+        let kill_at = cx.now + grace;
         if grace.is_zero() {
             cx.commands.push(Command::Kill(member));
         } else if is_first {
@@ -164,21 +165,7 @@ impl Slots {
         if reason.is_empty() {
             reason = exit.to_string();
         }
-        let cause = match exit {
-            ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
-            // The error is about the user's options or data directory.
-            _ if cx.job.is_local && !cx.job.is_committed => return Err(Failure::Error(reason)),
-            ExitCause::Code(code) if *code == i32::from(EXIT_FATAL) => {
-                return Err(Failure::Fatal(member, reason));
-            }
-            ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
-            ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
-            ExitCause::Code(1) => Cause::Error,
-            ExitCause::Code(1..) | ExitCause::Signal(_) if member.is_server() => Cause::Error,
-            _ if process.ready_at.is_none() => Cause::Error,
-            // A task may have crashed its station. Such a task is abandoned after a few attempts.
-            _ => Cause::Interrupted,
-        };
+        let cause = classify_exit(member, process, exit, &reason, cx)?;
         let slot = self.slots.entry(member).or_default();
         let lifetime = cx.now - process.started_at;
         // A station that is not ready may only have been waiting for the page servers.
@@ -195,7 +182,8 @@ impl Slots {
             Cause::Error if member.is_server() && has_started => &mut slot.recurring,
             _ => &mut slot.restarts,
         };
-        let (delay, count) = (restarts.fail(cause, lifetime), restarts.count());
+        let delay = restarts.fail(cause, lifetime);
+        let count = restarts.count();
         let delay = delay.ok_or_else(|| match cause {
             Cause::OutOfMemory => Failure::OutOfMemory(member, count, exit.clone()),
             _ => Failure::CrashLoop(member, count, reason),
@@ -218,8 +206,10 @@ impl Slots {
                 || cx.has(Mutant::TrustStaleStatus);
             if member.is_server() || !has_joined || is_listed(status, member.number()) {
                 process.dropped_at = None;
-            } else if requested_at >= *process.dropped_at.get_or_insert(requested_at) + REJOIN_GRACE
-            {
+                continue;
+            }
+            let dropped_at = *process.dropped_at.get_or_insert(requested_at);
+            if requested_at >= dropped_at + REJOIN_GRACE {
                 process.declare_failed(*member, "was declared failed by the cluster", cx);
             }
         }
@@ -231,6 +221,7 @@ impl Slots {
     /// stations that have not joined yet.
     pub(super) fn on_tick(&mut self, suspended: &BTreeSet<MemberId>, cx: &mut Context) {
         self.tick_at = cx.now + TICK;
+        // A scheduler suspends all processes of a job, which is not a failure.
         let is_job_suspended = suspended.len() > 1 && suspended.len() == self.processes.len();
         let timeout = cx.job.settings.failure_timeout;
         for (member, process) in &mut self.processes {
@@ -240,13 +231,44 @@ impl Slots {
             let is_monitored = !member.is_server() && process.ready_at.is_some();
             if is_job_suspended || is_monitored || !suspended.contains(member) {
                 process.suspended_at = None;
-            } else if cx.now - *process.suspended_at.get_or_insert(cx.now) >= timeout {
+                continue;
+            }
+            let suspended_at = *process.suspended_at.get_or_insert(cx.now);
+            if cx.now - suspended_at >= timeout {
                 let timeout = format_duration(timeout);
                 let problem = format!("has been stopped for more than {timeout}");
                 process.declare_failed(*member, &problem, cx);
             }
         }
     }
+}
+
+/// Returns how the restart policy counts the `exit` of a process, whose last message is `reason`.
+/// Fails if the process would fail again in the same way.
+fn classify_exit(
+    member: MemberId,
+    process: &Process,
+    exit: &ExitCause,
+    reason: &str,
+    cx: &Context,
+) -> Result<Cause, Failure> {
+    Ok(match exit {
+        ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
+        // The error is about the user's options or data directory.
+        _ if cx.job.is_local && !cx.job.is_committed => {
+            return Err(Failure::Error(reason.to_owned()));
+        }
+        ExitCause::Code(code) if *code == i32::from(EXIT_FATAL) => {
+            return Err(Failure::Fatal(member, reason.to_owned()));
+        }
+        ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
+        ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
+        ExitCause::Code(1) => Cause::Error,
+        ExitCause::Code(1..) | ExitCause::Signal(_) if member.is_server() => Cause::Error,
+        _ if process.ready_at.is_none() => Cause::Error,
+        // A task may have crashed its station. Such a task is abandoned after a few attempts.
+        _ => Cause::Interrupted,
+    })
 }
 
 impl Process {

@@ -34,11 +34,18 @@ enum Checkpoint {
     Committed,
 }
 
+/// The agent's own session with the cluster.
+#[derive(Debug, Clone, Copy)]
+struct Session {
+    joined_at: Duration,
+    /// Number of stations that the session sees.
+    stations: usize,
+}
+
 /// One host's part in the placement of stations.
 #[derive(Debug, Default)]
 pub(super) struct Stations {
-    /// When the agent's session began, and the number of stations that it sees.
-    session: Option<(Duration, usize)>,
+    session: Option<Session>,
     /// Number of stations in the last status, unless a station was missing or had to move.
     settled: Option<usize>,
     /// The interval of the latest [`Command::PollStatus`].
@@ -54,12 +61,16 @@ pub(super) struct Stations {
 impl Stations {
     /// Requests a new status, because the last one is outdated.
     pub(super) fn unsettle(&mut self) {
-        (self.settled, self.period) = (None, None);
+        self.settled = None;
+        self.period = None;
     }
 
     pub(super) fn on_session(&mut self, stations: Option<usize>, now: Duration) {
-        let joined_at = self.session.map_or(now, |(at, _)| at);
-        self.session = stations.map(|count| (joined_at, count));
+        let joined_at = self.session.map_or(now, |session| session.joined_at);
+        self.session = stations.map(|stations| Session {
+            joined_at,
+            stations,
+        });
     }
 
     pub(super) fn on_exit(&mut self, reason: Option<StopReason>, now: Duration) {
@@ -79,12 +90,16 @@ impl Stations {
 
     pub(super) fn on_rebalanced(&mut self, is_ok: bool, now: Duration) {
         self.is_rebalancing = false;
-        self.moved_at = self.moved_at.or((!is_ok).then_some(now));
+        if !is_ok {
+            // This makes the next settled status repeat the task.
+            self.moved_at.get_or_insert(now);
+        }
     }
 
     /// Kills this host's stations, and starts no others.
     pub(super) fn retire(&mut self, slots: &mut Slots, cx: &mut Context) {
-        (self.is_retired, self.moved_at) = (true, None);
+        self.is_retired = true;
+        self.moved_at = None;
         for member in slots.stations() {
             slots.stop(member, StopReason::Shutdown, Duration::ZERO, cx);
             slots.remove(member);
@@ -105,7 +120,7 @@ impl Stations {
             _ if cx.job.is_local && !cx.job.is_committed => return,
             _ if self.is_retired => IDLE_PERIOD,
             (Some(_), _) if cx.job.is_local => LOCAL_PERIOD,
-            (Some(listed), Some((_, seen))) if listed == seen => IDLE_PERIOD,
+            (Some(listed), Some(session)) if listed == session.stations => IDLE_PERIOD,
             _ => BUSY_PERIOD,
         };
         if self.period.replace(period) != Some(period) {
@@ -121,13 +136,15 @@ impl Stations {
         slots: &mut Slots,
         cx: &mut Context,
     ) {
-        let mut is_settled = !slots.kill_dropped(requested_at, status, cx);
+        let has_dropped = slots.kill_dropped(requested_at, status, cx);
+        let mut is_settled = !has_dropped;
         if !cx.job.is_local && !self.is_retired {
             let placed = self.place(requested_at, status, cx);
-            is_settled &= !self.hand_over(&placed, status, slots, cx);
+            let is_moving = self.hand_over(&placed, status, slots, cx);
             start_missing(&placed, requested_at, status, slots, cx);
-            is_settled &= cx.job.stations().all(|it| is_connected(status, it))
+            let is_complete = cx.job.stations().all(|it| is_connected(status, it))
                 && slots.stations().into_iter().all(|it| slots.is_ready(it));
+            is_settled = !has_dropped && !is_moving && is_complete;
         }
         if cx.job.settings.shrinks_on_failure && is_team_incomplete(status) {
             // A team cannot shrink before it has formed.
@@ -150,7 +167,9 @@ impl Stations {
         // After a restart of the whole cluster, the other agents need a failure timeout to rejoin.
         let timeout = cx.job.settings.failure_timeout;
         let may_take_over = cx.job.is_committed
-            && self.session.is_some_and(|it| requested_at > it.0 + timeout)
+            && self
+                .session
+                .is_some_and(|it| requested_at > it.joined_at + timeout)
             && !cx.has(Mutant::NoTakeover);
         let is_alive = |host| !may_take_over || is_listed(status, agent_number(host));
         place(&cx.job.homes, &cx.job.usable_hosts(is_alive))
@@ -166,16 +185,7 @@ impl Stations {
         cx: &mut Context,
     ) -> bool {
         let recovery = cx.job.settings.recovery;
-        let has_agent = |host| is_connected(status, agent_number(host));
-        // While this agent is not a member, `placed` treats its host as failed.
-        let may_move = recovery != Recovery::Restart && has_agent(cx.host);
-        let is_due = |&(member, &host): &(MemberId, &usize)| {
-            let is_misplaced = host != cx.host && has_agent(host);
-            let process = slots.processes.get(&member);
-            let process = process.filter(|it| it.ready_at.is_some());
-            may_move && process.is_some_and(|it| is_misplaced || has_outdated_seeds(it, &cx.job))
-        };
-        let mut due = Vec::from_iter((1..).map(MemberId::Station).zip(placed).filter(is_due));
+        let mut due = stations_to_move(placed, status, slots, cx);
         let is_moving = !due.is_empty();
         due.retain(|(member, _)| slots.processes[member].stop.is_none());
         if self.checkpoint == Checkpoint::Committed
@@ -183,7 +193,7 @@ impl Stations {
             || cx.has(Mutant::MoveWithoutCheckpoint)
         {
             self.checkpoint = Checkpoint::None;
-            for (member, &host) in due {
+            for (member, host) in due {
                 if host != cx.host {
                     let text = format!("moving {member} to host {}", cx.job.hosts[host]);
                     cx.reply(Reply::Notice(text));
@@ -196,6 +206,32 @@ impl Stations {
         }
         is_moving
     }
+}
+
+/// Returns this host's ready stations that must restart here or elsewhere, each with the host on
+/// which it is `placed`.
+fn stations_to_move(
+    placed: &[usize],
+    status: &Status,
+    slots: &Slots,
+    cx: &Context,
+) -> Vec<(MemberId, usize)> {
+    let has_agent = |host| is_connected(status, agent_number(host));
+    // While this agent is not a member, `placed` treats its host as failed.
+    if cx.job.settings.recovery == Recovery::Restart || !has_agent(cx.host) {
+        return Vec::new();
+    }
+    let mut due = Vec::new();
+    for (member, &host) in (1..).map(MemberId::Station).zip(placed) {
+        let is_misplaced = host != cx.host && has_agent(host);
+        if let Some(process) = slots.processes.get(&member)
+            && process.ready_at.is_some()
+            && (is_misplaced || has_outdated_seeds(process, &cx.job))
+        {
+            due.push((member, host));
+        }
+    }
+    due
 }
 
 /// Whether a station reports that its team is waiting for further stations.
@@ -215,7 +251,8 @@ fn start_missing(
 ) {
     let own = slots.stations();
     for (number, host) in (1..).zip(placed) {
-        let (member, home) = (MemberId::Station(number), cx.job.homes[number as usize - 1]);
+        let member = MemberId::Station(number);
+        let home = cx.job.homes[number as usize - 1];
         if !slots.is_due(member, requested_at) {
             continue;
         }

@@ -38,22 +38,26 @@ pub(crate) struct StopSignal {
 impl StopSignal {
     /// Returns the reaction that is due. An agent that `is_held` by a launcher only reports.
     pub(crate) fn poll(&mut self, now: Duration, has_job: bool, is_held: bool) -> Option<Reaction> {
-        let (elapsed, is_leaving) = (now - *self.since.get_or_insert(now), self.is_leaving);
-        if (is_leaving || elapsed >= REPORT_AFTER)
-            && self.reported.replace(is_leaving) != Some(is_leaving)
-        {
-            Some(Reaction::Report { is_leaving })
-        } else if is_held || elapsed < CHECKPOINT_AFTER {
-            None
-        } else if self.is_finished || (!has_job && elapsed > START_TIMEOUT) {
-            Some(if is_leaving {
+        let elapsed = now - *self.since.get_or_insert(now);
+        let is_leaving = self.is_leaving;
+        if (is_leaving || elapsed >= REPORT_AFTER) && self.reported != Some(is_leaving) {
+            self.reported = Some(is_leaving);
+            return Some(Reaction::Report { is_leaving });
+        }
+        if is_held || elapsed < CHECKPOINT_AFTER {
+            return None;
+        }
+        if self.is_finished || (!has_job && elapsed > START_TIMEOUT) {
+            return Some(if is_leaving {
                 Reaction::Exit
             } else {
                 Reaction::Continue
-            })
-        } else {
-            let is_due = has_job && !std::mem::replace(&mut self.is_requested, true);
-            is_due.then_some(Reaction::Checkpoint)
+            });
         }
+        if has_job && !self.is_requested {
+            self.is_requested = true;
+            return Some(Reaction::Checkpoint);
+        }
+        None
     }
 }

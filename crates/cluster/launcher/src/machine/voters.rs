@@ -48,14 +48,16 @@ impl VoterRepair {
         let Some(action) = action else {
             return;
         };
-        let absence = cx.now - self.due.get_or_insert((action, cx.now)).1;
+        let (_, since) = *self.due.get_or_insert((action, cx.now));
+        let absence = cx.now - since;
         // Promotion restarts the store, which may have the last copy of a shard that is not yet
         // re-replicated.
         let is_early = matches!(action, Action::Replace(_))
             && (absence < REPLACE_AFTER_TIMEOUTS * cx.job.settings.failure_timeout
                 || status.shards.copying > 0)
             && !cx.has(Mutant::ReplaceVoterEarly);
-        if !is_early && !std::mem::replace(&mut self.is_busy, true) {
+        if !is_early && !self.is_busy {
+            self.is_busy = true;
             cx.commands.push(Command::Run(Task::Voters(action)));
         }
     }

@@ -8,6 +8,8 @@
 //!       └─ Closed ◄─────────┴─────────────────────────┘       any state ──► Excluded
 //! ```
 
+mod shutdown;
+
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,8 +24,9 @@ use crate::clock::{ActiveClock, WAIT_MAX, format_duration};
 use crate::error::{Context, Result, bail};
 use crate::event::{Event, Input, Level};
 use crate::job::{HostState, Job, Layout};
-use crate::machine::BACKUP_GRACE;
+
 use crate::machine::preemption::StopCause;
+
 use crate::member::Failure;
 use crate::protocol::{Reply, Request, StationList};
 use crate::random;
@@ -37,11 +40,6 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive reconnection attempts, which allows for a reboot.
 const RECONNECTS_MAX: u32 = 25;
-/// Deadline for agents to stop. A page server may have to write a last checkpoint.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for remote shells to deliver a request, or to exit after their agents have.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_PERIOD: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum State {
@@ -106,7 +104,8 @@ impl Host {
     /// Stops using this host, and stops its agent if that is reachable.
     pub(crate) fn exclude(&mut self, problem: String) {
         self.send(Request::Stop);
-        (self.state, self.problem) = (State::Excluded, problem);
+        self.state = State::Excluded;
+        self.problem = problem;
     }
 }
 
@@ -155,6 +154,7 @@ impl Connections {
         (self.dir.as_deref()).filter(|it| up > 1 && crate::lease::holders(it) >= up)
     }
 
+    /// Creates the connections to the hosts of `config`, which are all closed.
     pub(crate) fn new(
         config: Hosts,
         dir: Option<&Path>,
@@ -188,7 +188,9 @@ impl Connections {
     pub(crate) fn connect(&mut self) -> Result<()> {
         if !self.is_local() {
             self.identity = executable_identity().context("cannot read the plurix executable")?;
-            (0..self.hosts.len()).for_each(|index| self.open(index));
+            for index in 0..self.hosts.len() {
+                self.open(index);
+            }
         }
         Ok(())
     }
@@ -204,7 +206,9 @@ impl Connections {
             requests,
             ..Host::new("localhost")
         });
-        (self.job, self.is_owner, self.heartbeat_timeout) = (Some(job), true, Duration::MAX);
+        self.job = Some(job);
+        self.is_owner = true;
+        self.heartbeat_timeout = Duration::MAX;
         Ok(())
     }
 
@@ -215,7 +219,9 @@ impl Connections {
     /// Keeps the agents running until this launcher stops them.
     pub(crate) fn hold(&mut self) {
         self.is_holding = true;
-        self.hosts.iter().for_each(|it| it.send(Request::Hold));
+        for host in &self.hosts {
+            host.send(Request::Hold);
+        }
     }
 
     /// Decides whether a stop signal on one host stops the job, or only removes that host.
@@ -226,7 +232,8 @@ impl Connections {
             hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
         };
         let name = self.hosts[index].name.clone();
-        if is_leaving && !self.is_holding && self.job.iter().any(|it| it.has_quorum(remains)) {
+        let has_quorum = self.job.as_ref().is_some_and(|job| job.has_quorum(remains));
+        if is_leaving && !self.is_holding && has_quorum {
             let text = format!("host {name} has received a stop signal");
             self.pending.push(notice(text));
             return;
@@ -238,19 +245,24 @@ impl Connections {
         self.pending.push((Instant::now(), Input::Stop(cause)));
     }
 
+    /// Starts a remote shell to a host, and closes any earlier one.
     fn open(&mut self, index: usize) {
         let host = &mut self.hosts[index];
-        host.link.take().into_iter().for_each(Link::close);
+        if let Some(link) = host.link.take() {
+            link.close();
+        }
         host.last_seen = self.clock.now();
         let is_slurm = self.config.is_slurm();
         let in_step = if is_slurm { " --in-step" } else { "" };
-        let (inputs, hash) = (self.inputs.clone(), crc32fast::hash(host.name.as_bytes()));
+        let inputs = self.inputs.clone();
+        let hash = crc32fast::hash(host.name.as_bytes());
         let arguments = format!("--name={:x}-{hash:x}{in_step}", self.run);
         let events = move |event| inputs(Input::Link(index, event));
         let open = |script| Link::open(&self.config.shell, &host.name, script, events);
         match bootstrap_script(&self.identity, &arguments).and_then(open) {
             Ok(link) => {
-                (host.link, host.is_linked) = (Some(link), true);
+                host.link = Some(link);
+                host.is_linked = true;
                 host.state = State::Connecting;
             }
             Err(error) => host.problem = format!("cannot start the remote shell: {error}"),
@@ -270,16 +282,20 @@ impl Connections {
             }
             next = self.inbox.try_recv().ok();
         }
-        (0..self.hosts.len()).for_each(|index| self.check(index));
+        for index in 0..self.hosts.len() {
+            self.apply_timeouts(index);
+        }
         Ok(())
     }
 
+    /// Handles an event of the link to host number `index`. Any event is a sign of life.
     fn handle(&mut self, index: usize, at: Instant, event: LinkEvent) -> Result<()> {
         let host = &mut self.hosts[index];
         host.last_seen = self.clock.now();
         match event {
             LinkEvent::Closed(problem) => {
-                (host.requests, host.is_linked) = (None, false);
+                host.requests = None;
+                host.is_linked = false;
                 self.mark_lost(index, State::Closed, problem);
                 return Ok(());
             }
@@ -303,7 +319,8 @@ impl Connections {
     /// Returns the observer's event for a reply that is only presented.
     fn present(&self, index: usize, reply: &Reply) -> Option<Event> {
         let host = (!self.is_local()).then(|| self.hosts[index].name.clone());
-        let prefix = String::from_iter(host.iter().map(|it| format!("host {it}: ")));
+        let prefix = host.as_ref().map(|name| format!("host {name}: "));
+        let prefix = prefix.unwrap_or_default();
         Some(match reply {
             Reply::Member(member, report) => Event::Member(*member, host, report.clone()),
             Reply::Memory(member, bytes) => Event::Memory(*member, *bytes),
@@ -313,18 +330,23 @@ impl Connections {
         })
     }
 
+    /// Handles a message of the agent on host number `index`. Fails if the job cannot continue.
     fn handle_reply(&mut self, index: usize, at: Instant, reply: Reply) -> Result<()> {
         if let Some(event) = self.present(index, &reply) {
             self.pending.push((at, Input::Event(event)));
             return Ok(());
         }
         let is_local = self.is_local();
-        let (host, events) = (&mut self.hosts[index], &mut self.pending);
+        let host = &mut self.hosts[index];
+        let events = &mut self.pending;
         let name = host.name.clone();
         match reply {
             Reply::Hello(running_job) => {
-                (host.state, host.running_job) = (State::Up, running_job);
-                (host.is_retired, host.is_leaving, host.has_left) = (false, false, false);
+                host.state = State::Up;
+                host.running_job = running_job;
+                host.is_retired = false;
+                host.is_leaving = false;
+                host.has_left = false;
                 if host.reconnects > 0 {
                     events.push(notice(format!("reconnected to host {name}")));
                 }
@@ -341,18 +363,7 @@ impl Connections {
             Reply::Alert(member, alert) => events.push((at, Input::Alert(member, alert))),
             Reply::BackupFailed(failure) => events.push(notice(format!("host {name}: {failure}"))),
             Reply::Failed(failure) if is_local => return Err(failure.into()),
-            Reply::Failed(problem) => {
-                self.mark_lost(index, State::Excluded, problem.to_string());
-                let is_usable = |name: &str| {
-                    let host = self.hosts.iter().find(|it| it.name == name);
-                    host.is_some_and(|it| it.state != State::Excluded)
-                };
-                if self.job.iter().any(|job| !job.has_quorum(is_usable)) {
-                    bail!(
-                        Hosts: "too few page servers are left after host {name} failed: {problem}"
-                    );
-                }
-            }
+            Reply::Failed(problem) => self.on_host_failed(index, &problem)?,
             Reply::Retired(reason) => {
                 host.is_retired = true;
                 let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
@@ -373,6 +384,22 @@ impl Connections {
         Ok(())
     }
 
+    /// Excludes a host whose agent has failed. Fails if the other hosts have no quorum.
+    fn on_host_failed(&mut self, index: usize, problem: &Failure) -> Result<()> {
+        self.mark_lost(index, State::Excluded, problem.to_string());
+        let is_usable = |name: &str| {
+            let host = self.hosts.iter().find(|it| it.name == name);
+            host.is_some_and(|it| it.state != State::Excluded)
+        };
+        if let Some(job) = &self.job
+            && !job.has_quorum(is_usable)
+        {
+            let name = &self.hosts[index].name;
+            bail!(Hosts: "too few page servers are left after host {name} failed: {problem}");
+        }
+        Ok(())
+    }
+
     fn adopt(&mut self, layout: Layout) {
         if self.job.as_mut().is_some_and(|job| job.adopt(layout)) {
             self.follow_layout();
@@ -385,23 +412,27 @@ impl Connections {
             return;
         };
         for (name, state) in job.hosts.iter().zip(&job.states) {
-            let known = self.hosts.iter_mut().find(|it| it.name == *name);
-            match (known, *state == HostState::Drained) {
-                (None, false) => self.hosts.push(Host::new(name)),
-                (Some(host), false) if host.state == State::Excluded => {
-                    host.reconnects = 0;
-                    host.state = match host.is_linked {
-                        true => State::Connecting,
-                        false => State::Closed,
-                    };
+            let is_drained = *state == HostState::Drained;
+            let Some(host) = self.hosts.iter_mut().find(|it| it.name == *name) else {
+                if !is_drained {
+                    self.hosts.push(Host::new(name));
                 }
-                (Some(host), true) if host.state != State::Excluded => {
-                    // The agent exits automatically. Close the link in case it runs no job.
-                    (host.state, host.requests) = (State::Excluded, None);
-                    let text = format!("host {name} has been drained");
-                    self.pending.push(notice(text));
-                }
-                _ => {}
+                continue;
+            };
+            let is_excluded = host.state == State::Excluded;
+            if is_drained && !is_excluded {
+                // The agent exits automatically. Close the link in case it runs no job.
+                host.state = State::Excluded;
+                host.requests = None;
+                let text = format!("host {name} has been drained");
+                self.pending.push(notice(text));
+            } else if !is_drained && is_excluded {
+                host.reconnects = 0;
+                host.state = if host.is_linked {
+                    State::Connecting
+                } else {
+                    State::Closed
+                };
             }
         }
     }
@@ -421,6 +452,7 @@ impl Connections {
         }
     }
 
+    /// Puts a host into `state` because of `problem`, and warns unless that is already known.
     fn mark_lost(&mut self, index: usize, state: State, problem: String) {
         let host = &mut self.hosts[index];
         if host.state == State::Excluded {
@@ -431,11 +463,12 @@ impl Connections {
             let text = format!("lost host {}: {problem}", host.name);
             self.pending.push(warning(text));
         }
-        (host.state, host.problem) = (state, problem);
+        host.state = state;
+        host.problem = problem;
     }
 
     /// Applies the timeouts of one host.
-    fn check(&mut self, index: usize) {
+    fn apply_timeouts(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         let silent = self.clock.now() - host.last_seen;
         let delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
@@ -449,10 +482,13 @@ impl Connections {
                 if silent > LINK_TIMEOUT.max(self.heartbeat_timeout)
                     && self.config.shell != Shell::Slurm =>
             {
-                host.link.iter().for_each(Link::kill);
+                if let Some(link) = &host.link {
+                    link.kill();
+                }
             }
             State::Closed if self.job.is_some() && host.reconnects >= RECONNECTS_MAX => {
-                let (name, problem) = (&host.name, &host.problem);
+                let name = &host.name;
+                let problem = &host.problem;
                 self.pending.push(warning(format!(
                     "giving up on host {name} after {RECONNECTS_MAX} attempts: {problem}"
                 )));
@@ -463,112 +499,6 @@ impl Connections {
                 self.open(index);
             }
             _ => {}
-        }
-    }
-
-    /// Ends the run on all hosts, or only detaches if this launcher is not the owner.
-    pub(crate) fn shut_down(&mut self, has_backup: bool, emit: impl Fn(Instant, Event)) {
-        let is_up = |host: &Host| host.state == State::Up;
-        // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
-        // A queued `Stop` could arrive after the partition heals and end a healthy job.
-        let is_counted = |host: &&Host| !self.job.iter().any(|job| job.is_drained(&host.name));
-        let counted = self.hosts.iter().filter(is_counted).count();
-        let is_partitioned = 2 * self.hosts.iter().filter(|it| is_up(it)).count() <= counted;
-        let mut unconfirmed = Vec::new();
-        for host in &mut self.hosts {
-            if self.is_owner && (is_up(host) || !is_partitioned) {
-                host.send(Request::Stop);
-            } else if host.state != State::Excluded {
-                host.requests = None;
-            }
-            let runs_job = self.job.iter().any(|it| it.hosts.contains(&host.name));
-            if runs_job && !is_up(host) && host.state != State::Excluded {
-                unconfirmed.push(host.name.clone());
-            }
-        }
-        if !self.is_owner && self.config.shell == Shell::Slurm {
-            // Leave the srun processes running, because killing them would end the job's steps.
-            return;
-        }
-        self.await_agents(STOP_TIMEOUT + BACKUP_GRACE * u32::from(has_backup), &emit);
-        if has_backup && self.is_owner && self.job.iter().any(|it| self.is_backup_unconfirmed(it)) {
-            let event = Event::BackupFailed(Failure::BackupUnconfirmed);
-            emit(Instant::now(), event);
-        }
-        let started_at = self.clock.now();
-        for host in &mut self.hosts {
-            if host.is_linked && is_up(host) {
-                unconfirmed.push(host.name.clone());
-            }
-            host.requests = None;
-            let Some(mut link) = host.link.take() else {
-                continue;
-            };
-            while !host.is_linked
-                && !link.has_exited()
-                && self.clock.now() - started_at < EXIT_TIMEOUT
-            {
-                std::thread::sleep(POLL_PERIOD);
-            }
-            link.close();
-        }
-        for host in unconfirmed.iter().filter(|_| self.is_owner) {
-            let text = format!(
-                "host {host} is unreachable; if it is still running, its agent will exit after a \
-                 timeout"
-            );
-            emit(Instant::now(), Event::Message(Level::Failures, text));
-        }
-    }
-
-    /// Whether a voter's host was lost during the shutdown, or all of them before it.
-    fn is_backup_unconfirmed(&self, job: &Job) -> bool {
-        let votes = |host: &Host| job.servers.iter().any(|it| job.hosts[it.host] == host.name);
-        let mut voters = self.hosts.iter().filter(|it| self.is_local() || votes(it));
-        let has_backup = voters.clone().any(|it| it.has_left);
-        voters.any(|it| !it.has_left && (it.state == State::Up || !has_backup))
-    }
-
-    /// Waits until the reachable agents have exited. Another Ctrl-C kills the processes of a local
-    /// run, and leaves other hosts to stop independently.
-    fn await_agents(&mut self, timeout: Duration, emit: impl Fn(Instant, Event)) {
-        let (started_at, mut is_interrupted) = (self.clock.now(), false);
-        loop {
-            let now = self.clock.now();
-            let is_stopping = |host: &Host| {
-                let is_reachable = host.requests.is_some() || host.state == State::Up;
-                host.is_linked && is_reachable && now - host.last_seen < self.heartbeat_timeout
-            };
-            // Let the requests arrive first, because `timeout(1)` sends two signals.
-            let is_aborted = is_interrupted && now - started_at > EXIT_TIMEOUT;
-            if now - started_at > timeout
-                || !self.hosts.iter().any(is_stopping)
-                || (is_aborted && !self.is_local())
-            {
-                return;
-            } else if is_aborted {
-                self.hosts[0].send(Request::Kill);
-            }
-            match self.inbox.recv_timeout(WAIT_MAX) {
-                Ok((_, Input::Stop(StopCause::Interrupt))) => is_interrupted = true,
-                Ok((at, Input::Link(index, event))) => {
-                    self.hosts[index].last_seen = now;
-                    match event {
-                        LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
-                        LinkEvent::Reply(Reply::Stopped) if self.is_local() => self.hosts.clear(),
-                        LinkEvent::Reply(Reply::Stopped) => self.hosts[index].has_left = true,
-                        LinkEvent::Reply(Reply::BackupFailed(it)) => {
-                            emit(at, Event::BackupFailed(it))
-                        }
-                        LinkEvent::Reply(reply) => self
-                            .present(index, &reply)
-                            .into_iter()
-                            .for_each(|it| emit(at, it)),
-                        _ => {}
-                    }
-                }
-                _ => {}
-            }
         }
     }
 }

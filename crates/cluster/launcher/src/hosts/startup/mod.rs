@@ -11,10 +11,12 @@
 //! without that host. To resume from a data directory, the most recent replica seeds a new
 //! cluster. The hosts and their addresses may therefore differ from those of the earlier run.
 
+mod plan;
+
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use plurix::Status;
@@ -26,8 +28,7 @@ use crate::clock::format_duration;
 use crate::cluster::{Cluster, is_connected};
 use crate::error::{Result, bail, ensure};
 use crate::event::{Event, Level};
-use crate::job::keys::JobKeys;
-use crate::job::stores::Candidate;
+
 use crate::job::{Job, Server, agent_number};
 use crate::lease::WAIT_MAX;
 use crate::protocol::{HostInfo, Reply, Request};
@@ -47,13 +48,23 @@ const FORM_FAILURE_TIMEOUTS: u32 = 10;
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 const STATUS_PERIOD: Duration = Duration::from_millis(25);
 
-/// The outcome of the connection tests. Hosts are indices into the list of their [`HostInfo`].
+/// A host that has answered [`Request::Prepare`].
+struct Prepared {
+    /// The index among the connections.
+    index: usize,
+    info: HostInfo,
+}
+
+/// The outcome of the connection tests. Hosts are indices into the list of [`Prepared`] hosts.
 struct Addresses {
     /// The hosts of the voting page servers, each with an address that all hosts reach.
     voters: Vec<(usize, IpAddr)>,
     /// Every host, with the address that most hosts reach.
     all: Vec<(usize, IpAddr)>,
 }
+
+/// The hosts that have failed a connection test, by their index among the connections, and why.
+type Problems = Vec<(usize, String)>;
 
 /// Starts or attaches to the job.
 pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
@@ -101,9 +112,10 @@ impl Startup<'_, '_> {
         let mut is_reported = false;
         loop {
             let now = self.run.poll(Duration::MAX)?;
-            let timeout = match self.has_majority() {
-                true => STRAGGLER_TIMEOUT,
-                false => ANSWER_TIMEOUT,
+            let timeout = if self.has_majority() {
+                STRAGGLER_TIMEOUT
+            } else {
+                ANSWER_TIMEOUT
             };
             let hosts = self.run.remote.hosts.iter();
             let awaited = hosts.filter(|it| it.state == State::Connecting);
@@ -112,7 +124,8 @@ impl Startup<'_, '_> {
             if awaited.is_empty() || self.running_job(|_| false).is_some() {
                 return Ok(());
             }
-            if now > REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
+            if now > REPORT_AFTER && !is_reported {
+                is_reported = true;
                 let awaited = awaited.join(", ");
                 let text = format_args!("waiting for plurix to start on {awaited}");
                 self.run.view.print(Level::Failures, text);
@@ -124,19 +137,21 @@ impl Startup<'_, '_> {
     /// report the job, the hosts that this run does not list, and those that satisfy `may_run`.
     fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
         let hosts = &self.run.remote.hosts;
-        let mut found = hosts.iter().filter_map(|host| host.running_job.as_deref());
-        let job = found.find(|job| {
-            job.has_quorum(|name| {
-                hosts.iter().find(|it| it.name == name).is_none_or(|host| {
-                    host.running_job.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
-                })
-            })
-        });
+        let may_have = |job: &Job, name: &str| {
+            let Some(host) = hosts.iter().find(|it| it.name == name) else {
+                return true;
+            };
+            host.running_job.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
+        };
+        let mut reported = hosts.iter().filter_map(|host| host.running_job.as_deref());
+        let job = reported.find(|job| job.has_quorum(|name| may_have(job, name)));
         job.cloned()
     }
 
+    /// Becomes the launcher of a running `job`, and waits until its cluster has a leader.
     fn attach(&mut self, job: Job) -> Result<Cluster> {
-        let (hosts, listed) = (job.hosts.join(","), &self.run.remote.config.names);
+        let hosts = job.hosts.join(",");
+        let listed = &self.run.remote.config.names;
         ensure!(
             (job.hosts[..job.initial_hosts].iter())
                 .all(|it| listed.contains(it) || job.is_drained(it)),
@@ -146,7 +161,8 @@ impl Startup<'_, '_> {
         self.run.remote.has_attached = true;
         let text = format_args!("attaching to the job that is running on {hosts}");
         self.run.view.print(Level::Warnings, text);
-        let (running, wanted) = (&job.settings, &self.run.config.settings);
+        let running = &job.settings;
+        let wanted = &self.run.config.settings;
         if job.homes.len() != self.run.config.stations as usize
             || running.server_arguments != wanted.server_arguments
             || running.backup != wanted.backup
@@ -175,9 +191,11 @@ impl Startup<'_, '_> {
         let Some(dir) = self.run.remote.dir.clone() else {
             return Ok(());
         };
-        let (dir, run) = (dir.into(), self.lease);
+        let dir = dir.into();
+        let run = self.lease;
         let recipients = self.send_all(&Request::Reserve { dir, run });
-        let (started_at, mut reported) = (self.run.remote.clock.now(), BTreeSet::new());
+        let started_at = self.run.remote.clock.now();
+        let mut reported = BTreeSet::new();
         let mut is_complete = false;
         while !is_complete {
             let waited = self.run.poll(Duration::MAX)? - started_at;
@@ -192,8 +210,13 @@ impl Startup<'_, '_> {
                 }
             }
             let is_awaited = |index: &usize| self.run.remote.hosts[*index].is_awaited();
-            is_complete = !recipients.iter().any(is_awaited)
-                || waited > ANSWER_TIMEOUT + WAIT_MAX * u32::from(!reported.is_empty());
+            // An agent that waits for another holder of the directory gets the time for that.
+            let timeout = if reported.is_empty() {
+                ANSWER_TIMEOUT
+            } else {
+                ANSWER_TIMEOUT + WAIT_MAX
+            };
+            is_complete = !recipients.iter().any(is_awaited) || waited > timeout;
         }
         self.exclude_awaited("its agent could not reserve --dir in time");
         Ok(())
@@ -203,55 +226,78 @@ impl Startup<'_, '_> {
     fn launch(&mut self) -> Result<Option<Cluster>> {
         self.exclude_lost()?;
         self.run.remote.is_owner = true;
+        let Some(prepared) = self.prepare()? else {
+            return Ok(None);
+        };
+        let up = self.up();
+        let Some(addresses) = self.choose_servers(&prepared)? else {
+            return Ok(None);
+        };
+        let job = self.plan(&up, &prepared, &addresses)?;
+        for (host, index) in up.iter().enumerate() {
+            let job = Box::new(job.clone());
+            self.run.remote.hosts[*index].send(Request::Start { job, host });
+        }
+        let cluster = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
+        match cluster {
+            Some(_) => self.commit(job, &up)?,
+            None => self.check_seed_remains(&job, &up)?,
+        }
+        Ok(cluster)
+    }
+
+    /// Has each host reserve a port and list its data. Returns `None` if one was lost.
+    fn prepare(&mut self) -> Result<Option<Vec<Prepared>>> {
         let dir = self.run.remote.dir.clone().map(OsString::from);
         let recipients = self.send_all(&Request::Prepare { dir });
         let Some(answers) = self.collect(&recipients)? else {
             return Ok(None);
         };
-        let infos = answers.into_iter().filter_map(|answer| match answer {
-            (index, Reply::Prepared(info)) => Some((index, info)),
+        let prepared = answers.into_iter().filter_map(|answer| match answer {
+            (index, Reply::Prepared(info)) => Some(Prepared { index, info }),
             _ => None,
         });
-        let mut infos: Vec<_> = infos.collect();
+        let mut prepared = Vec::from_iter(prepared);
         // Hosts with recent replicas are the first candidates for page servers.
-        infos.sort_by_key(|(_, info)| Reverse(info.replica.as_ref().map(|it| it.commit)));
-        let up = self.up();
-        let Some(chosen) = self.choose_servers(&infos)? else {
-            return Ok(None);
-        };
-        let mut job = self.plan(&up, &infos, &chosen)?;
-        for (host, index) in up.iter().enumerate() {
-            let job = Box::new(job.clone());
-            self.run.remote.hosts[*index].send(Request::Start { job, host });
+        prepared.sort_by_key(|host| Reverse(host.info.replica.as_ref().map(|it| it.commit)));
+        Ok(Some(prepared))
+    }
+
+    /// Fails if the host with the replica to resume from was excluded. A retry without that replica
+    /// could silently discard the job's progress.
+    fn check_seed_remains(&self, job: &Job, up: &[usize]) -> Result<()> {
+        for seed in job.servers.iter().filter(|it| it.is_seed) {
+            let Host {
+                name,
+                problem,
+                state,
+                ..
+            } = &self.run.remote.hosts[up[seed.host]];
+            let has_failed = *state == State::Excluded;
+            ensure!(!has_failed, Directory: "cannot resume on host {name}: {problem}");
         }
-        let connection = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
-        if connection.is_none() {
-            // Fail instead of retrying if the host with the replica to resume from was excluded. A
-            // retry without that replica could silently discard the job's progress.
-            for seed in job.servers.iter().filter(|it| it.is_seed) {
-                let host = &self.run.remote.hosts[up[seed.host]];
-                let (name, problem) = (&host.name, &host.problem);
-                let has_failed = host.state == State::Excluded;
-                ensure!(!has_failed, Directory: "cannot resume on host {name}: {problem}");
-            }
-            return Ok(None);
-        }
+        Ok(())
+    }
+
+    /// Marks `job` as fully started, and waits until the agents on the hosts `up` confirm that.
+    /// Work must not begin earlier, because a later launcher can attach only to such a job.
+    fn commit(&mut self, mut job: Job, up: &[usize]) -> Result<()> {
         job.is_committed = true;
-        let servers = job.servers.iter().map(|it| job.hosts[it.host].as_str());
-        let servers = servers.collect::<Vec<_>>().join(",");
-        let (stations, hosts) = (job.homes.len(), job.hosts.join(","));
+        let servers = Vec::from_iter(job.servers.iter().map(|it| job.hosts[it.host].as_str()));
+        let text = format!(
+            "started {} stations on {}; page servers on {}",
+            job.homes.len(),
+            job.hosts.join(","),
+            servers.join(",")
+        );
         self.run.remote.job = Some(job);
-        for index in up {
+        for &index in up {
             self.run.remote.hosts[index].answer = None;
             self.run.remote.send_job(index);
         }
-        // Wait until the agents confirm that the job is marked as fully started (`is_committed`).
-        // Work must not begin earlier, because a later launcher can attach only to such a job.
         self.await_answers()?;
-        let text =
-            format_args!("started {stations} stations on {hosts}; page servers on {servers}");
         self.run.view.print(Level::Progress, text);
-        Ok(connection)
+        Ok(())
     }
 
     /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a majority
@@ -261,7 +307,8 @@ impl Startup<'_, '_> {
         let lost = hosts.iter().filter(|it| it.state != State::Up);
         let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));
         let lost: Vec<_> = lost.collect();
-        let (up, all) = (self.up().len(), hosts.len());
+        let up = self.up().len();
+        let all = hosts.len();
         ensure!(
             self.has_majority(),
             Hosts: "only {up} of {all} hosts are usable, but more than half are needed: {}",
@@ -328,53 +375,22 @@ impl Startup<'_, '_> {
 
     /// Tests the connections between the hosts, and chooses the voting page servers.
     /// Returns `None` if a host was lost, or was excluded because a connection test failed.
-    fn choose_servers(&mut self, infos: &[(usize, HostInfo)]) -> Result<Option<Addresses>> {
-        let count = self.run.config.page_servers as usize;
-        let endpoints = infos.iter().map(|(_, it)| it.endpoint.clone());
-        let endpoints: Vec<Endpoint> = endpoints.collect();
+    fn choose_servers(&mut self, prepared: &[Prepared]) -> Result<Option<Addresses>> {
+        let endpoints = Vec::from_iter(prepared.iter().map(|it| it.info.endpoint.clone()));
         let mut problems = Vec::new();
+        // The quick test may miss a slow address that all hosts reach.
         for is_thorough in [false, true] {
             let recipients = self.send_all(&Request::Reach {
                 endpoints: endpoints.clone(),
                 is_thorough,
             });
-            let own = reach(&endpoints, is_thorough)?;
+            let from_launcher = reach(&endpoints, is_thorough)?;
             let Some(answers) = self.collect(&recipients)? else {
                 return Ok(None);
             };
-            let reached = answers.iter().filter_map(|answer| match answer {
-                (index, Reply::Reached(reached)) => Some((*index, reached.as_slice())),
-                _ => None,
-            });
-            let (indices, reached): (Vec<_>, Vec<_>) = reached.unzip();
-            let chosen = choose(&endpoints, &own, &reached, count);
-            let describe = |candidate: usize, addresses: &[IpAddr]| {
-                let (index, info) = &infos[candidate];
-                let (name, port) = (&self.run.remote.hosts[*index].name, info.endpoint.port);
-                format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
-            };
-            problems.clear();
-            if chosen.len() < count {
-                for (at, endpoint) in endpoints.iter().enumerate() {
-                    let problem = format!("this machine {}", describe(at, &endpoint.addresses));
-                    problems.extend(own[at].is_empty().then_some((infos[at].0, problem)));
-                }
-                continue;
-            }
-            for (index, reached) in indices.into_iter().zip(&reached) {
-                let missed = chosen.iter().find(|(at, it)| !reached[*at].contains(it));
-                problems.extend(missed.map(|(at, it)| (index, describe(*at, &[*it]))));
-            }
-            if problems.is_empty() {
-                let best = |(at, endpoint): (usize, &Endpoint)| {
-                    let addresses = endpoint.addresses.iter();
-                    Some((at, *addresses.min_by_key(|it| misses(&reached, at, it))?))
-                };
-                let all = endpoints.iter().enumerate().filter_map(best).collect();
-                return Ok(Some(Addresses {
-                    voters: chosen,
-                    all,
-                }));
+            match self.evaluate_tests(prepared, &endpoints, &from_launcher, &answers) {
+                Ok(addresses) => return Ok(Some(addresses)),
+                Err(found) => problems = found,
             }
         }
         for (index, problem) in problems {
@@ -383,76 +399,62 @@ impl Startup<'_, '_> {
         Ok(None)
     }
 
-    /// Builds the job for the hosts `up`, with page servers at the addresses that were `found`.
-    fn plan(&self, up: &[usize], infos: &[(usize, HostInfo)], found: &Addresses) -> Result<Job> {
-        let (id, chosen) = (random(), &found.voters);
-        let position = |index: &usize| up.iter().position(|it| it == index);
-        let replica = |at: usize| infos[at].1.replica.as_ref();
-        let seed = chosen.iter().map(|(at, _)| *at).min();
-        let seed = seed.and_then(|at| Some((at, replica(at)?)));
-        if let Some((at, replica)) = seed {
-            replica.check_same_job(infos.iter().flat_map(|(_, it)| &it.replica))?;
-            let (host, name) = (&self.run.remote.hosts[infos[at].0].name, &replica.name);
-            let text = format_args!("resuming from the heap {name} in --dir on host {host}");
-            self.run.view.print(Level::Warnings, text);
-        } else if replica(0).is_some() {
-            let host = self.names(&[infos[0].0]).concat();
-            bail!(
-                Directory: "cannot resume: host {host} has the heap, but not all hosts can connect \
-                 to it; check its firewall, or copy --dir to a host that all others can reach"
-            );
-        } else if let Some((index, _)) = infos.iter().find(|(_, it)| !it.shard_dirs.is_empty()) {
-            // The leader of a new cluster would order the deletion of these shards.
-            let host = &self.run.remote.hosts[*index].name;
-            bail!(
-                Directory: "cannot resume: --dir on host {host} holds checkpoint shards, but no \
-                 host has their heap; add a host that ran a voting page server, or use a new \
-                 --dir"
-            );
-        }
-        let config = &self.run.config;
-        let mut job = Job::new(id, self.names(up), config.settings.clone());
-        for (number, (at, address)) in (1..).zip(chosen) {
-            let (index, info) = &infos[*at];
-            let seed = seed.filter(|(seed, _)| seed == at);
-            let fresh = format!("server-{number}-{:08x}", id as u32);
-            let name = seed.map_or(fresh, |(_, replica)| replica.name.clone());
-            let number = if chosen.len() == 1 { 0 } else { number };
-            let host = position(index).expect("only hosts that are up were surveyed");
-            let address = SocketAddr::new(*address, info.endpoint.port);
-            job.servers.push(Server {
-                is_seed: seed.is_some(),
-                ..Server::new(number, host, address, name)
-            });
-        }
-        let slots = self.run.remote.config.slots.iter().filter_map(position);
-        job.homes = slots.cycle().take(config.stations as usize).collect();
-        let candidates = found.all.iter().filter_map(|(at, address)| {
-            let (index, info) = &infos[*at];
-            Some(Candidate {
-                host: position(index)?,
-                address: SocketAddr::new(*address, info.endpoint.port),
-                shard_dirs: &info.shard_dirs,
-            })
+    /// Chooses an address for each of the `prepared` hosts, from the `endpoints` that the launcher
+    /// reaches and the hosts' `answers`. Fails unless everyone reaches the voting page servers.
+    fn evaluate_tests(
+        &self,
+        prepared: &[Prepared],
+        endpoints: &[Endpoint],
+        from_launcher: &[Vec<IpAddr>],
+        answers: &[(usize, Reply)],
+    ) -> Result<Addresses, Problems> {
+        let reached = answers.iter().filter_map(|answer| match answer {
+            (index, Reply::Reached(reached)) => Some((*index, reached.as_slice())),
+            _ => None,
         });
-        let mut candidates: Vec<_> = candidates.collect();
-        candidates.sort_by_key(|it| it.host);
-        let addresses = infos.iter().flat_map(|(_, it)| &it.endpoint.addresses);
-        let addresses: BTreeSet<_> = addresses.map(ToString::to_string).collect();
-        job.keys = JobKeys::generate(addresses.into_iter().collect())?;
-        job.dir = self.run.remote.dir.clone().map(OsString::from);
-        (job.voter_count, job.is_resumed, job.lease) = (chosen.len(), seed.is_some(), self.lease);
-        let cpu = |index: &usize| Some(&infos.iter().find(|it| it.0 == *index)?.1.cpu);
-        if config.is_unmodified
-            && seed.is_none()
-            && let Some(text) =
-                job.start_on_portable_cpu(&Vec::from_iter(up.iter().filter_map(cpu)))
-        {
-            self.run.view.warning(text);
+        let (testers, from_hosts): (Vec<_>, Vec<_>) = reached.unzip();
+        let count = self.run.config.page_servers as usize;
+        let voters = choose(endpoints, from_launcher, &from_hosts, count);
+        let describe = |target: &Prepared, addresses: &[IpAddr]| {
+            let name = &self.run.remote.hosts[target.index].name;
+            let port = target.info.endpoint.port;
+            format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
+        };
+
+        let mut problems = Vec::new();
+        if voters.len() < count {
+            for (host, reached) in prepared.iter().zip(from_launcher) {
+                if reached.is_empty() {
+                    let problem = describe(host, &host.info.endpoint.addresses);
+                    problems.push((host.index, format!("this machine {problem}")));
+                }
+            }
+            return Err(problems);
         }
-        let count = config.shard_servers.map_or(up.len(), |it| it as usize);
-        job.plan_stores(&candidates, count);
-        Ok(job)
+        for (tester, reached) in testers.into_iter().zip(&from_hosts) {
+            let is_missed =
+                |(voter, address): &&(usize, IpAddr)| !reached[*voter].contains(address);
+            if let Some((voter, address)) = voters.iter().find(is_missed) {
+                problems.push((tester, describe(&prepared[*voter], &[*address])));
+            }
+        }
+        if !problems.is_empty() {
+            return Err(problems);
+        }
+
+        let best_address = |(host, endpoint): (usize, &Endpoint)| {
+            let addresses = endpoint.addresses.iter();
+            Some((
+                host,
+                *addresses.min_by_key(|it| misses(&from_hosts, host, it))?,
+            ))
+        };
+        let all = endpoints
+            .iter()
+            .enumerate()
+            .filter_map(best_address)
+            .collect();
+        Ok(Addresses { voters, all })
     }
 
     /// Waits until the cluster's status satisfies `is_ready`. Returns `None` if one of the
@@ -463,21 +465,26 @@ impl Startup<'_, '_> {
         required: &[usize],
         is_ready: impl Fn(&Status) -> bool,
     ) -> Result<Option<Cluster>> {
-        let (cluster, started_at) = (job.cluster()?, self.run.remote.clock.now());
+        let cluster = job.cluster()?;
+        let started_at = self.run.remote.clock.now();
         let probe = self.run.probe(&cluster)?;
         probe.poll_every(STATUS_PERIOD);
         self.run.stall.reset(started_at);
         let timeout = FORM_TIMEOUT.max(job.settings.failure_timeout * FORM_FAILURE_TIMEOUTS);
+        // Copying a resumed heap to the other page servers has no deadline.
         let is_copying = job.is_resumed && !job.is_committed;
         let mut deadline = (!is_copying).then_some(started_at + timeout);
         loop {
             let now = self.run.poll(Duration::MAX)?;
-            let (hosts, stall) = (&self.run.remote.hosts, &mut self.run.stall);
+            let hosts = &self.run.remote.hosts;
+            let stall = &mut self.run.stall;
             if required.iter().any(|it| hosts[*it].state != State::Up) {
                 return Ok(None);
             }
             let mut reason = "waiting for all page servers and agents".to_owned();
-            if let Some((_, status)) = stall.status.as_ref().filter(|it| is_ready(&it.1)) {
+            if let Some((_, status)) = &stall.status
+                && is_ready(status)
+            {
                 // A resumed team would consider the shards of a late store lost.
                 let is_missing = |it: &&Server| !job.is_committed && !it.stores_shards(status);
                 let Some(server) = job.all_servers().find(is_missing) else {

@@ -1,0 +1,164 @@
+//! Stops the agents at the end of a run, and closes the links to them.
+
+use std::time::{Duration, Instant};
+
+use super::{Connections, Host, State};
+use crate::clock::WAIT_MAX;
+use crate::event::{Event, Input, Level};
+use crate::hosts::link::{LinkEvent, Shell};
+use crate::job::Job;
+use crate::machine::BACKUP_GRACE;
+use crate::machine::preemption::StopCause;
+use crate::member::Failure;
+use crate::protocol::{Reply, Request};
+
+/// Deadline for agents to stop. A page server may have to write a last checkpoint.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for remote shells to deliver a request, or to exit after their agents have.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_PERIOD: Duration = Duration::from_millis(10);
+
+impl Connections {
+    /// Ends the run on all hosts, or only detaches if this launcher is not the owner. If the job
+    /// `has_backup`, also waits for the page servers' final backups.
+    pub(crate) fn shut_down(&mut self, has_backup: bool, emit: impl Fn(Instant, Event)) {
+        let mut unconfirmed = self.request_stop();
+        if !self.is_owner && self.config.shell == Shell::Slurm {
+            // Leave the srun processes running, because killing them would end the job's steps.
+            return;
+        }
+        let timeout = if has_backup {
+            STOP_TIMEOUT + BACKUP_GRACE
+        } else {
+            STOP_TIMEOUT
+        };
+        self.await_agents(timeout, &emit);
+        unconfirmed.extend(self.close_links());
+        if !self.is_owner {
+            return;
+        }
+        if has_backup
+            && let Some(job) = &self.job
+            && self.is_backup_unconfirmed(job)
+        {
+            let event = Event::BackupFailed(Failure::BackupUnconfirmed);
+            emit(Instant::now(), event);
+        }
+        for host in unconfirmed {
+            let text = format!(
+                "host {host} is unreachable; if it is still running, its agent will exit after a \
+                 timeout"
+            );
+            emit(Instant::now(), Event::Message(Level::Failures, text));
+        }
+    }
+
+    /// Asks the agents to stop, or detaches from them if this launcher is not the owner. Returns the
+    /// names of the job's hosts that are unreachable.
+    fn request_stop(&mut self) -> Vec<String> {
+        // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
+        // A queued `Stop` could arrive after the partition heals and end a healthy job.
+        let job = self.job.as_ref();
+        let is_drained = |host: &Host| job.is_some_and(|job| job.is_drained(&host.name));
+        let counted = self.hosts.iter().filter(|host| !is_drained(host)).count();
+        let up = self.hosts.iter().filter(|it| it.state == State::Up).count();
+        let has_majority = 2 * up > counted;
+
+        let mut unreachable = Vec::new();
+        for host in &mut self.hosts {
+            let is_up = host.state == State::Up;
+            if self.is_owner && (is_up || has_majority) {
+                host.send(Request::Stop);
+            } else if host.state != State::Excluded {
+                host.requests = None;
+            }
+            let runs_job = job.is_some_and(|job| job.hosts.contains(&host.name));
+            if runs_job && !is_up && host.state != State::Excluded {
+                unreachable.push(host.name.clone());
+            }
+        }
+        unreachable
+    }
+
+    /// Waits until the reachable agents have exited. Another Ctrl-C kills the processes of a local
+    /// run, and leaves other hosts to stop independently.
+    fn await_agents(&mut self, timeout: Duration, emit: impl Fn(Instant, Event)) {
+        let started_at = self.clock.now();
+        let mut is_interrupted = false;
+        loop {
+            let now = self.clock.now();
+            let is_stopping = |host: &Host| {
+                let is_reachable = host.requests.is_some() || host.state == State::Up;
+                host.is_linked && is_reachable && now - host.last_seen < self.heartbeat_timeout
+            };
+            if now - started_at > timeout || !self.hosts.iter().any(is_stopping) {
+                return;
+            }
+            // Let the requests arrive first, because `timeout(1)` sends two signals.
+            if is_interrupted && now - started_at > EXIT_TIMEOUT {
+                if !self.is_local() {
+                    return;
+                }
+                self.hosts[0].send(Request::Kill);
+            }
+            match self.inbox.recv_timeout(WAIT_MAX) {
+                Ok((_, Input::Stop(StopCause::Interrupt))) => is_interrupted = true,
+                Ok((at, Input::Link(index, event))) => {
+                    self.hosts[index].last_seen = now;
+                    if let Some(event) = self.handle_while_stopping(index, event) {
+                        emit(at, event);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Notes the progress of a host's shutdown. Returns the event for the observer, if there is one.
+    fn handle_while_stopping(&mut self, index: usize, event: LinkEvent) -> Option<Event> {
+        match event {
+            LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
+            // A local agent has no link that could close.
+            LinkEvent::Reply(Reply::Stopped) if self.is_local() => self.hosts.clear(),
+            LinkEvent::Reply(Reply::Stopped) => self.hosts[index].has_left = true,
+            LinkEvent::Reply(Reply::BackupFailed(failure)) => {
+                return Some(Event::BackupFailed(failure));
+            }
+            LinkEvent::Reply(reply) => return self.present(index, &reply),
+            LinkEvent::Opened(_) | LinkEvent::Heartbeat => {}
+        }
+        None
+    }
+
+    /// Ends the remote shells. Returns the names of the hosts whose agents have not exited.
+    fn close_links(&mut self) -> Vec<String> {
+        let started_at = self.clock.now();
+        let mut running = Vec::new();
+        for host in &mut self.hosts {
+            if host.is_linked && host.state == State::Up {
+                running.push(host.name.clone());
+            }
+            host.requests = None;
+            let Some(mut link) = host.link.take() else {
+                continue;
+            };
+            // A shell that has closed its output is about to exit by itself.
+            while !host.is_linked
+                && !link.has_exited()
+                && self.clock.now() - started_at < EXIT_TIMEOUT
+            {
+                std::thread::sleep(POLL_PERIOD);
+            }
+            link.close();
+        }
+        running
+    }
+
+    /// Whether a voter's host was lost during the shutdown, or all of them before it.
+    fn is_backup_unconfirmed(&self, job: &Job) -> bool {
+        let votes = |host: &Host| job.servers.iter().any(|it| job.hosts[it.host] == host.name);
+        let mut voters = self.hosts.iter().filter(|it| self.is_local() || votes(it));
+        let has_backup = voters.clone().any(|it| it.has_left);
+        voters.any(|it| !it.has_left && (it.state == State::Up || !has_backup))
+    }
+}

@@ -1,0 +1,154 @@
+//! Decides which hosts of a new cluster run the page servers and the stations, and from which
+//! replica a job resumes.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr};
+
+use super::{Addresses, Prepared, Startup};
+use crate::error::{Result, bail};
+use crate::event::Level;
+use crate::job::keys::JobKeys;
+use crate::job::stores::Candidate;
+use crate::job::{Job, Server};
+use crate::protocol::Replica;
+use crate::random;
+
+/// The replica from which a job resumes.
+#[derive(Clone, Copy)]
+struct Seed<'a> {
+    /// Index into the list of [`Prepared`] hosts.
+    host: usize,
+    replica: &'a Replica,
+}
+
+impl Startup<'_, '_> {
+    /// Builds the job for the hosts `up`, with page servers at the chosen `addresses`.
+    pub(super) fn plan(
+        &self,
+        up: &[usize],
+        prepared: &[Prepared],
+        addresses: &Addresses,
+    ) -> Result<Job> {
+        let config = &self.run.config;
+        let seed = self.choose_seed(prepared, &addresses.voters)?;
+        let mut job = Job::new(random(), self.names(up), config.settings.clone());
+        job.dir = self.run.remote.dir.clone().map(OsString::from);
+        job.lease = self.lease;
+        job.is_resumed = seed.is_some();
+        add_voters(&mut job, up, prepared, &addresses.voters, seed);
+
+        let slots = self.run.remote.config.slots.iter();
+        let slots = slots.filter_map(|index| position_in_job(up, *index));
+        job.homes = slots.cycle().take(config.stations as usize).collect();
+
+        let ips = prepared.iter().flat_map(|it| &it.info.endpoint.addresses);
+        let ips: BTreeSet<_> = ips.map(ToString::to_string).collect();
+        job.keys = JobKeys::generate(ips.into_iter().collect())?;
+
+        if config.is_unmodified && !job.is_resumed {
+            let cpu =
+                |index: &usize| Some(&prepared.iter().find(|it| it.index == *index)?.info.cpu);
+            let cpus = Vec::from_iter(up.iter().filter_map(cpu));
+            if let Some(warning) = job.start_on_portable_cpu(&cpus) {
+                self.run.view.warning(warning);
+            }
+        }
+        let count = config.shard_servers.map_or(up.len(), |it| it as usize);
+        job.plan_stores(&store_candidates(up, prepared, &addresses.all), count);
+        Ok(job)
+    }
+
+    /// Returns the most recent replica among the `voters`, or `None` for a new job. Fails if the
+    /// hosts have data of an earlier run that a new job would lose.
+    fn choose_seed<'a>(
+        &self,
+        prepared: &'a [Prepared],
+        voters: &[(usize, IpAddr)],
+    ) -> Result<Option<Seed<'a>>> {
+        let name_of = |host: &Prepared| &self.run.remote.hosts[host.index].name;
+        // The hosts are sorted by the age of their replicas.
+        if let Some(host) = voters.iter().map(|(host, _)| *host).min()
+            && let Some(replica) = &prepared[host].info.replica
+        {
+            replica.check_same_job(prepared.iter().flat_map(|it| &it.info.replica))?;
+            let text = format!(
+                "resuming from the heap {} in --dir on host {}",
+                replica.name,
+                name_of(&prepared[host])
+            );
+            self.run.view.print(Level::Warnings, text);
+            return Ok(Some(Seed { host, replica }));
+        }
+        if prepared[0].info.replica.is_some() {
+            let host = name_of(&prepared[0]);
+            bail!(
+                Directory: "cannot resume: host {host} has the heap, but not all hosts can connect \
+                 to it; check its firewall, or copy --dir to a host that all others can reach"
+            );
+        }
+        if let Some(host) = prepared.iter().find(|it| !it.info.shard_dirs.is_empty()) {
+            // The leader of a new cluster would order the deletion of these shards.
+            let host = name_of(host);
+            bail!(
+                Directory: "cannot resume: --dir on host {host} holds checkpoint shards, but no \
+                 host has their heap; add a host that ran a voting page server, or use a new \
+                 --dir"
+            );
+        }
+        Ok(None)
+    }
+}
+
+/// Adds a voting page server on each of the `voters`. The `seed` keeps its directory, and the others
+/// get new ones.
+fn add_voters(
+    job: &mut Job,
+    up: &[usize],
+    prepared: &[Prepared],
+    voters: &[(usize, IpAddr)],
+    seed: Option<Seed<'_>>,
+) {
+    job.voter_count = voters.len();
+    for (number, &(voter, ip)) in (1..).zip(voters) {
+        let Prepared { index, info } = &prepared[voter];
+        let seed = seed.filter(|seed| seed.host == voter);
+        let name = match seed {
+            Some(seed) => seed.replica.name.clone(),
+            None => format!("server-{number}-{:08x}", job.id as u32),
+        };
+        // A standalone page server has the number 0.
+        let number = if voters.len() == 1 { 0 } else { number };
+        let host = position_in_job(up, *index).expect("only hosts that are up were surveyed");
+        let address = SocketAddr::new(ip, info.endpoint.port);
+        job.servers.push(Server {
+            is_seed: seed.is_some(),
+            ..Server::new(number, host, address, name)
+        });
+    }
+}
+
+/// Returns what each host with one of the `addresses` can contribute to storing shards, in the order
+/// of the job's hosts.
+fn store_candidates<'a>(
+    up: &[usize],
+    prepared: &'a [Prepared],
+    addresses: &[(usize, IpAddr)],
+) -> Vec<Candidate<'a>> {
+    let candidates = addresses.iter().filter_map(|&(host, ip)| {
+        let Prepared { index, info } = &prepared[host];
+        Some(Candidate {
+            host: position_in_job(up, *index)?,
+            address: SocketAddr::new(ip, info.endpoint.port),
+            shard_dirs: &info.shard_dirs,
+        })
+    });
+    let mut candidates = Vec::from_iter(candidates);
+    candidates.sort_by_key(|it| it.host);
+    candidates
+}
+
+/// Converts an `index` among the connections to one among the job's hosts, which are those `up`.
+fn position_in_job(up: &[usize], index: usize) -> Option<usize> {
+    up.iter().position(|other| *other == index)
+}

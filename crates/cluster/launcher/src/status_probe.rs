@@ -1,0 +1,87 @@
+//! Polls the leader's status in the background. The probe is not a member of the cluster: each
+//! request uses a new connection and changes nothing in the heap.
+
+use std::io;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix::Status;
+
+use crate::cluster::Cluster;
+use crate::pacer::{Pacer, backoff};
+use crate::threads::spawn;
+
+/// Interval between status requests while a recovery is measured, and therefore the resolution of
+/// the measured times. The leader needs about 0.1 ms for a request.
+pub const FAST_PERIOD: Duration = Duration::from_millis(1);
+/// Maximum interval between requests to a leader that responds slowly.
+const SLOW_PERIOD: Duration = Duration::from_secs(2);
+
+/// A thread that polls the leader's status until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Probe {
+    periods: Sender<Duration>,
+}
+
+impl Probe {
+    /// Starts an idle probe that passes the time of each request and its result to `report`.
+    pub(crate) fn spawn(
+        cluster: Cluster,
+        report: impl Fn(Instant, plurix::Result<Box<Status>>) + Send + 'static,
+    ) -> io::Result<Self> {
+        let (periods, receiver) = channel();
+        spawn("plurix-probe", move || poll(&cluster, &receiver, report))?;
+        Ok(Self { periods })
+    }
+
+    /// Requests the status now, and then every `period`.
+    pub(crate) fn poll_every(&self, period: Duration) {
+        // The thread ends only after the sender has been dropped.
+        let _ = self.periods.send(period);
+    }
+}
+
+/// Requests the status at the latest of the `periods`, until their sender is dropped. Slows down
+/// while the leader is slow or unreachable.
+fn poll(
+    cluster: &Cluster,
+    periods: &Receiver<Duration>,
+    report: impl Fn(Instant, plurix::Result<Box<Status>>),
+) {
+    let mut pacer = Pacer::new(Duration::ZERO, SLOW_PERIOD);
+    let mut outage_start = None;
+    let mut period = Duration::MAX;
+    let mut changed_at = Instant::now();
+    let mut pause = Duration::ZERO;
+    loop {
+        let delay = if period == FAST_PERIOD {
+            period
+        } else {
+            // Frequent requests would slow down a long, uneventful run.
+            period.max((changed_at.elapsed() / 8).min(SLOW_PERIOD / 2))
+        };
+        match periods.recv_timeout(delay.saturating_sub(pause)) {
+            Ok(new) => {
+                period = periods.try_iter().last().unwrap_or(new);
+                changed_at = Instant::now();
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+
+        let requested_at = Instant::now();
+        let status = cluster.status();
+        outage_start = match status {
+            Ok(_) => None,
+            Err(_) => outage_start.or(Some(requested_at)),
+        };
+        pause = match outage_start {
+            _ if period == FAST_PERIOD => Duration::ZERO,
+            Some(since) => backoff(since),
+            None => pacer.pause_after(requested_at.elapsed()),
+        };
+        report(requested_at, status.map(Box::new));
+        // Each request costs the page servers a handshake, so nothing skips this pause.
+        std::thread::sleep(pause);
+    }
+}
