@@ -42,7 +42,8 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
     let time = Timestamp::from_millis;
     let record = &summary.record;
     let begin = events.first().map_or(record.updated_unix_ms, |(at, _)| *at);
-    let (mut timeline, mut history) = (Timeline::new(time(begin)), Vec::new());
+    let mut timeline = Timeline::new(time(begin));
+    let mut history = Vec::new();
     // Show these lanes even if they stay empty.
     for lane in [Lane::Job, Lane::Checkpoints, Lane::Repeated] {
         timeline.track(lane);
@@ -83,7 +84,8 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
                 failed_unix_ms,
                 lost_ms,
             } => {
-                let (lost, failed) = (format_span(lost_ms), time(failed_unix_ms));
+                let lost = format_span(lost_ms);
+                let failed = time(failed_unix_ms);
                 let track = timeline.track(Lane::Job);
                 track.mark(Kind::Kill, "failure", failed, json!({}));
                 let track = timeline.track(Lane::Repeated);

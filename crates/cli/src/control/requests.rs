@@ -91,7 +91,8 @@ pub(crate) struct StopOptions {
 
 /// Stops the job after a final checkpoint. The command fails if work was lost nevertheless.
 pub(super) fn stop(options: &StopOptions) -> anyhow::Result<Exit> {
-    let (directory, dir) = (&options.job, quote(options.job.dir.as_os_str()));
+    let directory = &options.job;
+    let dir = quote(options.job.dir.as_os_str());
     let mut record = directory.record()?;
     let was_active = record.state.is_active();
     if was_active {

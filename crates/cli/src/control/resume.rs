@@ -52,7 +52,8 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
         "the job is already {}",
         describe_state(&record)
     );
-    let (invocation, dir) = (directory.invocation()?, directory.dir.canonicalize()?);
+    let invocation = directory.invocation()?;
+    let dir = directory.dir.canonicalize()?;
     // The files of a copy must not be confused with those of the original.
     ensure!(
         invocation.dir == dir,
@@ -80,8 +81,10 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
 
 /// Deletes the job's directory. An unfinished job is first run once more to delete its backups.
 pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
-    let (directory, dir) = (&options.job, quote(options.job.dir.as_os_str()));
-    let (record, path) = (directory.record()?, directory.dir.canonicalize()?);
+    let directory = &options.job;
+    let dir = quote(options.job.dir.as_os_str());
+    let record = directory.record()?;
+    let path = directory.dir.canonicalize()?;
     ensure!(
         !record.state.is_active(),
         "the job is {}; stop it first with 'plurix stop {dir}'",

@@ -76,7 +76,8 @@ impl Summary {
 
     /// Returns the most important sentence.
     pub(super) fn headline(&self) -> String {
-        let (record, dir) = (&self.record, &self.dir);
+        let record = &self.record;
+        let dir = &self.dir;
         let at_risk = format_span(record.at_risk_ms);
         match (&self.cause, record.state) {
             (_, State::Finished) => format!("The job has {}.", describe_state(record)),
@@ -238,7 +239,8 @@ fn find_problem(record: &Record, dir: &str) -> Option<(String, String)> {
 
 /// Describes where the job runs, or when and how it has ended.
 pub(super) fn describe_state(record: &Record) -> String {
-    let (host, pid) = (&record.owner.host, record.owner.pid);
+    let host = &record.owner.host;
+    let pid = record.owner.pid;
     let age = format_span(unix_ms().saturating_sub(record.updated_unix_ms));
     let error = record.error.as_deref().unwrap_or("");
     let place = match &record.hosts[..] {

@@ -177,7 +177,8 @@ impl Directory {
     /// Returns the disk space that the directory occupies on this host, in bytes.
     pub(crate) fn disk_bytes(&self) -> u64 {
         use std::os::unix::fs::MetadataExt as _;
-        let (mut directories, mut bytes) = (vec![self.dir.clone()], 0);
+        let mut directories = vec![self.dir.clone()];
+        let mut bytes = 0;
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 let Ok(metadata) = entry.metadata() else {

@@ -59,7 +59,8 @@ impl OutputTail {
         while tail.bytes > TAIL_BYTES
             && let Some(oldest) = tail.entries.pop_front()
         {
-            (tail.bytes, tail.dropped) = (tail.bytes - oldest.bytes.len(), Some(oldest.sequence));
+            tail.bytes -= oldest.bytes.len();
+            tail.dropped = Some(oldest.sequence);
         }
         if start > 0 {
             tail.dropped = tail.dropped.max(Some(entry.sequence));

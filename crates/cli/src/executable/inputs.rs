@@ -287,7 +287,8 @@ fn file_checksum(path: &Path) -> io::Result<(String, SystemTime)> {
     if !metadata.is_file() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    let (length, modified) = (metadata.len(), metadata.modified()?);
+    let length = metadata.len();
+    let modified = metadata.modified()?;
     if length > CHECKSUM_BYTES_MAX {
         return Ok((format!("{length} {modified:?}"), modified));
     }

@@ -99,7 +99,8 @@ impl JobApp {
     pub(crate) fn new(options: &Options, placement: Placement) -> Result<Self, AppError> {
         let stations = placement.stations.min(plurix_jobs::SLOTS_MAX as u32) as u16;
         let start = &options.start;
-        let (checkpoints, is_attached) = (placement.checkpoints, !options.keeps_output);
+        let checkpoints = placement.checkpoints;
+        let is_attached = !options.keeps_output;
         let (submission, unmodified) =
             start.submission(&options.command, stations, checkpoints, is_attached)?;
         let bytes = std::fs::read(&submission.path).unwrap_or_default();
@@ -262,9 +263,10 @@ impl JobApp {
     }
 
     fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
-        match self.options.start.is_temporary && self.unmodified.is_some() {
-            true => self.discard(station),
-            false => Ok(()),
+        if self.options.start.is_temporary && self.unmodified.is_some() {
+            self.discard(station)
+        } else {
+            Ok(())
         }
     }
 

@@ -101,9 +101,10 @@ impl ChaosReport {
             0 => "no rollbacks".to_owned(),
             count => format!("ROLLED BACK {count} times"),
         };
-        let early = match self.ended_early {
-            true => "; ended early because the program finished",
-            false => "",
+        let early = if self.ended_early {
+            "; ended early because the program finished"
+        } else {
+            ""
         };
         let seed = self.seed;
         let [time, period] = [self.duration_s, self.interval_s].map(format_seconds);
@@ -145,7 +146,8 @@ fn row(fault: &FaultRecord) -> Vec<String> {
         MemberState::Starting => "starting",
         MemberState::Recovering => "restarting",
     };
-    let (recovery, before) = (&fault.recovery, fault.term_before);
+    let recovery = &fault.recovery;
+    let before = fault.term_before;
     let term = match recovery.term_after {
         Some(after) if after != before => format!("{before}\u{2192}{after}"),
         _ => before.to_string(),
@@ -207,11 +209,13 @@ mod tests {
         let fault = |number: usize| {
             let member = [MemberId::Server(0), MemberId::Station(1)][number % 2];
             let mut fault = killed(member, Instant::now()).records.remove(0);
-            (fault.at_s, fault.term_before) = (number as f64, 9);
+            fault.at_s = number as f64;
+            fault.term_before = 9;
             let recovery = &mut fault.recovery;
             recovery.ready_after_ms = Some(1000.0 + fault.at_s);
             recovery.any_commit_after_ms = Some(99.94);
-            (recovery.term_after, recovery.records_replayed) = (Some(10), Some(999_000));
+            recovery.term_after = Some(10);
+            recovery.records_replayed = Some(999_000);
             fault
         };
         let faults: Vec<_> = (0..count).map(fault).collect();

@@ -284,7 +284,8 @@ fn check_team(team: TeamOptions, size: u16, placement: Placement) -> Result<(), 
 
 /// Rejects a `--kill` of a process that the run does not have.
 fn check_kill_targets(options: &Options) -> Result<(), UsageError> {
-    let (stations, servers) = (options.stations, options.page_servers);
+    let stations = options.stations;
+    let servers = options.page_servers;
     for kill in &options.kill {
         let available = match kill.target {
             Victim::Member(MemberId::Station(number)) if !(1..=stations).contains(&number) => {

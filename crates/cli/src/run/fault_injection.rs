@@ -71,7 +71,8 @@ impl Injector {
 
     pub(super) fn on_start(&mut self, member: MemberId, pid: i32, at: Instant) {
         let target = self.target(member);
-        (target.pid, target.is_alive) = (pid, true);
+        target.pid = pid;
+        target.is_alive = true;
         target.starts += 1;
         let repeat = target.kill_next_after.take().map(|it| (at + it, member));
         self.repeats.extend(repeat);
@@ -80,7 +81,8 @@ impl Injector {
     /// Returns the id of the process that has exited.
     pub(super) fn on_exit(&mut self, member: MemberId) -> i32 {
         let target = self.targets.entry(member).or_default();
-        (target.is_alive, target.is_ready) = (false, false);
+        target.is_alive = false;
+        target.is_ready = false;
         self.stopped.take_if(|it| it.pid == target.pid);
         target.pid
     }

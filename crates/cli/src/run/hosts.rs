@@ -24,7 +24,8 @@ pub(super) fn resolve(options: &mut Options) -> anyhow::Result<Option<Hosts>> {
     if !options.forwarded.has_stations {
         options.stations = hosts.slots.len() as u32;
     }
-    let (servers, count) = (options.page_servers, hosts.names.len());
+    let servers = options.page_servers;
+    let count = hosts.names.len();
     if !options.forwarded.has_page_servers {
         options.page_servers = default_page_servers(count);
     } else if servers as usize > count {

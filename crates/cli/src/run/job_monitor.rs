@@ -177,7 +177,8 @@ impl JobMonitor {
     fn on_set_up(&mut self, view: &ProgressView) {
         self.is_set_up = true;
         let Some(dir) = &self.dir else { return };
-        let (record, seen_at) = (&mut self.record, &mut self.seen_at);
+        let record = &mut self.record;
+        let seen_at = &mut self.seen_at;
         let is_original = self.invocation.is_some();
         let continued = |previous: Record| {
             *seen_at = previous.updated_unix_ms;
@@ -421,7 +422,9 @@ impl JobMonitor {
         if record.state == State::Finished || matches!(outcome, Ok(Outcome::Preempted)) {
             record.at_risk_ms = 0;
         }
-        (record.transfer, record.next_checkpoint_ms, record.execution) = (None, None, None);
+        record.transfer = None;
+        record.next_checkpoint_ms = None;
+        record.execution = None;
         let state = record.state;
         self.events.push((unix_ms(), Event::End { state }));
         if let Some(publisher) = self.publisher {

@@ -63,7 +63,9 @@ impl Observer for Monitor<'_> {
                 self.on_commit(at, status.commit);
             }
             Event::SetUp(commit) => {
-                (self.set_up, self.first_commit, self.commit) = (Some(at), commit, commit);
+                self.set_up = Some(at);
+                self.first_commit = commit;
+                self.commit = commit;
                 self.begin_stage("work", at);
                 if let Some(chaos) = &self.injector.chaos {
                     self.view.info(format_args!("chaos seed {}", chaos.seed));
@@ -223,7 +225,8 @@ impl<'a> Monitor<'a> {
     ) {
         let pid = self.injector.on_exit(member);
         let details = json!({"pid": pid, "cause": exit.to_string()});
-        let (track, name) = (self.track(member), format!("failed, {exit}"));
+        let track = self.track(member);
+        let name = format!("failed, {exit}");
         if *exit != ExitCause::Injected {
             track.mark(Kind::Failure, &name, at.into(), details.clone());
         }
@@ -301,7 +304,8 @@ impl<'a> Monitor<'a> {
             if let Some(report) = &report {
                 output::eprint_line(report);
             }
-            let (program, stations) = (&self.summary.program, self.summary.stations);
+            let program = &self.summary.program;
+            let stations = self.summary.stations;
             self.write_timeline(format!("{program}, {stations} stations: aborted"), report);
         }
     }
@@ -310,8 +314,10 @@ impl<'a> Monitor<'a> {
     pub(super) fn finish(mut self, report: app::Report) -> Summary {
         let mut summary = std::mem::take(&mut self.summary);
         let end = self.ended.unwrap_or(self.started_at);
-        let (set_up, work_done) = (self.set_up.unwrap_or(end), self.work_done.unwrap_or(end));
-        (summary.facts, summary.verified) = (report.facts, report.verified);
+        let set_up = self.set_up.unwrap_or(end);
+        let work_done = self.work_done.unwrap_or(end);
+        summary.facts = report.facts;
+        summary.verified = report.verified;
         summary.wall_s = (end - self.started_at).as_secs_f64();
         summary.setup_s = (set_up - self.started_at).as_secs_f64();
         summary.work_s = (work_done - set_up).as_secs_f64();

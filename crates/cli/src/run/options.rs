@@ -131,7 +131,9 @@ pub(crate) enum OnFailure {
 impl Options {
     /// Makes the run print nothing but warnings.
     pub(crate) fn silence(&mut self) {
-        (self.quiet, self.verbose, self.json) = (true, false, false);
+        self.quiet = true;
+        self.verbose = false;
+        self.json = false;
     }
 
     pub(super) fn verbosity(&self) -> Level {

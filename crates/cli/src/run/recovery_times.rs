@@ -117,7 +117,8 @@ impl FaultRecord {
 
     /// Records the first commits after the fault that `status`, received `at` an instant, shows.
     fn status(&mut self, at: Instant, status: &Status) {
-        let (recovery, after_ms) = (&mut self.recovery, millis(at - self.injected_at));
+        let recovery = &mut self.recovery;
+        let after_ms = millis(at - self.injected_at);
         // A leader counts its commits from the start of its term.
         let has_commit = if status.term > self.term_before {
             status.commits > 0
@@ -135,7 +136,8 @@ impl FaultRecord {
 
     /// Returns whether any recovery time of this fault may still be measured at `now`.
     fn is_recovering(&self, now: Instant) -> bool {
-        let (recovery, elapsed) = (&self.recovery, now - self.injected_at);
+        let recovery = &self.recovery;
+        let elapsed = now - self.injected_at;
         let is_pending = match recovery.ready_after_ms {
             // A victim that was resumed with SIGCONT may never be replaced.
             None => recovery.resumed_after_ms.is_none(),
@@ -212,9 +214,12 @@ pub(super) mod tests {
 
     fn status(term: u64, commit: u64, commits: u64, replacement_commits: u64) -> Status {
         let mut status = Status::default();
-        (status.term, status.commit, status.commits) = (term, commit, commits);
+        status.term = term;
+        status.commit = commit;
+        status.commits = commits;
         let mut station = StationStatus::default();
-        (station.incarnation, station.commits) = (9, replacement_commits);
+        station.incarnation = 9;
+        station.commits = replacement_commits;
         status.stations = vec![station];
         status
     }

@@ -112,7 +112,8 @@ impl CheckpointTotals {
 
 impl fmt::Display for CheckpointTotals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (taken, bytes) = (self.taken, format_bytes(self.bytes_written));
+        let taken = self.taken;
+        let bytes = format_bytes(self.bytes_written);
         let [median, max] = [self.p50_ms, self.max_ms].map(|ms| format_seconds(ms / 1e3));
         write!(
             f,

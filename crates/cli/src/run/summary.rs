@@ -156,7 +156,9 @@ impl Summary {
 
     /// Returns a one-line summary, used as the timeline's title.
     pub(super) fn title(&self) -> String {
-        let (program, stations, commits) = (&self.program, self.stations, self.commits);
+        let program = &self.program;
+        let stations = self.stations;
+        let commits = self.commits;
         let verified = match self.verified {
             Some(true) => "verified, ",
             Some(false) => "NOT VERIFIED, ",
@@ -184,7 +186,8 @@ impl fmt::Display for Summary {
         let [wall, setup, work, finish] =
             [self.wall_s, self.setup_s, self.work_s, self.finish_s].map(format_seconds);
         let time = format!("{wall} (setup {setup}, work {work}, finish {finish})");
-        let (commits, conflicts) = (self.commits, self.conflicts);
+        let commits = self.commits;
+        let conflicts = self.conflicts;
         let rate = format_count(self.commits_per_s);
         let commits = format!("{commits} ({rate} per second), {conflicts} conflicts");
         rows.extend([("time", time), ("commits", commits)]);
@@ -229,7 +232,8 @@ impl fmt::Display for Restarts {
 
 #[test]
 fn conflicts_of_all_terms_are_added_up() {
-    let (mut summary, mut status) = (Summary::default(), Status::default());
+    let mut summary = Summary::default();
+    let mut status = Status::default();
     for sample in [(1, 5), (1, 7), (2, 0), (2, 3)] {
         (status.term, status.conflicts) = sample;
         summary.on_status(&status);

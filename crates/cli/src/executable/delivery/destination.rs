@@ -149,13 +149,15 @@ impl Destination {
     }
 
     pub(super) fn leave_to_job(&mut self) {
-        (self.is_written_by_job, self.contents) = (true, None);
+        self.is_written_by_job = true;
+        self.contents = None;
         self.history = History::default();
     }
 
     /// Returns the revision store of the job that was `submitted` then, if this is a regular file.
     pub(super) fn revisions(&self, submitted: SystemTime) -> Option<RevisionStore> {
-        let (file, path) = (self.file.try_clone().ok()?, self.history.path.as_ref()?);
+        let file = self.file.try_clone().ok()?;
+        let path = self.history.path.as_ref()?;
         Some(RevisionStore::new(file, path, submitted))
     }
 
@@ -165,7 +167,8 @@ impl Destination {
         if self.history.path.is_none() {
             return Ok(());
         }
-        let (length, position) = (self.file.metadata()?.len(), self.file.stream_position()?);
+        let length = self.file.metadata()?.len();
+        let position = self.file.stream_position()?;
         let has_grown = length > self.initial_length;
         let is_intact = self.checksum(old.synced.length) == old.synced.checksum && !old.is_damaged;
         let overwrites = !self.is_appending && position < length && self.history.path == old.path;

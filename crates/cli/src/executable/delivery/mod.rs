@@ -101,7 +101,8 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Inspects the standard streams. Call this before anything is printed.
     pub(super) fn new(options: &super::Options) -> Result<Self, AppError> {
-        let (is_captured, is_temporary) = (options.keeps_output, options.start.is_temporary);
+        let is_captured = options.keeps_output;
+        let is_temporary = options.start.is_temporary;
         let mut destinations = vec![
             Destination::open(io::stdout()).map_err(AppError::file(NAMES[0]))?,
             Destination::open(io::stderr()).map_err(AppError::file(NAMES[1]))?,
@@ -215,7 +216,8 @@ impl Delivery {
             let mut is_all = false;
             if self.queue.is_empty() {
                 let (entries, is_at_end) = self.reader.read_some(station, READ_BYTES)?;
-                (self.queue, is_all) = (entries.into(), is_at_end);
+                self.queue = entries.into();
+                is_all = is_at_end;
             }
             let mut written = self.write_queue(deadline);
             let has_much = |it: &Destination| it.history.unsynced() >= SYNC_BYTES;
@@ -357,12 +359,11 @@ fn first_retained_entry(tx: &mut Transaction<'_>, number: u64) -> plurix::Result
 
 /// Returns the error message for output that standard output lacks, and the heap has freed.
 fn describe_loss(is_complete: bool) -> String {
-    let remedy = match is_complete {
-        true => "use a new --dir to compute it again",
-        false => {
-            "put the earlier file back and resume with >>, redirect to another file to get only \
+    let remedy = if is_complete {
+        "use a new --dir to compute it again"
+    } else {
+        "put the earlier file back and resume with >>, redirect to another file to get only \
              the rest, or use a new --dir to start over"
-        }
     };
     format!(
         "standard output lacks what the job has printed, which was too large to retain; {remedy}"
@@ -373,9 +374,10 @@ fn describe_loss(is_complete: bool) -> String {
 /// the heap still has all of it.
 fn warn_of_rest(old: &History, is_retained: bool) {
     let place = old.path.as_deref().unwrap_or("a pipe or a device");
-    let remedy = match is_retained {
-        true => "; to get all of it, repeat the command after the job has finished",
-        false => "",
+    let remedy = if is_retained {
+        "; to get all of it, repeat the command after the job has finished"
+    } else {
+        ""
     };
     output::eprint_line(format_args!(
         "warning: this run prints only the rest of the job's output, which last went to \

@@ -51,7 +51,8 @@ impl Overlap {
                  not printed again",
             );
         }
-        (self.is_confirmed, self.is_expected) = (true, false);
+        self.is_confirmed = true;
+        self.is_expected = false;
     }
 
     /// The offset in the file after the last recognized byte.
@@ -75,7 +76,8 @@ impl Overlap {
             if line.start > start && entry.is_diagnostic {
                 self.file.seek(SeekFrom::Start(start))?;
             } else {
-                (self.range.start, self.is_confirmed) = (line.end, true);
+                self.range.start = line.end;
+                self.is_confirmed = true;
             }
             return Ok((line.end - line.start) as usize);
         }
@@ -123,10 +125,12 @@ impl Overlap {
     /// prefix of `expected`. Gives up at a zero byte, or after [`FOREIGN_BYTES_MAX`].
     fn find(&mut self, expected: &[u8]) -> io::Result<Option<Range<u64>>> {
         let Range { start, end } = self.range;
-        let (mut offset, mut line) = (start, Vec::new());
+        let mut offset = start;
+        let mut line = Vec::new();
         while offset < end && offset - start <= FOREIGN_BYTES_MAX {
             line.clear();
-            let (at, length) = (offset, (end - offset).min(expected.len() as u64));
+            let at = offset;
+            let length = (end - offset).min(expected.len() as u64);
             offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;
             if expected.starts_with(&line) {
                 return Ok((offset > at).then_some(at..offset));

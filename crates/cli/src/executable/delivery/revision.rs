@@ -29,7 +29,8 @@ impl RevisionStore {
     /// `output` is the file at `path`. The time at which the job was `submitted` identifies it.
     pub(super) fn new(output: File, path: &str, submitted: SystemTime) -> Self {
         let job = submitted.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (job, path) = (job.as_nanos(), crc32fast::hash(path.as_bytes()));
+        let job = job.as_nanos();
+        let path = crc32fast::hash(path.as_bytes());
         Self {
             output,
             attribute: format!("user.plurix.{job:x}"),
