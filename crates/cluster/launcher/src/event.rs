@@ -10,8 +10,8 @@ use plurix_jobs::app::Progress;
 use crate::checkpoint::CheckpointError;
 use crate::cluster::Cluster;
 use crate::coordinator::CoordinatorEvent;
-use crate::hosts::link::LinkEvent;
-use crate::machine::preemption::StopCause;
+use crate::decisions::preemption::StopCause;
+use crate::hosts::ssh::LinkEvent;
 use crate::member::{Alert, Failure, Fault, MemberId, Report};
 
 /// Presents and measures a run, and may inject faults into it.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Each host has one *agent*, a thread that executes the decisions of the state machines in the
-//! `machine` module. The launcher has no persistent state, because the program's entire state is in
+//! `decisions` module. The launcher has no persistent state, because the program's entire state is in
 //! the heap. Any process may crash, including this one. Calling [`run()`] again with the same
 //! directory resumes the program.
 //!
@@ -22,6 +22,7 @@ pub mod cluster;
 mod config;
 mod coordinator;
 pub mod daemon;
+mod decisions;
 pub mod doctor;
 mod error;
 mod event;
@@ -30,7 +31,6 @@ mod job;
 pub mod join;
 pub mod lease;
 mod local;
-mod machine;
 mod member;
 mod pacer;
 mod protocol;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::doctor::{Check, Findings};
 use crate::error::{Result, ensure};
-use crate::hosts::network::Endpoint;
+use crate::hosts::addresses::Endpoint;
 use crate::job::cpus::Cpu;
 use crate::job::{Job, Layout};
 use crate::member::{Alert, Failure, Fault, MemberId, Report};

@@ -2,9 +2,9 @@
 //! processes into events, and executes the supervisor's commands. It sleeps until the next event or
 //! deadline.
 
-mod presence;
+mod membership;
 mod process;
-pub(crate) mod replicas;
+pub(crate) mod server_dirs;
 pub(crate) mod site;
 
 use std::collections::BTreeMap;
@@ -24,16 +24,16 @@ use crate::admin::MembershipChange;
 use crate::checkpoint::{self, CheckpointError};
 use crate::clock::ActiveClock;
 use crate::cluster::Cluster;
+use crate::decisions::voters::{Action, next_action};
+use crate::decisions::{Command, Event, Supervisor, Task};
 use crate::error::{Result, ensure};
 use crate::job::{HostState, Job, agent_number};
-use crate::machine::voters::{Action, next_action};
-use crate::machine::{Command, Event, Supervisor, Task};
 use crate::member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
 use crate::protocol::{Reply, Request};
 use crate::signals::SHUT_DOWN;
 use crate::status_probe::Probe;
 use crate::threads::{Sink, sink, spawn};
-use presence::Presence;
+use membership::Presence;
 use process::Process;
 use site::Site;
 
@@ -320,9 +320,9 @@ impl Driver {
         for server in job.all_servers().filter(|it| it.host == self.host) {
             let dir = self.site.dir_of(server);
             if job.states[self.host] == HostState::Drained {
-                replicas::remove_drained(&self.site.dir, server);
+                server_dirs::remove_drained(&self.site.dir, server);
             } else if let Some(commit) = self.final_commit
-                && let Err(error) = replicas::shrink(&dir, commit)
+                && let Err(error) = server_dirs::shrink(&dir, commit)
             {
                 let dir = dir.display();
                 let text = format!("cannot delete the old checkpoints in {dir}: {error}");

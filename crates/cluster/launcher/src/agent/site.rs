@@ -9,10 +9,10 @@ use std::process::Command;
 use plurix::TemporaryDir;
 use plurix::net::{Address, Credentials};
 
-use super::replicas;
+use super::server_dirs;
 use crate::cluster::Cluster;
 use crate::error::{Context, Result};
-use crate::hosts::network::local_addresses;
+use crate::hosts::addresses::local_addresses;
 use crate::job::keys::temporary_dir;
 use crate::job::{Job, Server};
 use crate::member::MemberId;
@@ -81,7 +81,7 @@ impl Site {
             command.args(wrapper.get_args());
         }
         if let Some(server) = job.server(member) {
-            replicas::inherit_shards(&self.dir, server)?;
+            server_dirs::inherit_shards(&self.dir, server)?;
             command.arg("page-server");
             command.arg("--dir").arg(self.dir_of(server));
             // A standalone server rejects the replicated levels of durability.

@@ -16,16 +16,16 @@ use std::time::Duration;
 use rustix::process::{Signal, set_parent_process_death_signal, setsid};
 
 use crate::agent::site::Site;
-use crate::agent::{Agent, replicas};
+use crate::agent::{Agent, server_dirs};
 use crate::checkpoint::{self, CheckpointError};
 use crate::clock::{ActiveClock, WAIT_MAX};
 use crate::cluster::Cluster;
+use crate::decisions::stop_signal::{Reaction, StopSignal};
 use crate::doctor::{check_resume, examine};
 use crate::error::{Context, Error, Result};
-use crate::hosts::network::{Responder, reach};
+use crate::hosts::addresses::{Responder, reach};
 use crate::job::{Job, cpus};
 use crate::lease::Lease;
-use crate::machine::stop_signal::{Reaction, StopSignal};
 use crate::member::{Alert, Failure};
 use crate::protocol::{HostInfo, Reply, Request, spawn_writer};
 use crate::signals;
@@ -369,8 +369,8 @@ impl Daemon {
             shard_dirs: Vec::new(),
         };
         if let Some(dir) = dir {
-            info.replica = replicas::newest(dir)?;
-            info.shard_dirs = replicas::with_shards(dir);
+            info.replica = server_dirs::newest(dir)?;
+            info.shard_dirs = server_dirs::with_shards(dir);
         }
         Ok(info)
     }
@@ -388,7 +388,7 @@ impl Daemon {
             let was_committed = std::mem::replace(&mut members.job.is_committed, true);
             if !was_committed && let Some(dir) = &job.dir {
                 let current = job.all_servers().map(|it| it.name.clone());
-                replicas::remove_obsolete(dir.into(), current.collect());
+                server_dirs::remove_obsolete(dir.into(), current.collect());
             }
             (members.agent.requests)(Request::Start { job, host });
             self.reply(number, Reply::Committed);

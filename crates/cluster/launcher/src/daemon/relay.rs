@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::process::geteuid;
 
 use crate::error::{Context, Result, bail, ensure};
-use crate::hosts::link::OWN_EXECUTABLE;
+use crate::hosts::ssh::OWN_EXECUTABLE;
 use crate::protocol::Request;
 use crate::signals;
 use crate::threads::spawn;

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 use rustix::process::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 
-use super::{Check, Status, trial};
-use crate::hosts::link::OWN_EXECUTABLE;
-use crate::hosts::network::{Endpoint, round_trips};
+use super::{Check, Status, test_jobs};
+use crate::hosts::addresses::{Endpoint, round_trips};
+use crate::hosts::ssh::OWN_EXECUTABLE;
 use crate::job::cpus::{self, Cpu};
 
 /// Recommended hard limit of open files. Plurix raises its soft limit automatically.
@@ -45,14 +45,14 @@ pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
         vec![Check::new("kernel", Status::Failed, text)]
     });
     checks.extend(limits());
-    checks.push(Check::of("team", &trial::team()));
+    checks.push(Check::of("team", &test_jobs::team()));
     let mut checkpoint = None;
     if cfg!(target_arch = "x86_64") {
-        let restored = trial::checkpoint().and_then(|it| trial::resume(&it).map(|()| it));
+        let restored = test_jobs::checkpoint().and_then(|it| test_jobs::resume(&it).map(|()| it));
         checks.push(Check::of("checkpoint and restore", &restored));
         checkpoint = restored.ok();
         if checks.iter().all(|it| it.status != Status::Failed) {
-            checks.push(Check::of("distributed threads", &trial::distribute()));
+            checks.push(Check::of("distributed threads", &test_jobs::distribute()));
         }
     }
     Ok(Findings {
@@ -67,7 +67,10 @@ pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
 
 /// Checks that this host can resume from a `checkpoint` of the host `origin`.
 pub(crate) fn check_resume(origin: &str, checkpoint: &[u8]) -> Check {
-    Check::of(&format!("resume from {origin}"), &trial::resume(checkpoint))
+    Check::of(
+        &format!("resume from {origin}"),
+        &test_jobs::resume(checkpoint),
+    )
 }
 
 fn platform() -> String {

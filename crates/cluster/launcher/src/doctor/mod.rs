@@ -2,7 +2,7 @@
 //! `plurix run`.
 
 mod examine;
-mod trial;
+mod test_jobs;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 use crate::hosts::Hosts;
+use crate::hosts::addresses::{PORTS, round_trips};
 use crate::hosts::connections::{Connections, Host, State};
-use crate::hosts::network::{PORTS, round_trips};
 use crate::job::cpus::{Cpu, missing, most_portable};
 use crate::protocol::{Reply, Request};
 
@@ -20,7 +20,7 @@ pub use examine::probe;
 pub(crate) use examine::{Findings, check_resume, examine};
 
 /// Time allowed for the test jobs of a host.
-const JOBS_TIMEOUT: Duration = trial::TIMEOUT.saturating_mul(5);
+const JOBS_TIMEOUT: Duration = test_jobs::TIMEOUT.saturating_mul(5);
 /// Time allowed for any other step on a host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Larger clock offsets are reported.

@@ -4,13 +4,13 @@
 //! of a host that the cluster has declared failed. Each agent holds the complete job, so a later
 //! launcher can attach through any of them.
 
+pub(crate) mod addresses;
 pub(crate) mod connections;
-pub(crate) mod link;
-mod list;
-pub(crate) mod network;
+mod host_list;
 pub mod resize;
 pub mod slurm;
+pub(crate) mod ssh;
 pub(crate) mod startup;
 
-pub use link::executable_identity;
-pub use list::{Hosts, default_page_servers};
+pub use host_list::{Hosts, default_page_servers};
+pub use ssh::executable_identity;

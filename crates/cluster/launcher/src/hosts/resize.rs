@@ -16,8 +16,8 @@ use std::time::Duration;
 use plurix::Status;
 
 use super::Hosts;
+use super::addresses::{choose, reach};
 use super::connections::{Connections, Host, State};
-use super::network::{choose, reach};
 use crate::admin::{Admin, MembershipChange, Report};
 use crate::cluster::{Cluster, is_connected};
 use crate::config::Recovery;

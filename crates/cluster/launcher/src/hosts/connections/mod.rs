@@ -17,7 +17,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use super::Hosts;
-use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
+use super::ssh::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
 use crate::agent::Agent;
 use crate::agent::site::Site;
 use crate::clock::{ActiveClock, WAIT_MAX, format_duration};
@@ -25,7 +25,7 @@ use crate::error::{Context, Result, bail};
 use crate::event::{Event, Input, Level};
 use crate::job::{HostState, Job, Layout};
 
-use crate::machine::preemption::StopCause;
+use crate::decisions::preemption::StopCause;
 
 use crate::member::Failure;
 use crate::protocol::{Reply, Request, StationList};

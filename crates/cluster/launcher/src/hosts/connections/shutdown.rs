@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use super::{Connections, Host, State};
 use crate::clock::WAIT_MAX;
+use crate::decisions::BACKUP_GRACE;
+use crate::decisions::preemption::StopCause;
 use crate::event::{Event, Input, Level};
-use crate::hosts::link::{LinkEvent, Shell};
+use crate::hosts::ssh::{LinkEvent, Shell};
 use crate::job::Job;
-use crate::machine::BACKUP_GRACE;
-use crate::machine::preemption::StopCause;
 use crate::member::Failure;
 use crate::protocol::{Reply, Request};
 

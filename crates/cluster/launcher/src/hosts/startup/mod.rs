@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 
 use plurix::Status;
 
+use super::addresses::{Endpoint, choose, misses, reach};
 use super::connections::{Host, State};
 use super::default_page_servers;
-use super::network::{Endpoint, choose, misses, reach};
 use crate::clock::format_duration;
 use crate::cluster::{Cluster, is_connected};
 use crate::error::{Result, bail, ensure};

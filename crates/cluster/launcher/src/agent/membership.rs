@@ -12,8 +12,8 @@ use plurix::Station;
 use super::{Input, JobLiveness};
 use crate::checkpoint::has_work;
 use crate::cluster::{Cluster, observer_options};
+use crate::decisions::Event;
 use crate::job::layout::{self, Layout};
-use crate::machine::Event;
 use crate::pacer::{Pacer, backoff};
 use crate::threads::{Sink, spawn};
 

@@ -25,9 +25,9 @@
 
 pub(crate) mod obstacles;
 pub(crate) mod preemption;
+mod restarts;
 #[cfg(test)]
 mod simulation;
-mod slots;
 mod stations;
 pub(crate) mod stop_signal;
 pub(crate) mod voters;
@@ -40,7 +40,7 @@ use plurix::Status;
 use crate::job::{HostState, Job, Layout};
 use crate::member::{ExitCause, Failure, MemberId, Report};
 use crate::protocol::Reply;
-use slots::{Slots, StopReason};
+use restarts::{Slots, StopReason};
 use stations::Stations;
 use voters::{Action, VoterRepair};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use plurix::Status;
 
-use super::slots::{Process, Slots, StopReason};
+use super::restarts::{Process, Slots, StopReason};
 use super::{Command, Context, Mutant, STATION_GRACE, Task};
 use crate::cluster::{is_connected, is_listed};
 use crate::config::Recovery;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::link::Shell;
 use super::slurm;
+use super::ssh::Shell;
 use crate::error::{Error, Result, bail, ensure};
 
 /// Maximum number of stations, as for `--stations`.

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::EXIT_PREEMPTED;
 use crate::error::{Context, Result, bail};
-use crate::hosts::link::OWN_EXECUTABLE;
+use crate::hosts::ssh::OWN_EXECUTABLE;
 
 #[cfg(not(target_arch = "x86_64"))]
 const TEST_PROGRAM: &[u8] = &[];
