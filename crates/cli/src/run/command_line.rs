@@ -39,7 +39,8 @@ const HELP: [(&str, &str); 10] = [
     (
         "hosts",
         "Run on these hosts, or on those in @FILE, over SSH. With three or more, the job survives \
-         the loss of any one [default: the nodes of the Slurm allocation, or else only this machine]",
+         the loss of any one [default: the nodes of the Slurm allocation, or else only this \
+         machine]",
     ),
     (
         "checkpoint-interval",
@@ -53,7 +54,8 @@ const HELP: [(&str, &str); 10] = [
     (
         "page-servers",
         "Number of processes that each keep a copy of the job's state, one per host. With 3 or 5, \
-         a minority may fail and lose their disks [default: 3 with three or more hosts, otherwise 1]",
+         a minority may fail and lose their disks [default: 3 with three or more hosts, otherwise \
+         1]",
     ),
     (
         "failure-timeout",
@@ -176,8 +178,6 @@ impl Args for Job {
         command
             .arg(server_option)
             .args(complete.get_positionals())
-            .mut_arg("checkpoint_interval", |it| it.value_name("TIME"))
-            .mut_arg("kill", |it| it.value_name("TARGET@TIME"))
             .after_help(SHORT_EXAMPLE)
             .after_long_help(EXAMPLES)
     }
@@ -206,7 +206,11 @@ fn describe_for_job(mut option: Arg, name: &str) -> Arg {
         // This changes only the help, because `expand` passes on only explicit options.
         option = option.default_value(None);
     }
-    option
+    match name {
+        "checkpoint-interval" => option.value_name("TIME"),
+        "kill" => option.value_name("TARGET@TIME"),
+        _ => option,
+    }
 }
 
 /// Returns the command line for `complete` that is equivalent to the `given` one.
