@@ -10,7 +10,7 @@ use clap::Args;
 use plurix::{CheckpointStatus, PageServer};
 use plurix_backup::{BackupAgent, BackupEvent, BackupOptions, Location};
 
-use crate::checkpoint::describe_checkpoint;
+use crate::checkpoint_format::describe_checkpoint;
 use crate::reporter::Reporter;
 use crate::reporter::events::MemberEvent;
 use crate::threads::lock;

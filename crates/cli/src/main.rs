@@ -12,21 +12,19 @@
 mod agent;
 mod arguments;
 mod backup;
-mod checkpoint;
+mod checkpoint_format;
+mod checkpoint_options;
 mod client;
+mod cluster;
 mod control;
 mod control_directory;
 mod doctor;
 mod drain;
 mod executable;
-mod inspect;
-mod jobs;
-mod keys;
 mod logging;
-mod members;
 mod metrics;
 mod output;
-mod page_server;
+mod progress_bar;
 mod quoting;
 mod reporter;
 #[cfg(feature = "research")]
@@ -35,25 +33,19 @@ mod restore;
 mod restore_point;
 mod run;
 mod server_settings;
-mod shutdown;
-mod station;
-mod status;
 mod table;
-mod tasks;
-mod team_checkpoints;
 mod test_team;
 mod timeline;
 mod timestamp;
-mod top;
 mod units;
 
 use std::process::ExitCode;
 
-use clap::ArgMatches;
 use plurix_jobs::app::AppError;
 use plurix_launcher::{EXIT_FATAL, signals, threads};
 
-use arguments::{ClusterCommand, Command, man_and_completions};
+use arguments::{Command, man_and_completions};
+use cluster::{ClusterCommand, page_server, station};
 
 /// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +113,7 @@ fn main() -> ExitCode {
     let exit = match command {
         Command::Run(job) => run::run(job.program, job.cluster, &job.matches),
         Command::Job(command) => control::run(&command),
-        Command::Cluster(command) => run_cluster_command(&command, &matches),
+        Command::Cluster(command) => cluster::run(&command, &matches),
         Command::Agent(options) => agent::run(&options),
         Command::Doctor(options) => doctor::run(&options),
         Command::PageServer(options) => page_server::run(&options, &matches),
@@ -136,25 +128,6 @@ fn main() -> ExitCode {
         Command::TestTeam(options) => test_team::run(&options),
     };
     conclude(exit)
-}
-
-fn run_cluster_command(command: &ClusterCommand, matches: &ArgMatches) -> anyhow::Result<Exit> {
-    match command {
-        ClusterCommand::PageServer(options) => page_server::run(options, matches),
-        ClusterCommand::Station(options) => station::run(options),
-        ClusterCommand::Status(options) => status::run(options),
-        ClusterCommand::Top(options) => top::run(options),
-        ClusterCommand::Inspect(command) => inspect::run(command),
-        ClusterCommand::Tasks(options) => tasks::run(options),
-        ClusterCommand::Checkpoint(options) => checkpoint::run(options),
-        ClusterCommand::Keys(options) => keys::run(options),
-        ClusterCommand::Members(options) => members::run(options),
-        ClusterCommand::Shutdown(options) => shutdown::run(options),
-        ClusterCommand::Submit(options) => jobs::submit(options),
-        ClusterCommand::Jobs(options) => jobs::list_jobs(options),
-        ClusterCommand::Logs(options) => jobs::logs(options),
-        ClusterCommand::Cancel(options) => jobs::cancel(options),
-    }
 }
 
 /// Reports the error of a command or of writing its results, and returns the exit code.

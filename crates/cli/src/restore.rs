@@ -10,7 +10,8 @@ use plurix_backup::{Backup, Backups, Location, Selection, TimelineChoice};
 use serde::Serialize;
 
 use crate::backup::{DEFAULT_TIMEOUT, parse_timeout};
-use crate::checkpoint::{CheckpointRow, age_ms, format_position, parse_id, with_progress};
+use crate::checkpoint_format::{CheckpointRow, age_ms, format_position, parse_id};
+use crate::progress_bar::with_progress;
 use crate::units::{format_age, format_bytes, parse_bytes};
 use crate::{Exit, output, table};
 

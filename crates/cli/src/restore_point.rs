@@ -48,7 +48,7 @@ impl RestoreArgs {
 fn parse(text: &str) -> Result<RestorePoint, String> {
     match text {
         NEWEST => Ok(RestorePoint::Latest),
-        _ => crate::checkpoint::parse_id(text).map(RestorePoint::Checkpoint),
+        _ => crate::checkpoint_format::parse_id(text).map(RestorePoint::Checkpoint),
     }
 }
 

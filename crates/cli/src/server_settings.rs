@@ -14,8 +14,8 @@ use plurix::{
 };
 
 use crate::UsageError;
+use crate::checkpoint_options::AUTO;
 use crate::client::args::SecurityArgs;
-use crate::team_checkpoints::AUTO;
 use crate::units::{one_of, parse_bytes, parse_duration, parse_pages_in};
 
 /// The failures that an acknowledged commit survives.

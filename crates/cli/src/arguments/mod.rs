@@ -12,14 +12,11 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::client::args::{ConnectArgs, QueryArgs, accept_any_socket_path};
-use crate::client::observer::InspectArgs;
+use crate::client::args::accept_any_socket_path;
+use crate::cluster::{ClusterCommand, page_server, station};
 use crate::logging::LogArgs;
 use crate::run::command_line;
-use crate::{
-    EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore,
-    shutdown, station, status, tasks, test_team, top,
-};
+use crate::{EXIT_USAGE, drain, output, restore, test_team};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -86,42 +83,6 @@ pub(crate) enum Command {
     /// Run a station of `plurix run`.
     #[command(hide = true)]
     Station(station::Options),
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
-    /// Run a page server, which orders commits, serves pages and stores the heap.
-    PageServer(Box<page_server::Options>),
-    /// Run a station, a compute process that executes tasks and jobs.
-    Station(station::Options),
-    /// Create and inspect the TLS certificates of a cluster.
-    Keys(keys::Options),
-    /// List, add or remove page servers.
-    Members(members::Options),
-    /// Take and inspect checkpoints of a heap.
-    Checkpoint(checkpoint::Options),
-    /// Shut down a page server and its stations gracefully.
-    #[command(after_help = shutdown::EXAMPLES)]
-    Shutdown(ConnectArgs),
-    /// Submit an executable as a job and print the job number.
-    Submit(jobs::SubmitOptions),
-    /// List jobs and their states.
-    #[command(after_help = jobs::LIST_EXAMPLES)]
-    Jobs(QueryArgs),
-    /// Print the output of a job.
-    Logs(jobs::LogsOptions),
-    /// Cancel a running job.
-    Cancel(jobs::CancelOptions),
-    /// Show the status of a page server and its stations.
-    #[command(after_help = status::EXAMPLES)]
-    Status(InspectArgs),
-    /// Show live statistics of stations and teams.
-    Top(top::Options),
-    /// List pending, running and failed tasks.
-    Tasks(tasks::Options),
-    /// Show the roots, pages and transaction conflicts of a heap.
-    #[command(subcommand)]
-    Inspect(inspect::Command),
 }
 
 /// Returns the clap definition of the `plurix` command.

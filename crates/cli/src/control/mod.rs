@@ -3,9 +3,10 @@
 //! They exchange the files of the [control directory](crate::control_directory) with `plurix run`,
 //! so they work on any host that shares the directory, and after the run has ended.
 
+mod checkpoint_and_stop;
+mod clean;
 mod logs;
 mod report;
-mod requests;
 mod resume;
 mod status;
 
@@ -35,13 +36,13 @@ pub(crate) enum Command {
     Checkpoint(QueryArgs),
     /// Stop a job after a final checkpoint.
     #[command(after_help = "Example:\n  plurix stop job")]
-    Stop(requests::StopOptions),
+    Stop(checkpoint_and_stop::StopOptions),
     /// Continue a job with the command that started it.
     #[command(after_help = "Example:\n  plurix resume job >> job.out")]
     Resume(resume::ResumeOptions),
     /// Delete a job's directory, and its backups of the program's files.
     #[command(after_help = "Example:\n  plurix clean job")]
-    Clean(resume::CleanOptions),
+    Clean(clean::CleanOptions),
 }
 
 #[derive(Debug, Args)]
@@ -59,9 +60,9 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<Exit> {
         Command::Top(options) => status::top(options),
         Command::Logs(options) => logs::run(options),
         Command::Report(options) => report::run(options),
-        Command::Checkpoint(options) => requests::checkpoint(options),
-        Command::Stop(options) => requests::stop(options),
+        Command::Checkpoint(options) => checkpoint_and_stop::checkpoint(options),
+        Command::Stop(options) => checkpoint_and_stop::stop(options),
         Command::Resume(options) => resume::resume(options),
-        Command::Clean(options) => resume::clean(options),
+        Command::Clean(options) => clean::clean(options),
     }
 }

@@ -13,11 +13,11 @@ use plurix_launcher::{Level, SERVERS_MAX};
 use super::chaos::ChaosOptions;
 use super::kill_spec::KillSpec;
 use crate::backup::BackupArgs;
+use crate::checkpoint_options::{TeamCheckpointArgs, parse_schedule};
 use crate::client::args::SecurityArgs;
 use crate::logging::LogArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
-use crate::team_checkpoints::{TeamCheckpointArgs, parse_schedule};
 use crate::timeline::TimelineFile;
 use crate::units::{parse_bytes, parse_duration};
 

@@ -9,8 +9,8 @@ use plurix_jobs::app::Progress;
 use plurix_launcher::{Level, MemberId};
 use serde_json::Value;
 
-use crate::checkpoint::terminal_bar;
 use crate::output;
+use crate::progress_bar::terminal_bar;
 use crate::units::{format_count, format_duration};
 
 const BAR_TEMPLATE: &str = "{bar:32} {pos}/{len} {prefix}, {msg}";

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::runner::{Interrupted, Runner};
-use crate::checkpoint::with_progress;
+use crate::progress_bar::with_progress;
 use crate::units::format_date;
 use crate::{Exit, output};
 use measure::Measurer;

@@ -12,8 +12,8 @@ use plurix_estimate::{Estimate, Settings, Strategy, estimate};
 use plurix_trace::Trace;
 use serde::Serialize;
 
-use crate::checkpoint::with_progress;
 use crate::output::{print_line, print_result};
+use crate::progress_bar::with_progress;
 use crate::units::format_bytes;
 use crate::{Exit, table};
 

@@ -6,7 +6,7 @@ use plurix::net::Address;
 use plurix_launcher::admin::{MembershipChange, change_membership};
 use plurix_launcher::cluster::Cluster;
 
-use crate::checkpoint::describe_checkpoint;
+use crate::checkpoint_format::describe_checkpoint;
 use crate::client::args::QueryArgs;
 use crate::units::or_dash;
 use crate::{Exit, output, table};

@@ -5,7 +5,7 @@
 //! ```
 
 mod listing;
-mod progress;
+mod verify;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,13 +13,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use plurix::CheckpointId;
 
+use crate::checkpoint_format::{CheckpointRow, parse_id};
 use crate::client::args::ConnectArgs;
+use crate::progress_bar::with_spinner;
 use crate::units::parse_duration;
 use crate::{Exit, output};
 use listing::print_table;
-pub(crate) use listing::{CheckpointRow, age_ms, describe_checkpoint, format_position};
-use progress::with_spinner;
-pub(crate) use progress::{terminal_bar, with_progress};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -116,7 +115,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         Action::Now(options) => take_now(options),
         Action::List(args) => listing::list(args),
         Action::Show(options) => listing::show(options),
-        Action::Verify(options) => listing::verify(options),
+        Action::Verify(options) => verify::run(options),
     }
 }
 
@@ -127,13 +126,4 @@ fn take_now(options: &NowOptions) -> anyhow::Result<Exit> {
     })?;
     let row = CheckpointRow::new(taken);
     output::print_result(options.json, &row, |row| print_table([row]))
-}
-
-pub(crate) fn parse_id(text: &str) -> Result<CheckpointId, String> {
-    match text.parse() {
-        Ok(id @ 1..) => Ok(CheckpointId(id)),
-        _ => Err(format!(
-            "invalid checkpoint id '{text}': use an id from 'plurix cluster checkpoint list'"
-        )),
-    }
 }

@@ -6,9 +6,9 @@ use clap::Args;
 use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamOptions};
 
 use super::join_observer;
+use crate::checkpoint_options::{TeamCheckpointArgs, parse_schedule};
 use crate::client::args::ConnectArgs;
 use crate::executable::StartOptions;
-use crate::team_checkpoints::{TeamCheckpointArgs, parse_schedule};
 use crate::{Exit, UsageError, output};
 
 const EXAMPLES: &str = "\

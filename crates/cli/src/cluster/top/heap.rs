@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::rates::{Counter, Rates};
 use super::screen::{Line, table_lines};
-use crate::status::{describe_cluster, station_state};
+use crate::cluster::status::{describe_cluster, station_state};
 use crate::units::{format_bytes, or_dash};
 
 const STATION_COUNTERS: [Counter<StationStatus>; 6] = [

@@ -3,10 +3,11 @@
 use plurix::{ShardStatus, StationStatus, Status, StoreStatus};
 use plurix_launcher::cluster::checkpoint_timings;
 
-use crate::checkpoint::{age_ms, describe_checkpoint};
+use super::members;
+use crate::checkpoint_format::{age_ms, describe_checkpoint};
 use crate::client::observer::InspectArgs;
 use crate::units::{format_bytes, format_millis, format_pages};
-use crate::{Exit, members, output, table};
+use crate::{Exit, output, table};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

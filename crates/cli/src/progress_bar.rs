@@ -35,7 +35,7 @@ pub(crate) fn with_progress<T>(
 }
 
 /// Runs `work`, whose length is unknown, and displays a spinner if stderr is a terminal.
-pub(super) fn with_spinner<T>(label: &'static str, work: impl FnOnce() -> T) -> T {
+pub(crate) fn with_spinner<T>(label: &'static str, work: impl FnOnce() -> T) -> T {
     let bar = terminal_bar(label, SPINNER_TEMPLATE);
     let bar = bar.inspect(|bar| bar.enable_steady_tick(SPINNER_PERIOD));
     let result = work();
