@@ -22,6 +22,8 @@ pub(crate) struct Options {
     daemon: bool,
 }
 
+/// Prints this executable's identity, runs the host's daemon, or relays a launcher's requests to
+/// it.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     // Set the process name, which would be "exe" if the process was started through /proc.
     rustix::thread::set_name(c"plurix")?;

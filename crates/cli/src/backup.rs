@@ -38,27 +38,43 @@ impl BackupStatus {
         match event {
             BackupEvent::Newest(newest) => {
                 self.newest = newest.map(|checkpoint| checkpoint.status());
-                let first = describe_checkpoint(self.newest.as_ref().filter(|_| !self.has_announced)?);
+                if self.has_announced {
+                    return None;
+                }
+                let first = describe_checkpoint(self.newest.as_ref()?);
                 self.has_announced = true;
-                Some(format!("backed up {first} to {location}; later backups are not logged"))
+                Some(format!(
+                    "backed up {first} to {location}; later backups are not logged"
+                ))
             }
             BackupEvent::Repaired(count) => {
                 self.repaired += count;
                 Some(format!(
-                    "warning: {count} backup objects were missing from {location} and were uploaded \
-                     again; check what deletes them, such as a lifecycle rule"
+                    "warning: {count} backup objects were missing from {location} and were \
+                     uploaded again; check what deletes them, such as a lifecycle rule"
                 ))
             }
-            BackupEvent::Incomplete(count) => (count > replace(&mut self.incomplete, count)).then(|| {
-                format!(
-                    "warning: {count} older backups in {location} are missing objects that the page \
-                     server no longer has, and cannot be restored"
-                )
-            }),
-            BackupEvent::Succeeded => replace(&mut self.is_failing, false)
-                .then(|| format!("backups to {location} work again")),
-            BackupEvent::Failed(error) => (!replace(&mut self.is_failing, true))
-                .then(|| format!("warning: backups are failing and will be retried: {error}")),
+            BackupEvent::Incomplete(count) => {
+                let previous = replace(&mut self.incomplete, count);
+                if count <= previous {
+                    return None;
+                }
+                Some(format!(
+                    "warning: {count} older backups in {location} are missing objects that the \
+                     page server no longer has, and cannot be restored"
+                ))
+            }
+            BackupEvent::Succeeded if self.is_failing => {
+                self.is_failing = false;
+                Some(format!("backups to {location} work again"))
+            }
+            BackupEvent::Failed(error) if !self.is_failing => {
+                self.is_failing = true;
+                Some(format!(
+                    "warning: backups are failing and will be retried: {error}"
+                ))
+            }
+            BackupEvent::Succeeded | BackupEvent::Failed(_) => None,
         }
     }
 }
@@ -69,7 +85,10 @@ pub(crate) const DEFAULT_TIMEOUT: &str = "20s";
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text)?;
     let is_valid = (Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&timeout);
-    (is_valid.then_some(timeout)).ok_or("expected 1ms to 24h".into())
+    if !is_valid {
+        return Err("expected 1ms to 24h".into());
+    }
+    Ok(timeout)
 }
 
 pub(crate) type SharedBackupStatus = Arc<Mutex<BackupStatus>>;
@@ -96,7 +115,8 @@ pub(crate) struct BackupArgs {
 impl BackupArgs {
     /// Returns the location, and the other options as arguments for a page server.
     pub(crate) fn forwarded(&self) -> Option<(String, Vec<OsString>)> {
-        let (interval, keep) = (self.backup_interval.as_millis(), self.backup_keep);
+        let interval = self.backup_interval.as_millis();
+        let keep = self.backup_keep;
         let arguments = vec![
             format!("--backup-interval={interval}ms").into(),
             format!("--backup-keep={keep}").into(),
@@ -124,11 +144,16 @@ impl BackupArgs {
             keep: self.backup_keep as usize,
             timeout: self.backup_timeout,
         };
-        let (reporter, location) = (reporter.clone(), location.clone());
+        let reporter = reporter.clone();
+        let location = location.clone();
         let on_event = move |event| {
             let is_warning = !matches!(event, BackupEvent::Newest(_) | BackupEvent::Succeeded);
             if let Some(message) = lock(&status).update(event, &location) {
-                reporter.report(MemberEvent::notice(message, is_warning));
+                if is_warning {
+                    reporter.report(MemberEvent::warning(message));
+                } else {
+                    reporter.notice(message);
+                }
             }
         };
         let agent = BackupAgent::start(options, server.shard_reader(), on_event)?;

@@ -35,7 +35,8 @@ pub(crate) fn age_ms(status: &CheckpointStatus) -> u64 {
 /// Describes a checkpoint in one phrase, with its id, position and age.
 pub(crate) fn describe_checkpoint(status: &CheckpointStatus) -> String {
     let age = format_age(age(status));
-    let (id, commit) = (status.id, status.commit);
+    let id = status.id;
+    let commit = status.commit;
     match status.generation {
         0 => format!("checkpoint {id} at commit {commit}, {age} old"),
         number => format!("checkpoint {id} at commit {commit} of generation {number}, {age} old"),

@@ -36,11 +36,15 @@ impl TeamCheckpointArgs {
     ) -> Result<Option<CheckpointPolicy>, UsageError> {
         let overhead = self.checkpoint_overhead.map(Schedule::OverheadPermille);
         let schedule = overhead.or(self.mtbf.map(Schedule::Mtbf));
-        let option = match (overhead, self.mtbf, self.checkpoint_buffer) {
-            (Some(_), ..) => "--checkpoint-overhead",
-            (_, Some(_), _) => "--mtbf",
-            (.., Some(_)) => "--checkpoint-buffer",
-            _ => return Ok(base),
+        // The option that an error message names.
+        let option = if overhead.is_some() {
+            "--checkpoint-overhead"
+        } else if self.mtbf.is_some() {
+            "--mtbf"
+        } else if self.checkpoint_buffer.is_some() {
+            "--checkpoint-buffer"
+        } else {
+            return Ok(base);
         };
         let Some(mut policy) = base else {
             return Err(UsageError(format!(

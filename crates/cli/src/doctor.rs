@@ -38,6 +38,7 @@ struct Report {
     hosts: Vec<HostReport>,
 }
 
+/// Checks the hosts and prints the results. Fails if a check has failed.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if options.probe {
         return output::print_result(true, &probe(), |_| {});
@@ -51,6 +52,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     Ok(if failed > 0 { Exit::Failed } else { Exit::Done })
 }
 
+/// Prints the checks of each host, and the number of failures.
 fn print(report: &Report) {
     for HostReport { host, checks } in &report.hosts {
         output::print_line(host);

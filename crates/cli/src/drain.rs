@@ -11,7 +11,7 @@ use plurix_launcher::cluster::Cluster;
 use plurix_launcher::hosts::resize;
 
 use crate::client::args::SecurityArgs;
-use crate::control_directory::recorded_hosts;
+use crate::control_directory::{recorded_hosts, recorded_ssh};
 use crate::units::parse_duration;
 use crate::{Exit, output};
 
@@ -77,17 +77,20 @@ pub(crate) struct CommonArgs {
 }
 
 impl CommonArgs {
+    /// Returns the launcher's options for changing the hosts of the job in `dir`.
     fn resize(&self, dir: Option<&Path>) -> resize::Options {
         resize::Options {
-            ssh: self.ssh.clone().or_else(|| recorded_hosts(dir?).1),
+            ssh: self.ssh.clone().or_else(|| recorded_ssh(dir?)),
             timeout: self.timeout,
             print: output::eprint_line,
         }
     }
 }
 
+/// Moves all work and data off a host, in the job in `--dir` or in the cluster at `--join`.
 pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
-    let (host, common) = (&options.host, &options.common);
+    let host = &options.host;
+    let common = &options.common;
     let report = match (&options.dir, &options.join) {
         (Some(dir), _) => resize::drain(host, dir, &common.resize(Some(dir)))?,
         (_, Some(address)) => {
@@ -105,12 +108,15 @@ pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
     })
 }
 
+/// Adds a host to a running job, which is reached through `--via` or one of its recorded hosts.
 pub(crate) fn add_host(options: &AddOptions) -> anyhow::Result<Exit> {
-    let (host, common) = (&options.host, &options.common);
-    let (dir, resize) = (&options.dir, common.resize(Some(&options.dir)));
+    let host = &options.host;
+    let common = &options.common;
+    let dir = &options.dir;
+    let resize = common.resize(Some(&options.dir));
     // Some of the recorded hosts may have been drained or lost.
     let runs_job = |it: &String| it != host && resize::locate(it, dir, resize.ssh.clone()).is_ok();
-    let recorded = || recorded_hosts(dir).0.into_iter().find(runs_job);
+    let recorded = || recorded_hosts(dir).into_iter().find(runs_job);
     let via = options.via.clone().or_else(recorded).with_context(|| {
         let dir = dir.display();
         format!("found no host that runs a job in {dir}; name one with --via")

@@ -36,6 +36,7 @@ impl LogArgs {
         }
     }
 
+    /// Installs the global logger. Must be called at most once.
     pub(crate) fn init(&self) {
         // Without `--log`, show only the warnings that say what a process is waiting for.
         let default = Targets::new().with_target("plurix::progress", LevelFilter::WARN);

@@ -86,6 +86,7 @@ const EXIT_BROKEN_PIPE: u8 = 141;
 /// Exit code for a usage error. Matches clap's.
 const EXIT_USAGE: u8 = 2;
 
+/// Parses the command line and executes the command, unless this process is a job's worker.
 fn main() -> ExitCode {
     // Building the parser would add several milliseconds to every start and recovery of a job.
     let first_argument = std::env::args_os().nth(1);
@@ -100,6 +101,7 @@ fn main() -> ExitCode {
     };
     logging.init();
     plurix::retain_freed_memory();
+    // A page server or a station must not block when its output is not read.
     let is_member = matches!(
         command,
         Command::PageServer(_)
@@ -139,10 +141,7 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
             // The run that holds the job's directory may have written to the same file.
             let _ = rustix::fs::seek(std::io::stderr(), rustix::fs::SeekFrom::End(0));
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
-            if error.is::<UsageError>()
-                || matches!(error.downcast_ref(), Some(plurix_launcher::Error::Usage(_)))
-                || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
-            {
+            if is_usage_error(&error) {
                 ExitCode::from(EXIT_USAGE)
             } else if is_fatal(&error) {
                 ExitCode::from(EXIT_FATAL)
@@ -164,6 +163,13 @@ fn format_error_chain(error: &anyhow::Error) -> String {
         }
     }
     text
+}
+
+/// Returns whether the command line has caused `error`.
+fn is_usage_error(error: &anyhow::Error) -> bool {
+    error.is::<UsageError>()
+        || matches!(error.downcast_ref(), Some(plurix_launcher::Error::Usage(_)))
+        || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
 }
 
 /// Returns whether the reader of a job's output has exited.

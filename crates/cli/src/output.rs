@@ -56,6 +56,7 @@ pub(crate) fn start_background_writer() -> io::Result<()> {
     Ok(())
 }
 
+/// The background writer's loop. Prints the queued lines, and reports those that were dropped.
 fn write_all(queue: &Receiver<Line>) {
     for line in queue {
         match line {
@@ -127,20 +128,27 @@ pub(crate) fn defer_failure(error: impl Display) {
 
 /// Fails unless all results of the command have been written.
 pub(crate) fn finish() -> anyhow::Result<()> {
-    // These file systems reserve the space when the data is written.
+    // ext4 and XFS reserve space when the data is written. Others may fail only in a sync.
     const EXT4_XFS: [rustix::fs::FsWord; 2] = [0xef53, 0x5846_5342];
     if !rustix::fs::fstatfs(io::stdout()).is_ok_and(|it| EXT4_XFS.contains(&it.f_type)) {
         check("standard output", sync(io::stdout()));
     }
-    FAILURE.get().map_or(Ok(()), |error| bail!("{error}"))
+    if let Some(error) = FAILURE.get() {
+        bail!("{error}");
+    }
+    Ok(())
 }
 
 /// Flushes `file` to disk if it is a regular file. NFS reports a full disk or quota only then.
 pub(crate) fn sync(file: impl AsFd) -> io::Result<()> {
     let is_file = FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode).is_file();
-    match is_file.then(|| rustix::fs::fdatasync(file)) {
-        None | Some(Err(Errno::INVAL)) => Ok(()),
-        Some(synced) => Ok(synced?),
+    if !is_file {
+        return Ok(());
+    }
+    match rustix::fs::fdatasync(file) {
+        // The file system does not support it.
+        Err(Errno::INVAL) => Ok(()),
+        synced => Ok(synced?),
     }
 }
 

@@ -20,7 +20,8 @@ pub(crate) fn with_progress<T>(
     label: &'static str,
     work: impl FnOnce(&mut dyn FnMut(u64, u64)) -> T,
 ) -> T {
-    let (bar, mut printed_at) = (terminal_bar(label, BAR_TEMPLATE), Instant::now());
+    let bar = terminal_bar(label, BAR_TEMPLATE);
+    let mut printed_at = Instant::now();
     let result = work(&mut |done, total| {
         if let Some(bar) = &bar {
             bar.set_length(total);
@@ -30,19 +31,26 @@ pub(crate) fn with_progress<T>(
             output::eprint_line(format_args!("{label}: {} %", done * 100 / total.max(1)));
         }
     });
-    bar.inspect(ProgressBar::finish_and_clear);
+    if let Some(bar) = bar {
+        bar.finish_and_clear();
+    }
     result
 }
 
 /// Runs `work`, whose length is unknown, and displays a spinner if stderr is a terminal.
 pub(crate) fn with_spinner<T>(label: &'static str, work: impl FnOnce() -> T) -> T {
     let bar = terminal_bar(label, SPINNER_TEMPLATE);
-    let bar = bar.inspect(|bar| bar.enable_steady_tick(SPINNER_PERIOD));
+    if let Some(bar) = &bar {
+        bar.enable_steady_tick(SPINNER_PERIOD);
+    }
     let result = work();
-    bar.inspect(ProgressBar::finish_and_clear);
+    if let Some(bar) = bar {
+        bar.finish_and_clear();
+    }
     result
 }
 
+/// Creates a bar with the indicatif `template`. Returns `None` unless stderr is a terminal.
 pub(crate) fn terminal_bar(label: &'static str, template: &str) -> Option<ProgressBar> {
     if !std::io::stderr().is_terminal() {
         return None;

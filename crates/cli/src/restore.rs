@@ -64,6 +64,7 @@ pub(crate) struct Options {
     json: bool,
 }
 
+/// Restores a backup into `--dir`, or else lists or verifies the backups.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let backups = Backups::open(&options.from, options.timeout)?;
     if backups.list()?.is_empty() {
@@ -76,19 +77,31 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         timeline: options.timeline,
         checkpoint: options.checkpoint.map(|id| id.0.into()),
     };
-    if let Some(dir) = &options.dir {
-        return restore(options, &backups, selection, dir);
+    match &options.dir {
+        Some(dir) => restore(options, &backups, selection, dir),
+        None => list_or_verify(options, &backups, selection),
     }
+}
+
+/// Prints the state of all backups, or with `--verify` reads the `selection` of them. The latter
+/// fails if a backup is damaged.
+fn list_or_verify(
+    options: &Options,
+    backups: &Backups,
+    selection: Selection,
+) -> anyhow::Result<Exit> {
     let found = if options.verify {
         with_progress("verifying", |progress| backups.verify(selection, progress))?
     } else {
         backups.list()?
     };
     let default = Selection::default().choose(&found);
-    let is_default =
-        |backup| options.list && default.as_ref().is_ok_and(|it| std::ptr::eq(*it, backup));
-    let row = |it| Row::new(it, options.verify, is_default(it));
-    let rows: Vec<_> = found.iter().map(row).collect();
+    let mut rows = Vec::new();
+    for backup in &found {
+        let mut row = Row::new(backup, options);
+        row.default = options.list && default.as_ref().is_ok_and(|it| std::ptr::eq(*it, backup));
+        rows.push(row);
+    }
     output::print_result(options.json, &rows, |rows| match rows[..] {
         [] => output::print_line(format_args!("{} holds no backup", options.from)),
         _ => print(rows),
@@ -97,12 +110,16 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if options.verify && damaged > 0 {
         anyhow::bail!("{damaged} of {} backups cannot be restored", rows.len());
     }
-    if let (true, Err(error)) = (options.list && !rows.is_empty(), default) {
+    if options.list
+        && !rows.is_empty()
+        && let Err(error) = default
+    {
         output::eprint_line(format_args!("warning: {error}"));
     }
     Ok(Exit::Done)
 }
 
+/// Creates the data directory `dir` from the selected backup, and prints how to start it.
 fn restore(
     options: &Options,
     backups: &Backups,
@@ -122,9 +139,11 @@ fn restore(
             backup.timeline().number
         ));
     }
-    let (dir, cluster) = (dir.display(), restored.cluster());
+    let dir = dir.display();
+    let cluster = restored.cluster();
     let status = restored.checkpoint(None)?.status();
-    let (position, pages) = (format_position(&status), status.pages);
+    let position = format_position(&status);
+    let pages = status.pages;
     let json = serde_json::json!({
         "dir": dir.to_string(),
         "cluster": cluster.to_string(),
@@ -159,7 +178,8 @@ struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn new(backup: &'a Backup, was_read: bool, default: bool) -> Self {
+    /// Describes a `backup` that the command has listed or verified.
+    fn new(backup: &'a Backup, options: &Options) -> Self {
         let description = backup.description.as_ref();
         let status = description.map(|it| it.checkpoint().status());
         Self {
@@ -168,17 +188,20 @@ impl<'a> Row<'a> {
             age_ms: status.as_ref().map(age_ms),
             status,
             checkpoint: backup.checkpoint(),
-            state: match (backup.problems.is_empty(), was_read) {
-                (false, _) => "damaged",
-                (true, false) => "complete",
-                (true, true) => "verified",
+            state: if !backup.problems.is_empty() {
+                "damaged"
+            } else if options.verify {
+                "verified"
+            } else {
+                "complete"
             },
             problems: &backup.problems,
-            default,
+            default: false,
         }
     }
 }
 
+/// Prints a table of the backups, followed by their problems.
 fn print(rows: &[Row<'_>]) {
     let lines = rows.iter().map(|row| {
         let status = row.status.as_ref();
@@ -197,7 +220,8 @@ fn print(rows: &[Row<'_>]) {
     table::print("timeline|checkpoint|commit|pages|size|age|state", lines);
     for row in rows {
         for problem in row.problems {
-            let (timeline, checkpoint) = (row.timeline, row.checkpoint);
+            let timeline = row.timeline;
+            let checkpoint = row.checkpoint;
             output::print_line(format_args!(
                 "timeline {timeline}, checkpoint {checkpoint}: {problem}"
             ));

@@ -126,6 +126,7 @@ struct SnoopConfig {
     interface: Option<String>,
 }
 
+/// Parses `--snoop`: `off`, `multicast[=GROUP:PORT]` or `capture[=INTERFACE]`.
 fn parse_snoop(text: &str) -> Result<SnoopConfig, String> {
     let (mode, target) = match text.split_once('=') {
         Some((mode, target)) => (mode, Some(target)),
@@ -137,7 +138,8 @@ fn parse_snoop(text: &str) -> Result<SnoopConfig, String> {
             let group = target.map_or(Ok(DEFAULT_MULTICAST_GROUP), str::parse);
             let group = group.ok().filter(|group| group.ip().is_multicast());
             let group = group.ok_or("expected a multicast GROUP:PORT, such as 239.1.2.3:7000")?;
-            let (host, port) = (group.ip().octets(), group.port());
+            let host = group.ip().octets();
+            let port = group.port();
             (Snooping::Multicast(UdpAddress { host, port }), None)
         }
         ("capture", interface) if interface != Some("") => {
@@ -174,6 +176,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// Time limit between checkpoints when the interval is given as a size.
 const SIZE_MODE_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// Parses `--checkpoint-interval`: `auto`, a time, or an amount of changed data.
 fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
     if text == AUTO {
         return Ok(CheckpointInterval::Auto);
@@ -248,13 +251,17 @@ impl ServerSettings {
         options.cache_bytes = self.cache_bytes.unwrap_or(u64::MAX);
         options.preload = self.preload;
         options.validate().map_err(UsageError::new)?;
+        Ok(self.check_explicit_options(matches)?)
+    }
 
-        // Check the remaining rules here, because they depend on whether the user has set an option
-        // explicitly, which `ServerOptions` does not record.
+    /// Rejects explicit options that would have no effect. [`ServerOptions::validate`] cannot tell
+    /// them from defaults.
+    fn check_explicit_options(&self, matches: &ArgMatches) -> Result<(), UsageError> {
+        let has_checkpoints = self.checkpoint.0.is_some();
         let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-        let message = if options.checkpoint.is_none() && is_given("checkpoint_interval") {
+        let message = if !has_checkpoints && is_given("checkpoint_interval") {
             "--checkpoint-interval cannot be combined with --checkpoint none; remove one of them"
-        } else if options.checkpoint.is_none() && is_given("backup_to") {
+        } else if !has_checkpoints && is_given("backup_to") {
             "--backup-to cannot be combined with --checkpoint none, because a backup is a copy of \
              a checkpoint"
         } else if !self.is_snooping() && is_given("snoop_bytes") {
@@ -264,7 +271,7 @@ impl ServerSettings {
         } else {
             return Ok(());
         };
-        Err(UsageError::new(message).into())
+        Err(UsageError::new(message))
     }
 
     /// Rejects the options that need replication if there is at most one page server. `remedy` is
@@ -282,13 +289,15 @@ impl ServerSettings {
         Err(UsageError(message))
     }
 
+    /// Returns the page server's checkpoint options, or `None` with `--checkpoint none`.
     fn checkpoint_options(&self) -> Option<CheckpointOptions> {
         let mut options = CheckpointOptions::new(self.checkpoint.0?);
         match self.checkpoint_interval {
             CheckpointInterval::Auto => {}
             CheckpointInterval::Time(interval) => options.interval = interval,
             CheckpointInterval::ChangedBytes(bytes) => {
-                (options.interval, options.changed_bytes) = (SIZE_MODE_INTERVAL, bytes);
+                options.interval = SIZE_MODE_INTERVAL;
+                options.changed_bytes = bytes;
             }
         }
         Some(options)

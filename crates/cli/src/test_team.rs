@@ -21,6 +21,7 @@ pub(crate) struct Options {
     address: Option<Address>,
 }
 
+/// Runs the first process, which starts a page server and the second process, or the second.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if let Some(address) = &options.address {
         return run_station(address);

@@ -25,7 +25,8 @@ pub(super) fn group_commands(cli: Command) -> Command {
         let mut group = String::new();
         // The research commands are optional.
         for command in names.split(' ').filter_map(|it| cli.find_subcommand(it)) {
-            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().unwrap_or_default();
             group += &format!("  {NAME}{name:12}{NAME:#} {about}\n");
         }
         if !group.is_empty() {

@@ -69,7 +69,8 @@ impl SecurityArgs {
         let path = |name, path: &Option<PathBuf>| {
             Some((name, std::path::absolute(path.as_ref()?).ok()?.into()))
         };
-        let (keys, secret) = (path(KEYS, &self.keys), path(SECRET, &self.secret_file));
+        let keys = path(KEYS, &self.keys);
+        let secret = path(SECRET, &self.secret_file);
         let plain = self.insecure_plain.then(|| (PLAIN, "1".into()));
         [keys, secret, plain].into_iter().flatten().collect()
     }

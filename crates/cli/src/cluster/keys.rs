@@ -85,6 +85,7 @@ struct Output<'a> {
     certificate: &'a Certificate,
 }
 
+/// Creates, issues or reads a certificate, and prints its properties.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (path, certificate) = match &options.what {
         Action::Init { dir, days, force } => {
@@ -139,20 +140,25 @@ fn certificate_path(path: &Path) -> PathBuf {
         return path.to_owned();
     }
     let machine = path.join("machine.pem");
-    match machine.exists() {
-        true => machine,
-        false => path.join("authority.pem"),
+    if machine.exists() {
+        machine
+    } else {
+        path.join("authority.pem")
     }
 }
 
+/// Prints one line for each property of the certificate.
 fn print_text(Output { path, certificate }: &Output<'_>) {
-    let hosts = match (&certificate.hosts[..], certificate.is_authority) {
-        (_, true) => "none (certificate authority)".to_owned(),
-        ([], false) => "none (client only)".to_owned(),
-        (hosts, false) => hosts.join(", "),
+    let hosts = if certificate.is_authority {
+        "none (certificate authority)".to_owned()
+    } else if certificate.hosts.is_empty() {
+        "none (client only)".to_owned()
+    } else {
+        certificate.hosts.join(", ")
     };
     let at = |seconds| format_date(Duration::from_secs(seconds));
-    let (from, to) = (at(certificate.not_before), at(certificate.not_after));
+    let from = at(certificate.not_before);
+    let to = at(certificate.not_after);
     output::print_line(format_args!("file      {path}"));
     output::print_line(format_args!("name      {}", certificate.name));
     output::print_line(format_args!("issuer    {}", certificate.issuer));

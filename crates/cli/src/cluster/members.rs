@@ -44,21 +44,27 @@ struct Change {
     query: QueryArgs,
 }
 
+impl Change {
+    /// Adds or removes the page server, and returns the cluster's status after that.
+    fn apply(&self, change: MembershipChange) -> anyhow::Result<Status> {
+        let leader = &self.query.server;
+        let cluster = Cluster::new(leader.address.clone(), leader.credentials()?);
+        Ok(change_membership(&cluster, &self.server, change)?)
+    }
+}
+
+/// Applies the requested change, if any, and prints the cluster's page servers.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let (query, change) = match &options.action {
-        Action::List(query) => (query, None),
-        Action::Add(change) => (&change.query, Some((&change.server, MembershipChange::Add))),
-        Action::Remove(change) => (
-            &change.query,
-            Some((&change.server, MembershipChange::Remove)),
-        ),
-    };
-    let (address, credentials) = (&query.server.address, query.server.credentials()?);
-    let status = match change {
-        None => plurix::status(address, credentials)?,
-        Some((server, change)) => {
-            change_membership(&Cluster::new(address.clone(), credentials), server, change)?
+    let (query, status) = match &options.action {
+        Action::List(query) => {
+            let server = &query.server;
+            (
+                query,
+                plurix::status(&server.address, server.credentials()?)?,
+            )
         }
+        Action::Add(change) => (&change.query, change.apply(MembershipChange::Add)?),
+        Action::Remove(change) => (&change.query, change.apply(MembershipChange::Remove)?),
     };
     anyhow::ensure!(
         !status.servers.is_empty(),
@@ -68,10 +74,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(query.json, &status.servers, |_| output::print_line(table))
 }
 
+/// Formats a table of the page servers, with their roles and their replication lag.
 pub(crate) fn server_table(status: &Status) -> Vec<String> {
     let rows = status.servers.iter().map(|it| {
         let newest = or_dash(it.checkpoint.as_ref().map(describe_checkpoint));
-        let (role, lag) = (it.role.to_string(), or_dash(it.lag));
+        let role = it.role.to_string();
+        let lag = or_dash(it.lag);
         vec![it.address.clone(), role, lag, newest]
     });
     table::format("page server|role|records behind|newest checkpoint", rows)

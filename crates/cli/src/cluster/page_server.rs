@@ -107,26 +107,14 @@ pub(crate) struct Options {
     settings: ServerSettings,
 }
 
+/// Runs a voting or a store-only page server until it is stopped.
 pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exit> {
     // Shut down gracefully when the supervisor exits, so that the write-ahead log is marked clean.
     // An unclean log forces a rollback if the machine loses power before the next start.
     let supervised = &options.supervised;
     supervised.exit_with_supervisor(signals::SHUT_DOWN)?;
     lease::renew_inherited()?;
-    let placeholder = Address::Unix(PathBuf::new());
-    let mut config = ServerOptions::new(&options.dir, placeholder);
-    let peers = options.peers.clone();
-    config.servers = peers.map_or_else(Vec::new, Address::into_vec);
-    config.listen = match (options.listen.as_slice(), config.servers.is_empty()) {
-        ([], true) => vec!["127.0.0.1:7700".parse()?],
-        ([], false) => vec![PageServer::own_address(&config.servers).map_err(with_option_hint)?],
-        (given, _) => given.to_vec(),
-    };
-    config.restore = options.restore.point;
-    config.is_temporary = options.temporary;
-    config.force_standalone = options.force_new_cluster;
-    config.address.clone_from(&options.advertised);
-    options.settings.resolve(&mut config, matches)?;
+    let config = server_options(options, matches)?;
     let join = options.join.as_ref().filter(|_| options.store_only);
     if join.is_none() {
         (options.settings).check_servers(config.servers.len(), "--peers")?;
@@ -138,6 +126,27 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
         None => serve(config, &reporter, options),
     };
     served.and(reporter.finish()).map(|()| Exit::Done)
+}
+
+/// Returns the validated configuration of the page server.
+fn server_options(options: &Options, matches: &ArgMatches) -> anyhow::Result<ServerOptions> {
+    let placeholder = Address::Unix(PathBuf::new());
+    let mut config = ServerOptions::new(&options.dir, placeholder);
+    let peers = options.peers.clone();
+    config.servers = peers.map_or_else(Vec::new, Address::into_vec);
+    config.listen = if !options.listen.is_empty() {
+        options.listen.clone()
+    } else if config.servers.is_empty() {
+        vec!["127.0.0.1:7700".parse()?]
+    } else {
+        vec![PageServer::own_address(&config.servers).map_err(with_option_hint)?]
+    };
+    config.restore = options.restore.point;
+    config.is_temporary = options.temporary;
+    config.force_standalone = options.force_new_cluster;
+    config.address.clone_from(&options.advertised);
+    options.settings.resolve(&mut config, matches)?;
+    Ok(config)
 }
 
 /// Makes a signal stop the server whose handle is stored in the result. Call this early,
@@ -171,16 +180,20 @@ fn serve_shards(
     *lock(&stop) = Some(server.stop_handle());
     let event_reporter = reporter.clone();
     server.on_event(move |event| event_reporter.server_event(&event));
-    let (cluster, address) = (server.cluster().to_string(), server.address().to_string());
+    let cluster = server.cluster().to_string();
+    let address = server.address().to_string();
     reporter.ready(&Ready::Store { cluster, address }, options.json);
     Ok(server.run()?)
 }
 
+/// Loads the heap, reports that the page server is ready, and runs it until it is stopped.
 fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
     let stop = stop_on_signal(options)?;
     let monitor = Arc::new(OnceLock::new());
     let backup_status = SharedBackupStatus::default();
     let metrics = (options.metrics).serve(Arc::clone(&monitor), Arc::clone(&backup_status))?;
+
+    // Once the server starts to write, a signal must wait for its stop handle instead of exiting.
     let mut stop_guard = None;
     let wait_guard = report_if_waiting(&config.servers, reporter)?;
     let opened = PageServer::open_with(config, || stop_guard = Some(lock(&stop)));
@@ -189,23 +202,25 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     if let Some(mut stop) = stop_guard {
         *stop = Some(server.stop_handle());
     }
+
     let event_reporter = reporter.clone();
     server.on_event(move |event| event_reporter.server_event(&event));
     monitor.get_or_init(|| server.monitor());
     let ready = ServerReady::new(&server, metrics);
     reporter.ready(&Ready::PageServer(ready), options.json);
     report_replay(reporter, &server);
-    if let Some(damage) = &server.startup_info().repaired {
-        reporter.warning(format_args!(
-            "the local heap was damaged and has been replaced by a snapshot from another \
-             page server; no data was lost: {damage}"
-        ));
-    }
-    for skipped in &server.startup_info().skipped_checkpoints {
-        reporter.warning(format_args!(
-            "{skipped}; recovered from the previous version and the log, no data was lost"
-        ));
-    }
+    report_repairs(reporter, &server);
+    run_with_backups(server, options, reporter, backup_status)
+}
+
+/// Runs `server` until it is stopped. With `--backup-to`, also uploads its checkpoints, and finally
+/// the one that it takes while stopping.
+fn run_with_backups(
+    mut server: PageServer,
+    options: &Options,
+    reporter: &Reporter,
+    backup_status: SharedBackupStatus,
+) -> anyhow::Result<()> {
     let (sender, result) = channel();
     let agent = (options.backup).start(&server, &options.dir, reporter, backup_status)?;
     let agent = Arc::new(Mutex::new(agent));
@@ -231,12 +246,28 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     backed_up.context("the page server stopped cleanly, but its final backup failed")
 }
 
+/// Warns about the damaged data that `server` has replaced or skipped while it started.
+fn report_repairs(reporter: &Reporter, server: &PageServer) {
+    if let Some(damage) = &server.startup_info().repaired {
+        reporter.warning(format_args!(
+            "the local heap was damaged and has been replaced by a snapshot from another \
+             page server; no data was lost: {damage}"
+        ));
+    }
+    for skipped in &server.startup_info().skipped_checkpoints {
+        reporter.warning(format_args!(
+            "{skipped}; recovered from the previous version and the log, no data was lost"
+        ));
+    }
+}
+
 /// Reports that the server is waiting for its peers, unless the returned guard is dropped within
 /// [`PEER_WAIT_NOTICE_DELAY`].
 fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result<Sender<()>> {
     let (guard, guard_dropped) = channel();
     if !servers.is_empty() {
-        let (reporter, servers) = (reporter.clone(), Address::Any(servers.to_vec()));
+        let reporter = reporter.clone();
+        let servers = Address::Any(servers.to_vec());
         let wait = move || {
             if guard_dropped.recv_timeout(PEER_WAIT_NOTICE_DELAY) == Err(RecvTimeoutError::Timeout)
             {
@@ -263,7 +294,8 @@ fn with_option_hint(error: ServerError) -> anyhow::Error {
 /// Reports the replay of the write-ahead log as a timeline span that ends now. The span's length is
 /// exact, but the replay really ended earlier, before the sockets were opened.
 fn report_replay(reporter: &Reporter, server: &PageServer) {
-    let (started, end) = (server.startup_info(), Timestamp::now());
+    let started = server.startup_info();
+    let end = Timestamp::now();
     let begin = end.before(started.replay_time);
     let records = json!({"records": started.replayed_records});
     reporter.report(MemberEvent::Begin(begin, Operation::Replay, records));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use plurix::platform::{IDLE_PERIOD, until_tick};
 use plurix::team::job::WorkerEnvironment;
-use plurix::{ErrorKind, Interrupt};
+use plurix::{ErrorKind, Interrupt, Station};
 use plurix_jobs::{Obstacle, SlotRunner, SlotRunnerOptions};
 use plurix_launcher::cluster::Cluster;
 use plurix_launcher::{Alert, MemberId, checkpoint, resume_gate};
@@ -85,6 +85,7 @@ struct StopSignal {
 }
 
 impl StopSignal {
+    /// Interrupts the station's thread, or exits immediately if it has never joined.
     fn request(&self) {
         self.requested.store(true, Ordering::Release);
         match &*lock(&self.interrupt) {
@@ -102,17 +103,10 @@ impl StopSignal {
     }
 }
 
+/// Runs a station until a signal or the page server stops it, and then writes its timeline.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     options.supervised.exit_with_supervisor(Signal::KILL)?;
-    let mut config = plurix::Options::default();
-    config.station = options.station;
-    config.connect_timeout = options.connect_timeout;
-    config.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
-    // If the page server's write-ahead log is full, wait indefinitely for space. Exiting would free
-    // none, and the page server reports the problem.
-    config.log_full_timeout = Duration::MAX;
-    config.service_period = IDLE_PERIOD;
-    config.credentials = options.server.credentials()?;
+    let config = session_options(options)?;
     let stop = Arc::new(StopSignal::default());
     let handler = Arc::clone(&stop);
     if options.supervised.report_signals {
@@ -124,6 +118,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let lane = Lane::Member(MemberId::Station(options.station.unwrap_or_default()));
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(lane, timeline)?;
+
     let served = run_until_stopped(options, &config, &stop, &reporter);
     if let Err(error) = &served
         && options.supervised.report_signals
@@ -135,6 +130,20 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let written = reporter.finish();
     served?;
     written.map(|()| Exit::Done)
+}
+
+/// Returns the options with which the station joins the cluster.
+fn session_options(options: &Options) -> anyhow::Result<plurix::Options> {
+    let mut config = plurix::Options::default();
+    config.station = options.station;
+    config.connect_timeout = options.connect_timeout;
+    config.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
+    // If the page server's write-ahead log is full, wait indefinitely for space. Exiting would free
+    // none, and the page server reports the problem.
+    config.log_full_timeout = Duration::MAX;
+    config.service_period = IDLE_PERIOD;
+    config.credentials = options.server.credentials()?;
+    Ok(config)
 }
 
 /// Lets `plurix run` decide whether its job can continue.
@@ -206,7 +215,18 @@ fn run_session(
     if options.no_jobs {
         return station.serve(|_| Ok(stop.is_requested()));
     }
-    let mut launcher = SlotRunner::new(SlotRunnerOptions {
+    run_jobs(&mut station, options, config, stop, reporter)
+}
+
+/// Runs tasks and the worker processes of jobs, until the station is stopped or its session ends.
+fn run_jobs(
+    station: &mut Station,
+    options: &Options,
+    config: &plurix::Options,
+    stop: &StopSignal,
+    reporter: &Reporter,
+) -> plurix::Result<()> {
+    let mut slots = SlotRunner::new(SlotRunnerOptions {
         address: options.server.address.clone(),
         security_env: options.server.security.environment(),
         credentials: config.credentials.clone(),
@@ -214,10 +234,10 @@ fn run_session(
     });
     while !stop.is_requested() {
         let polled = station.snapshot();
-        if let Some(warning) = launcher.poll(&mut station)? {
+        if let Some(warning) = slots.poll(station)? {
             reporter.warning(warning);
         }
-        for (job, obstacle, reason) in launcher.take_obstacles() {
+        for (job, obstacle, reason) in slots.take_obstacles() {
             if options.supervised.report_signals {
                 alert(obstacle, reason);
             } else {
@@ -225,16 +245,18 @@ fn run_session(
             }
         }
         stop.has_workers
-            .store(launcher.has_workers(), Ordering::Relaxed);
+            .store(slots.has_workers(), Ordering::Relaxed);
         // An update that arrived after the poll does not end the wait.
         if !station.run_next_task()? && station.snapshot() == polled {
-            let mut timeout = launcher.poll_interval();
-            if launcher.has_workers() {
+            let timeout = slots.poll_interval();
+            if slots.has_workers() {
                 // A wake-up for each commit would slow down the job. The exit of a worker and a
                 // stop signal end this wait.
-                std::thread::park_timeout(until_tick(std::mem::take(&mut timeout)));
+                std::thread::park_timeout(until_tick(timeout));
+                station.wait_for_update(Duration::ZERO)?;
+            } else {
+                station.wait_for_update(timeout)?;
             }
-            station.wait_for_update(timeout)?;
         }
     }
     Ok(())

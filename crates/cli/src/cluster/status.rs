@@ -26,35 +26,19 @@ pub(crate) fn run(options: &InspectArgs) -> anyhow::Result<Exit> {
 
 /// Returns the state of a station, as tables show it.
 pub(crate) fn station_state(station: &StationStatus) -> String {
-    let state = match (station.connected, station.observer) {
-        (false, _) => "disconnected",
-        (true, true) => "observer",
-        (true, false) => "running",
+    let state = if !station.connected {
+        "disconnected"
+    } else if station.observer {
+        "observer"
+    } else {
+        "running"
     };
     state.to_owned()
 }
 
 /// Describes everything in `status` but the individual stations.
 pub(crate) fn describe_cluster(status: &Status) -> Vec<String> {
-    let uptime = format_millis(status.uptime_ms);
-    let [heap, log] = [status.heap_bytes, status.log_bytes].map(format_bytes);
-    let [written, cached] = [status.pages, status.cached_pages].map(format_pages);
-    let start = match &status.checkpoint {
-        Some(latest) => format!("{}, plus the log after it", describe_checkpoint(latest)),
-        None => "the log only (no checkpoint yet)".to_owned(),
-    };
-    let (term, generation, durability) = (status.term, status.generation, &status.durability);
-    let (newest, durable, fetches) = (status.commit, status.durable, status.fetches);
-    let summary = format!(
-        "cluster   {}\n\
-         leader    term {term}, generation {generation}, up {uptime}, durability {durability}\n\
-         commits   newest {newest}, durable through {durable}; in this term: {} committed, {} \
-         rejected for conflicts, {} rejected for a full log\n\
-         heap      {heap}, {written} written, {cached} in memory; {fetches} pages served; log {log}\n\
-         restart   from {start}",
-        status.cluster, status.commits, status.conflicts, status.log_full
-    );
-    let mut lines = Vec::from_iter(summary.lines().map(str::to_owned));
+    let mut lines = describe_leader(status);
     if status.generation > 0 {
         lines.push(format!(
             "rollback  to commit {}; at least {} commits were lost",
@@ -69,6 +53,40 @@ pub(crate) fn describe_cluster(status: &Status) -> Vec<String> {
         let rows = status.shards.stores.iter().map(store_row);
         lines.extend(table::format("store|state|shards|size", rows));
     }
+    lines.extend(describe_teams(status));
+    lines
+}
+
+/// Describes the leader, its commits, its heap, and from where it would restart.
+fn describe_leader(status: &Status) -> Vec<String> {
+    let uptime = format_millis(status.uptime_ms);
+    let [heap, log] = [status.heap_bytes, status.log_bytes].map(format_bytes);
+    let [written, cached] = [status.pages, status.cached_pages].map(format_pages);
+    let start = match &status.checkpoint {
+        Some(latest) => format!("{}, plus the log after it", describe_checkpoint(latest)),
+        None => "the log only (no checkpoint yet)".to_owned(),
+    };
+    let term = status.term;
+    let generation = status.generation;
+    let durability = &status.durability;
+    let newest = status.commit;
+    let durable = status.durable;
+    let fetches = status.fetches;
+    let summary = format!(
+        "cluster   {}\n\
+         leader    term {term}, generation {generation}, up {uptime}, durability {durability}\n\
+         commits   newest {newest}, durable through {durable}; in this term: {} committed, {} \
+         rejected for conflicts, {} rejected for a full log\n\
+         heap      {heap}, {written} written, {cached} in memory; {fetches} pages served; log {log}\n\
+         restart   from {start}",
+        status.cluster, status.commits, status.conflicts, status.log_full
+    );
+    summary.lines().map(str::to_owned).collect()
+}
+
+/// Describes the checkpoints of the running teams, and their warnings.
+fn describe_teams(status: &Status) -> Vec<String> {
+    let mut lines = Vec::new();
     for (station, timing) in checkpoint_timings(status) {
         let [interval, cost, at_risk] =
             [timing.interval_ms, timing.cost_ms, timing.at_risk_ms].map(format_millis);
@@ -82,11 +100,14 @@ pub(crate) fn describe_cluster(status: &Status) -> Vec<String> {
             0 => String::new(),
             ms => format!(" (no checkpoint for {})", format_millis(ms)),
         };
-        lines.extend((stats.team.warning.iter()).map(|it| format!("warning   {it}{age}")));
+        if let Some(warning) = &stats.team.warning {
+            lines.push(format!("warning   {warning}{age}"));
+        }
     }
     lines
 }
 
+/// Prints the state of the cluster, and a table of its stations.
 fn print_text(status: &Status) {
     output::print_line(describe_cluster(status).join("\n"));
     let rows = status.stations.iter().map(|station| {
@@ -111,7 +132,9 @@ fn describe_shards(shards: &ShardStatus) -> Option<String> {
     let Some(copies) = shards.min_copies else {
         return (stores > 1).then(|| format!("none; stores: {stores}"));
     };
-    let (count, size, replicas) = (shards.count, format_pages(shards.pages), shards.replicas);
+    let count = shards.count;
+    let size = format_pages(shards.pages);
+    let replicas = shards.replicas;
     let mut text = format!("{count} with {size}; stores: {stores}; copies: {copies} of {replicas}");
     let problems = [
         (shards.copying, "being re-replicated"),
@@ -123,16 +146,20 @@ fn describe_shards(shards: &ShardStatus) -> Option<String> {
     Some(text)
 }
 
+/// Returns the address, the state, the number of shards and their size for a shard store.
 fn store_row(store: &StoreStatus) -> Vec<String> {
     let address = match store.address.as_str() {
         "" => "leader",
         address => address,
     };
-    let state = match (store.is_draining, store.is_unwritable) {
-        (true, _) => "draining",
-        (false, true) => "cannot write",
-        (false, false) => "ok",
+    let state = if store.is_draining {
+        "draining"
+    } else if store.is_unwritable {
+        "cannot write"
+    } else {
+        "ok"
     };
-    let (shards, size) = (store.shards.to_string(), format_bytes(store.bytes));
+    let shards = store.shards.to_string();
+    let size = format_bytes(store.bytes);
     vec![address.to_owned(), state.to_owned(), shards, size]
 }

@@ -46,6 +46,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(options.json, &output, print_text)
 }
 
+/// Prints the numbers of tasks, and a table of the listed ones.
 fn print_text(output: &Output) {
     output::print_line(format_args!(
         "{} pending, {} running, {} completed, {} failed",
@@ -54,29 +55,32 @@ fn print_text(output: &Output) {
     if output.list.is_empty() {
         return;
     }
-    let rows = output.list.iter().map(|task| {
-        let (state, claims, details) = match &task.state {
-            TaskState::Pending { claims } => ("pending", claims.to_string(), String::new()),
-            TaskState::Claimed {
-                incarnation,
-                is_alive,
-                since,
-                claims,
-            } => {
-                let state = if *is_alive { "running" } else { "orphaned" };
-                let details = match since {
-                    0 => format!("by i{incarnation}"),
-                    _ => {
-                        let ago = output.commit.saturating_sub(*since);
-                        format!("by i{incarnation} since commit {since}, {ago} commits ago")
-                    }
-                };
-                (state, claims.to_string(), details)
-            }
-            TaskState::Failed { reason } => ("failed", String::new(), reason.clone()),
-            _ => ("other", String::new(), String::new()),
-        };
-        vec![task.name.clone(), state.to_owned(), claims, details]
-    });
+    let rows = output.list.iter().map(|task| row(task, output.commit));
     table::print("name|state|claims|details", rows);
+}
+
+/// Returns the name, the state, the number of claims and the details of `task`.
+fn row(task: &TaskInfo, newest_commit: u64) -> Vec<String> {
+    let (state, claims, details) = match &task.state {
+        TaskState::Pending { claims } => ("pending", claims.to_string(), String::new()),
+        TaskState::Claimed {
+            incarnation,
+            is_alive,
+            since,
+            claims,
+        } => {
+            let state = if *is_alive { "running" } else { "orphaned" };
+            let details = match since {
+                0 => format!("by i{incarnation}"),
+                _ => {
+                    let ago = newest_commit.saturating_sub(*since);
+                    format!("by i{incarnation} since commit {since}, {ago} commits ago")
+                }
+            };
+            (state, claims.to_string(), details)
+        }
+        TaskState::Failed { reason } => ("failed", String::new(), reason.clone()),
+        _ => ("other", String::new(), String::new()),
+    };
+    vec![task.name.clone(), state.to_owned(), claims, details]
 }

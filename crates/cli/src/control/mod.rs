@@ -54,6 +54,7 @@ pub(crate) struct QueryArgs {
     json: bool,
 }
 
+/// Executes a command on the job in a directory.
 pub(crate) fn run(command: &Command) -> anyhow::Result<Exit> {
     match command {
         Command::Status(options) => status::status(options),

@@ -23,6 +23,7 @@ pub(crate) struct Options {
     output: TimelineFile,
 }
 
+/// Reads the job's history, and writes it as a timeline.
 pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
     let directory = &options.job;
     let summary = Summary::new(directory, directory.record()?);

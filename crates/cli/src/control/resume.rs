@@ -9,12 +9,10 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 
 use super::status::describe_state;
-use crate::control_directory::record::State;
 use crate::control_directory::{Directory, Invocation};
 use crate::executable::{ConflictAction, Intent};
-use crate::quoting::quote;
 use crate::run::command_line::Job;
-use crate::{Exit, output, run};
+use crate::{Exit, run};
 
 #[derive(Debug, Args)]
 pub(crate) struct ResumeOptions {

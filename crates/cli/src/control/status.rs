@@ -47,6 +47,8 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Derives from the `record` of the job in `directory` whether it is protected, and at what
+    /// cost.
     pub(super) fn new(directory: &Directory, mut record: Record) -> Self {
         // Only the job's runs need these fields, so the JSON output omits them.
         record.answers.clear();

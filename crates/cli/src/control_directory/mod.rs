@@ -199,12 +199,21 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     private::open(path)?.read_to_end(&mut bytes).map(|_| bytes)
 }
 
-/// Returns the hosts and the `--ssh` option of the job in `dir`, as far as this host can read them.
-pub(crate) fn recorded_hosts(dir: &Path) -> (Vec<String>, Option<String>) {
-    let dir = dir.to_owned();
-    let directory = Directory { dir };
-    let record = directory.load::<Record>(STATUS);
-    let mut options = directory.invocation().into_iter().flat_map(|it| it.options);
-    let ssh = options.find_map(|it| Some(it.to_str()?.strip_prefix("--ssh=")?.to_owned()));
-    (record.unwrap_or_default().hosts, ssh)
+/// Returns the hosts of the job in `dir`, or none if this host cannot read its record.
+pub(crate) fn recorded_hosts(dir: &Path) -> Vec<String> {
+    let directory = Directory {
+        dir: dir.to_owned(),
+    };
+    directory.load::<Record>(STATUS).unwrap_or_default().hosts
+}
+
+/// Returns the `--ssh` option of the job in `dir`, if it has one and this host can read it.
+pub(crate) fn recorded_ssh(dir: &Path) -> Option<String> {
+    let directory = Directory {
+        dir: dir.to_owned(),
+    };
+    let options = directory.invocation().ok()?.options;
+    options
+        .iter()
+        .find_map(|it| Some(it.to_str()?.strip_prefix("--ssh=")?.to_owned()))
 }

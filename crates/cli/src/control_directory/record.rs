@@ -54,6 +54,7 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
+    /// Identifies this process, with the boot and the PID namespace in which its id is valid.
     pub(crate) fn current() -> Self {
         let read =
             |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();

@@ -62,6 +62,14 @@ struct WatchedFile {
     modified: SystemTime,
 }
 
+impl WatchedFile {
+    /// Returns whether the file has been changed or removed since its checksum was taken.
+    fn was_written(&self) -> bool {
+        let modified = fs::metadata(&self.path).and_then(|metadata| metadata.modified());
+        modified.ok() != Some(self.modified) || has_write_ahead_log(&self.path)
+    }
+}
+
 impl Inputs {
     /// Collects the inputs. Files are skipped unless the job `is_resumable`, because reading them
     /// takes time. `input_file` is the path and the offset of a file on standard input.
@@ -226,24 +234,15 @@ impl Inputs {
     /// are the job's outputs. Returns whether `stored` has changed.
     pub(crate) fn forget_outputs(&mut self, stored: &mut Self) -> bool {
         let before = (stored.files.len(), stored.changed_stdin.is_some());
-        self.watched.retain(
-            |WatchedFile {
-                 name,
-                 path,
-                 modified,
-             }| {
-                let now = fs::metadata(path).and_then(|metadata| metadata.modified());
-                let is_unchanged =
-                    now.is_ok_and(|now| now == *modified) && !has_write_ahead_log(path);
-                if !is_unchanged && name == STDIN {
-                    // The command does not name this file, so its checksum still identifies it.
-                    (stored.changed_stdin).get_or_insert_with(|| path.display().to_string());
-                } else if !is_unchanged {
-                    stored.files.remove(name);
-                }
-                is_unchanged
-            },
-        );
+        for file in self.watched.extract_if(.., |file| file.was_written()) {
+            if file.name == STDIN {
+                // The command does not name this file, so its checksum still identifies it.
+                let path = file.path.display().to_string();
+                stored.changed_stdin.get_or_insert(path);
+            } else {
+                stored.files.remove(&file.name);
+            }
+        }
         (stored.files.len(), stored.changed_stdin.is_some()) != before
     }
 }

@@ -24,7 +24,6 @@ use plurix_jobs::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::control_directory::OutputTail;
 use crate::output::eprint_line;
 use delivery::Delivery;
 use inputs::Inputs;
@@ -96,6 +95,7 @@ pub(crate) struct JobApp {
 }
 
 impl JobApp {
+    /// Reads the executable and computes the checksums of its inputs, without a cluster yet.
     pub(crate) fn new(options: &Options, placement: Placement) -> Result<Self, AppError> {
         let stations = placement.stations.min(plurix_jobs::SLOTS_MAX as u32) as u16;
         let start = &options.start;
@@ -297,13 +297,16 @@ impl App for JobApp {
     }
 
     fn set_shared_directory(&mut self, path: PathBuf) {
-        self.shared_directory = Some(path).filter(|_| self.unmodified.is_some());
+        if self.unmodified.is_some() {
+            self.shared_directory = Some(path);
+        }
     }
 
     fn is_streaming(&self) -> bool {
         Instant::now() < self.streaming_until
     }
 
+    /// Submits, continues or discards the job, as the command intends, and attaches to its output.
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         station.latest()?;
         let stored = station.transaction(load_stored_job)?;
@@ -342,6 +345,7 @@ impl App for JobApp {
         Ok(is_running.then_some(job.workers as u64))
     }
 
+    /// Passes on the job's output, input and signals, and counts its checkpoints as progress.
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
         if self.options.intent == Intent::Discard {
             return Ok(Progress::default());
@@ -360,7 +364,8 @@ impl App for JobApp {
         if let Some(report) = self.waits.report(self.number, job.waiting.as_deref()) {
             eprint_line(report);
         }
-        // The total is not known in advance, so the job always has one unit left until it has ended.
+        // The total is not known in advance, so the job always has one unit left until it has
+        // ended.
         let checkpoints = job.progress_count;
         let has_ended = job.state != State::Running || suspension.is_some();
         Ok(Progress {
@@ -378,6 +383,7 @@ impl App for JobApp {
         self.output.close(station)
     }
 
+    /// Completes the output, and returns the exit code of a job that has ended or is suspended.
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         if self.options.intent == Intent::Discard {
             return Ok(Report::default());

@@ -41,44 +41,56 @@ pub(super) fn serve(
     handler: impl Fn(&str) -> Response + Send + Sync + 'static,
 ) -> io::Result<()> {
     let handler = Arc::new(handler);
-    let accept = move || {
-        let mut open: Vec<Weak<TcpStream>> = Vec::new();
-        let mut has_warned = false;
-        loop {
-            let stream = match listener.accept() {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    if !std::mem::replace(&mut has_warned, true) {
-                        output::eprint_line(format_args!(
-                            "warning: cannot accept connections for metrics: {error}; check ulimit -n"
-                        ));
-                    }
-                    open.iter().for_each(close_connection);
-                    thread::sleep(BACK_OFF);
-                    continue;
+    spawn("plurix-metrics", move || {
+        accept_connections(&listener, &handler)
+    })
+}
+
+/// Starts a thread for each connection to `listener`. Never returns.
+fn accept_connections(
+    listener: &TcpListener,
+    handler: &Arc<impl Fn(&str) -> Response + Send + Sync + 'static>,
+) {
+    let mut open: Vec<Weak<TcpStream>> = Vec::new();
+    let mut has_warned = false;
+    loop {
+        let stream = match listener.accept() {
+            Ok((stream, _)) => Arc::new(stream),
+            Err(error) => {
+                if !has_warned {
+                    has_warned = true;
+                    output::eprint_line(format_args!(
+                        "warning: cannot accept connections for metrics: {error}; check ulimit -n"
+                    ));
                 }
-            };
-            // Use at most 1/16 of the file descriptors, because the page server needs the rest.
-            let budget = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16;
-            let open_max = budget.clamp(1, CONNECTIONS_MAX as u64) as usize;
-            loop {
-                // Each connection's thread holds a strong reference until it exits.
-                open.retain(|stream| stream.strong_count() > 0);
-                if open.len() < open_max {
-                    break;
-                }
-                close_connection(&open[0]);
-                thread::sleep(EVICTION_POLL_INTERVAL);
+                open.iter().for_each(close_connection);
+                thread::sleep(BACK_OFF);
+                continue;
             }
-            let stream = Arc::new(stream);
-            open.push(Arc::downgrade(&stream));
-            let handler = Arc::clone(&handler);
-            // If the thread cannot be spawned, the connection is dropped.
-            let serve = move || drop(serve_connection(&stream, &*handler));
-            let _ = spawn("plurix-http", serve);
+        };
+        make_room(&mut open);
+        open.push(Arc::downgrade(&stream));
+        let handler = Arc::clone(handler);
+        // If the thread cannot be spawned, the connection is dropped.
+        let serve = move || drop(serve_connection(&stream, &*handler));
+        let _ = spawn("plurix-http", serve);
+    }
+}
+
+/// Closes the oldest of the `open` connections until the limit allows another one.
+fn make_room(open: &mut Vec<Weak<TcpStream>>) {
+    // Use at most 1/16 of the file descriptors, because the page server needs the rest.
+    let budget = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16;
+    let open_max = budget.clamp(1, CONNECTIONS_MAX as u64) as usize;
+    loop {
+        // Each connection's thread holds a strong reference until it exits.
+        open.retain(|stream| stream.strong_count() > 0);
+        if open.len() < open_max {
+            return;
         }
-    };
-    spawn("plurix-metrics", accept)
+        close_connection(&open[0]);
+        thread::sleep(EVICTION_POLL_INTERVAL);
+    }
 }
 
 /// Closes a connection if it is still open.

@@ -142,7 +142,8 @@ const COPIES: Metrics<u64> = metrics! { |it|
 
 /// Encodes the metrics of a page server and its stations.
 pub(super) fn encode(status: Arc<Status>, backups: BackupStatus) -> String {
-    let (mut registry, mut text) = (Registry::default(), String::new());
+    let mut registry = Registry::default();
+    let mut text = String::new();
     registry.register_collector(Box::new(Snapshot(status, backups)));
     prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
     text
@@ -152,9 +153,12 @@ pub(super) fn encode(status: Arc<Status>, backups: BackupStatus) -> String {
 struct Snapshot(Arc<Status>, BackupStatus);
 
 impl Collector for Snapshot {
+    /// Encodes the metrics of the page server, its replicas, its shard stores and its stations.
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> fmt::Result {
-        let (Self(status, backups), out) = (self, &mut out);
-        let (cluster, durability) = (&status.cluster, &status.durability);
+        let Self(status, backups) = self;
+        let out = &mut out;
+        let cluster = &status.cluster;
+        let durability = &status.durability;
         let help = "Cluster id and durability level.";
         out.encode_descriptor("plurix", help, None, MetricType::Info)?
             .encode_info(&[("cluster", cluster), ("durability", durability)])?;
@@ -178,7 +182,8 @@ impl Collector for Snapshot {
         labeled(out, STORE, stores)?;
 
         let stations = status.stations.iter().map(|it| {
-            let (number, incarnation) = (it.station.to_string(), it.incarnation.to_string());
+            let number = it.station.to_string();
+            let incarnation = it.incarnation.to_string();
             (vec![("station", number), ("incarnation", incarnation)], it)
         });
         labeled(out, STATION, stations.clone())?;
@@ -187,6 +192,7 @@ impl Collector for Snapshot {
     }
 }
 
+/// Encodes each metric with a single sample, or nothing if there is no source.
 fn unlabeled<T>(
     out: &mut DescriptorEncoder<'_>,
     metrics: Metrics<T>,
@@ -202,7 +208,10 @@ fn labeled<'s, T>(
     sources: impl IntoIterator<Item = (Labels, &'s T)>,
 ) -> fmt::Result {
     let sources = Vec::from_iter(sources);
-    for metric in metrics.iter().filter(|_| !sources.is_empty()) {
+    if sources.is_empty() {
+        return Ok(());
+    }
+    for metric in metrics {
         // The encoder adds the suffix of a counter.
         let name = metric.name.trim_end_matches("_total");
         let mut family = out.encode_descriptor(name, metric.help, None, metric.kind)?;
@@ -213,6 +222,7 @@ fn labeled<'s, T>(
     Ok(())
 }
 
+/// Encodes `latencies` as a histogram in seconds, with the bounds [`BUCKETS_US`].
 fn encode_latencies(latencies: &LatencyHistogram, out: &mut MetricEncoder<'_>) -> fmt::Result {
     let mut below = 0;
     let buckets = BUCKETS_US.map(|end| {
@@ -258,7 +268,8 @@ mod tests {
             ..BackupStatus::default()
         };
         let text = encode(status.into(), backups);
-        let (mut family, mut buckets) = (String::new(), Vec::new());
+        let mut family = String::new();
+        let mut buckets = Vec::new();
         for line in text.lines() {
             if let Some(help) = line.strip_prefix("# HELP ") {
                 family = help.split(' ').next().unwrap().to_owned();

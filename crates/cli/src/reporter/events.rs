@@ -46,7 +46,7 @@ pub(crate) enum MemberEvent {
     Recovered(Timestamp, [Duration; 2]),
 }
 
-/// A long-running activity of a page server.
+/// A long-running operation of a page server.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Operation {
     Replay,
@@ -55,13 +55,12 @@ pub(crate) enum Operation {
 }
 
 impl MemberEvent {
-    pub(crate) fn notice(text: impl Display, is_warning: bool) -> Self {
-        let event = if is_warning {
-            Self::Warning
-        } else {
-            Self::Notice
-        };
-        event(Timestamp::now(), text.to_string())
+    pub(crate) fn notice(text: impl Display) -> Self {
+        Self::Notice(Timestamp::now(), text.to_string())
+    }
+
+    pub(crate) fn warning(text: impl Display) -> Self {
+        Self::Warning(Timestamp::now(), text.to_string())
     }
 
     /// Describes a recovery that has just ended.
@@ -97,6 +96,7 @@ impl MemberEvent {
         })
     }
 
+    /// Adds this event to the timeline `track` of the member that has reported it.
     pub(crate) fn record(&self, track: &mut Track) {
         let name = |operation: Operation| format!("{operation:?}").to_lowercase();
         match self.clone() {
@@ -122,7 +122,7 @@ mod tests {
             incarnation: 2,
         };
         for sent in [
-            MemberLine::Event(MemberEvent::notice("disk full", true)),
+            MemberLine::Event(MemberEvent::warning("disk full")),
             MemberLine::Event(MemberEvent::Begin(now, Operation::Replay, json!({"a": 7}))),
             MemberLine::Event(MemberEvent::End(now, Operation::Replay, json!({}))),
             MemberLine::Ready(ready),

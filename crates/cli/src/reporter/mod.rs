@@ -62,11 +62,11 @@ impl Reporter {
 
     /// Reports a message for the user.
     pub(crate) fn notice(&self, text: impl Display) {
-        self.report(MemberEvent::notice(text, false));
+        self.report(MemberEvent::notice(text));
     }
 
     pub(crate) fn warning(&self, text: impl Display) {
-        self.report(MemberEvent::notice(format_args!("warning: {text}"), true));
+        self.report(MemberEvent::warning(format_args!("warning: {text}")));
     }
 
     /// Reports a page server event that has just occurred.
@@ -74,8 +74,13 @@ impl Reporter {
         if let Some(span) = MemberEvent::from_server_event(event) {
             self.report(span);
         }
-        if event.is_notable() {
-            self.report(MemberEvent::notice(event, event.is_warning()));
+        if !event.is_notable() {
+            return;
+        }
+        if event.is_warning() {
+            self.report(MemberEvent::warning(event));
+        } else {
+            self.notice(event);
         }
     }
 

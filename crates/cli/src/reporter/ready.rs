@@ -77,6 +77,7 @@ impl Ready {
 }
 
 impl ServerReady {
+    /// Describes a `server` that has just started, and serves its `metrics` at that address.
     pub(crate) fn new(server: &PageServer, metrics: Option<SocketAddr>) -> Self {
         let started = server.startup_info();
         let skipped = started.skipped_checkpoints.iter();
@@ -103,7 +104,8 @@ impl ServerReady {
     /// Describes how the server has recovered its heap.
     pub(crate) fn replay(&self) -> String {
         let origin = self.checkpoint.map(|id| format!("from checkpoint {id}, "));
-        let (records, time) = (self.records, format_seconds(self.replay_ms / 1e3));
+        let records = self.records;
+        let time = format_seconds(self.replay_ms / 1e3);
         format!(
             "{}replayed {records} records in {time}",
             origin.unwrap_or_default()
@@ -138,8 +140,10 @@ impl fmt::Display for Ready {
 
 impl fmt::Display for ServerReady {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (addresses, cluster) = (self.addresses.join(" and "), &self.cluster);
-        let (replay, heap) = (self.replay(), format_bytes(self.heap_bytes));
+        let addresses = self.addresses.join(" and ");
+        let cluster = &self.cluster;
+        let replay = self.replay();
+        let heap = format_bytes(self.heap_bytes);
         write!(
             f,
             "page server ready on {addresses}: cluster {cluster}, term {}, generation {}, newest \

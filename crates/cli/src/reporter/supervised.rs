@@ -32,7 +32,9 @@ impl SupervisorArgs {
         lane: Lane,
         file: Option<&TimelineFile>,
     ) -> anyhow::Result<Reporter> {
-        file.map_or(Ok(()), TimelineFile::check)?;
+        if let Some(file) = file {
+            file.check()?;
+        }
         let timeline = Arc::new(Mutex::new(Timeline::new(Timestamp::now())));
         let reporter = Reporter {
             is_supervised: self.supervisor.is_some(),
@@ -43,18 +45,26 @@ impl SupervisorArgs {
         Ok(reporter)
     }
 
-    /// Calls `handler` whenever this process should shut down.
+    /// Calls `handler` whenever this process should shut down. With `--report-signals`, only the
+    /// supervisor's own signal does that. Other stop signals are reported to the supervisor, which
+    /// takes a final checkpoint first.
     pub(crate) fn on_stop(
         &self,
         mut handler: impl FnMut() + Send + 'static,
     ) -> plurix_launcher::Result<()> {
         let reports = self.report_signals;
         signals::survive_user_signals();
-        let others = [Some(SHUT_DOWN), reports.then_some(plurix::STOP_REPORT)];
-        let others = others.into_iter().flatten().map(Signal::as_raw);
-        let on_signal = move |signal| match reports && signal != SHUT_DOWN.as_raw() {
-            true => output::print_line(serde_json::json!(Alert::Signaled)),
-            false => handler(),
+        let mut others = vec![SHUT_DOWN];
+        if reports {
+            others.push(plurix::STOP_REPORT);
+        }
+        let others = others.into_iter().map(Signal::as_raw);
+        let on_signal = move |signal| {
+            if reports && signal != SHUT_DOWN.as_raw() {
+                output::print_line(serde_json::json!(Alert::Signaled));
+            } else {
+                handler();
+            }
         };
         signals::on_signals(signals::stop_signals().chain(others), on_signal)
     }

@@ -30,10 +30,12 @@ pub(super) struct Runner {
 }
 
 impl Runner {
+    /// Installs a handler that passes SIGINT and SIGTERM on to the current subprocess.
     pub(super) fn start() -> anyhow::Result<Self> {
         let is_stopped = Arc::<AtomicBool>::default();
         let child_pid = Arc::<AtomicI32>::default();
-        let (stop, pid) = (Arc::clone(&is_stopped), Arc::clone(&child_pid));
+        let stop = Arc::clone(&is_stopped);
+        let pid = Arc::clone(&child_pid);
         signals::on_stop(move || {
             stop.store(true, Ordering::SeqCst);
             signal_child(&pid, Signal::TERM);

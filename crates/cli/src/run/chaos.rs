@@ -244,6 +244,7 @@ impl ChaosSchedule {
 struct SplitMix64(u64);
 
 impl SplitMix64 {
+    /// Returns the next number, scaled to the range from 0 to `bound`, exclusive.
     fn next_below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

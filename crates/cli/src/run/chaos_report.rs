@@ -74,11 +74,15 @@ fn category(fault: &FaultRecord) -> &'static str {
 }
 
 impl ChaosReport {
+    /// Groups the injected `faults` by kind, and summarizes their recovery times.
     pub(super) fn new(chaos: &ChaosSchedule, faults: &[FaultRecord]) -> Self {
-        let (mut by_kind, mut rollbacks) = (BTreeMap::<_, Vec<_>>::new(), 0);
+        let mut by_kind = BTreeMap::<_, Vec<_>>::new();
+        let mut rollbacks = 0;
         for fault @ FaultRecord { recovery, .. } in faults {
             by_kind.entry(category(fault)).or_default().push(recovery);
-            rollbacks += usize::from(recovery.rolled_back == Some(true));
+            if recovery.rolled_back == Some(true) {
+                rollbacks += 1;
+            }
         }
         Self {
             seed: chaos.seed,

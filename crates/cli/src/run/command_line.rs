@@ -154,6 +154,7 @@ impl Job {
 }
 
 impl Args for Job {
+    /// Adds those of the launcher's options that `plurix run` offers, grouped as in [`OPTIONS`].
     fn augment_args(mut command: Command) -> Command {
         let complete = Complete::command();
         for (index, (heading, names)) in OPTIONS.into_iter().enumerate() {

@@ -53,6 +53,7 @@ pub(super) struct Target {
 }
 
 impl Injector {
+    /// Schedules the faults of `--kill` and `--chaos`.
     pub(super) fn new(options: &Options, chaos: Option<ChaosSchedule>) -> Self {
         let mut kills = options.kill.clone();
         kills.sort_by_key(|kill| kill.at);

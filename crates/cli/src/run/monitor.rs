@@ -45,6 +45,8 @@ pub(super) struct Monitor<'a> {
 }
 
 impl Observer for Monitor<'_> {
+    /// Prints an event of the launcher, and records it in the job's record, the summary and the
+    /// timeline.
     fn on_event(&mut self, at: Instant, event: Event) {
         if let Some(job) = &mut self.job {
             job.on_event(at, &event, &self.view);
@@ -89,6 +91,8 @@ impl Observer for Monitor<'_> {
         }
     }
 
+    /// Updates the progress display. Returns the faults that are due, and marks them on the
+    /// timeline.
     fn poll(&mut self) -> Injection {
         let Some(set_up) = self.set_up else {
             return Injection::default();

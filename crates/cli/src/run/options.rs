@@ -165,6 +165,7 @@ pub(crate) struct ForwardedArgs {
 }
 
 impl ForwardedArgs {
+    /// Collects the options that the user has set, grouped by the processes that need them.
     pub(crate) fn from_matches(matches: &ArgMatches) -> Self {
         let is_given = |id| matches.value_source(id) != Some(ValueSource::DefaultValue);
         Self {

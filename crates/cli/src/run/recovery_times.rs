@@ -213,15 +213,18 @@ pub(super) mod tests {
     use super::*;
 
     fn status(term: u64, commit: u64, commits: u64, replacement_commits: u64) -> Status {
-        let mut status = Status::default();
-        status.term = term;
-        status.commit = commit;
-        status.commits = commits;
-        let mut station = StationStatus::default();
-        station.incarnation = 9;
-        station.commits = replacement_commits;
-        status.stations = vec![station];
-        status
+        let station = StationStatus {
+            incarnation: 9,
+            commits: replacement_commits,
+            ..StationStatus::default()
+        };
+        Status {
+            term,
+            commit,
+            commits,
+            stations: vec![station],
+            ..Status::default()
+        }
     }
 
     pub(crate) fn killed(member: MemberId, injected_at: Instant) -> FaultLog {

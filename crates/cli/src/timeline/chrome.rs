@@ -17,41 +17,17 @@ const MAX_RATE_BUCKETS: u32 = 20_000;
 /// Thread id for a lane's marks and process lifecycle spans.
 const MAIN_THREAD: usize = 1;
 
+/// Returns `timeline` as a JSON document in the Trace Event Format.
 pub(super) fn trace(timeline: &Timeline) -> String {
     let mut events = Vec::new();
-    let us = |at: Timestamp| at.since(timeline.begin).as_nanos() as f64 / 1e3;
     // The ids are synthetic, because a lane spans several real processes, one per restart.
     for (pid, (lane, track)) in (1..).zip(&timeline.tracks) {
-        events.push(meta("process_name", pid, 0, json!({"name": lane.name()})));
-        let order = json!({"sort_index": pid});
-        events.push(meta("process_sort_index", pid, 0, order));
-        let lifecycle = json!({"name": "process"});
-        events.push(meta("thread_name", pid, MAIN_THREAD, lifecycle));
-        let (lifecycle, reported) = rows(track, timeline.end);
-        let reported = (MAIN_THREAD + 1..).zip(reported);
-        for (tid, row) in std::iter::once((MAIN_THREAD, lifecycle)).chain(reported) {
-            if tid > MAIN_THREAD {
-                events.push(meta("thread_name", pid, tid, json!({"name": "operations"})));
-            }
-            events.extend(row.iter().map(|span| {
-                let end = span.end.unwrap_or(timeline.end);
-                json!({
-                    "ph": "X", "name": span.name, "cat": span.kind.name(), "pid": pid, "tid": tid,
-                    "ts": us(span.begin), "dur": end.since(span.begin).as_nanos() as f64 / 1e3,
-                    "args": span.details,
-                })
-            }));
-        }
-        events.extend(track.marks.iter().map(|mark| {
-            json!({
-                "ph": "i", "s": "p", "name": mark.name, "cat": mark.kind.name(), "pid": pid,
-                "tid": MAIN_THREAD, "ts": us(mark.begin), "args": mark.details,
-            })
-        }));
+        events.extend(lane_events(timeline, pid, &lane.name(), track));
     }
-    for (at, rate) in timeline.rates(MAX_RATE_BUCKETS).1 {
+    let (_, rates) = timeline.rates(MAX_RATE_BUCKETS);
+    for (at, rate) in rates {
         events.push(json!({
-            "ph": "C", "name": "commits/s", "pid": 1, "tid": 0, "ts": us(at),
+            "ph": "C", "name": "commits/s", "pid": 1, "tid": 0, "ts": micros(timeline.begin, at),
             "args": {"commits/s": rate},
         }));
     }
@@ -63,6 +39,44 @@ pub(super) fn trace(timeline: &Timeline) -> String {
     .to_string()
 }
 
+/// Returns the events that show one lane as the process `pid` with this `name`.
+fn lane_events(timeline: &Timeline, pid: u32, name: &str, track: &super::Track) -> Vec<Value> {
+    let mut events = Vec::new();
+    events.push(meta("process_name", pid, 0, json!({"name": name})));
+    let order = json!({"sort_index": pid});
+    events.push(meta("process_sort_index", pid, 0, order));
+    let lifecycle = json!({"name": "process"});
+    events.push(meta("thread_name", pid, MAIN_THREAD, lifecycle));
+    let (lifecycle, reported) = rows(track, timeline.end);
+    let reported = (MAIN_THREAD + 1..).zip(reported);
+    for (tid, row) in std::iter::once((MAIN_THREAD, lifecycle)).chain(reported) {
+        if tid > MAIN_THREAD {
+            events.push(meta("thread_name", pid, tid, json!({"name": "operations"})));
+        }
+        events.extend(row.iter().map(|span| {
+            let end = span.end.unwrap_or(timeline.end);
+            json!({
+                "ph": "X", "name": span.name, "cat": span.kind.name(), "pid": pid, "tid": tid,
+                "ts": micros(timeline.begin, span.begin), "dur": micros(span.begin, end),
+                "args": span.details,
+            })
+        }));
+    }
+    events.extend(track.marks.iter().map(|mark| {
+        json!({
+            "ph": "i", "s": "p", "name": mark.name, "cat": mark.kind.name(), "pid": pid,
+            "tid": MAIN_THREAD, "ts": micros(timeline.begin, mark.begin), "args": mark.details,
+        })
+    }));
+    events
+}
+
+/// Returns the time from `begin` until `end` in the format's unit, microseconds.
+fn micros(begin: Timestamp, end: Timestamp) -> f64 {
+    end.since(begin).as_nanos() as f64 / 1e3
+}
+
+/// Returns a metadata event, which sets a property of a process or a thread.
 fn meta(name: &str, pid: u32, tid: usize, args: Value) -> Value {
     json!({"ph": "M", "name": name, "pid": pid, "tid": tid, "args": args})
 }

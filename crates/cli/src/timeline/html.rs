@@ -25,10 +25,15 @@ const stay=()=>{const scale=box.querySelector('svg').viewBox.baseVal.width/box.q
 fixed.forEach(g=>g.setAttribute('transform',`translate(${box.scrollLeft*scale} 0)`))};
 box.addEventListener('scroll',stay);document.querySelector('#fit').addEventListener('change',stay);";
 
+/// Returns `timeline` as an HTML page.
 pub(super) fn page(timeline: &Timeline) -> String {
-    // A job's report is an overview of hours or days.
+    // A job's report is an overview of hours or days, so it does not scroll.
     let is_job = timeline.tracks.contains_key(&Lane::Job);
-    let width = timeline.duration().as_secs_f64() * PIXELS_PER_SECOND * f64::from(!is_job);
+    let width = if is_job {
+        WIDTH
+    } else {
+        timeline.duration().as_secs_f64() * PIXELS_PER_SECOND
+    };
     let chart = svg::render(timeline, width.clamp(WIDTH, WIDTH_MAX).round());
     let title = escape(&timeline.title);
     let report = timeline.report.as_deref().map(escape);

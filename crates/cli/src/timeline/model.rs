@@ -194,8 +194,12 @@ impl Timeline {
 
     /// Ends the timeline at `at` and closes all open spans.
     pub(crate) fn finish(&mut self, at: Timestamp, title: String, report: Option<String>) {
-        (self.end, self.title, self.report) = (at, title, report);
-        self.tracks.values_mut().for_each(|track| track.close(at));
+        self.end = at;
+        self.title = title;
+        self.report = report;
+        for track in self.tracks.values_mut() {
+            track.close(at);
+        }
     }
 
     pub(super) fn duration(&self) -> Duration {
@@ -210,7 +214,9 @@ impl Timeline {
         else {
             return (length, Vec::new());
         };
-        let (mut rates, mut at, mut samples) = (Vec::new(), *first, self.commits.iter().peekable());
+        let mut rates = Vec::new();
+        let mut at = *first;
+        let mut samples = self.commits.iter().peekable();
         let mut before = self.commits[0].1;
         while at < *last {
             let end = at.after(length);
@@ -221,7 +227,8 @@ impl Timeline {
             // The commit number decreases after a rollback.
             let count = newest.saturating_sub(before);
             rates.push((at, count as f64 / length.as_secs_f64()));
-            (at, before) = (end, newest);
+            at = end;
+            before = newest;
         }
         (length, rates)
     }
@@ -246,11 +253,13 @@ pub(super) mod tests {
         open(station, Kind::Recovery, "recovery", 500);
         open(station, Kind::Running, "i2", 510);
         for (name, from, to) in [("checkpoint", 200, 400), ("collect", 250, 300)] {
-            let (track, pages) = (timeline.track(server), json!({"pages": 7}));
+            let track = timeline.track(server);
+            let pages = json!({"pages": 7});
             track.open(Kind::Reported, name, at(from), pages);
             track.close_reported(name, at(to), json!({}));
         }
-        let (track, pid) = (timeline.track(station), json!({"pid": 77}));
+        let track = timeline.track(station);
+        let pid = json!({"pid": 77});
         track.mark(Kind::Kill, "kill <1>", at(500), pid);
         (0..=50).for_each(|n| timeline.commit(at(n * 20), n * 2));
         timeline.finish(at(1000), "a & b".to_owned(), Some("x < y".to_owned()));

@@ -85,6 +85,7 @@ impl Renderer<'_> {
         self.width - LEFT - RIGHT
     }
 
+    /// Returns the horizontal position of the time `at`, in pixels.
     fn x(&self, at: Timestamp) -> f64 {
         let total = self.timeline.duration().as_secs_f64().max(1e-9);
         let fraction = at.since(self.timeline.begin).as_secs_f64() / total;
@@ -102,7 +103,9 @@ impl Renderer<'_> {
         let height = |rate: f64| bottom - (CHART_HEIGHT - 4.0) * rate / max_rate;
         let mut line = String::new();
         for (at, rate) in &rates {
-            let (from, to, y) = (self.x(*at), self.x(at.after(length)), height(*rate));
+            let from = self.x(*at);
+            let to = self.x(at.after(length));
+            let y = height(*rate);
             let step = if line.is_empty() { 'M' } else { 'L' };
             line += &format!("{step}{from:.1} {y:.1}H{to:.1}");
         }
@@ -120,13 +123,16 @@ impl Renderer<'_> {
     }
 
     fn lane_label(&mut self, text: &str, class: &str, y: f64) {
-        let (x, text) = (LEFT - 10.0, escape(text));
+        let x = LEFT - 10.0;
+        let text = escape(text);
         self.labels += &format!("<text class=\"{class}\" x=\"{x}\" y=\"{y:.1}\">{text}</text>");
     }
 
+    /// Draws one lane below the previous: its lifecycle, rows of operations, and marks.
     fn lane(&mut self, lane: Lane, track: &Track) {
         let (lifecycle, reported) = rows(track, self.timeline.end);
-        let (top, right) = (self.y, self.width - RIGHT);
+        let top = self.y;
+        let right = self.width - RIGHT;
         self.bars += &format!(
             "<rect class=\"band\" x=\"{LEFT}\" y=\"{top:.1}\" width=\"{:.1}\" \
                  height=\"{LANE_HEIGHT}\"/>",
@@ -139,8 +145,9 @@ impl Renderer<'_> {
         self.y += LANE_HEIGHT;
         for row in reported {
             let y = self.y + 2.0;
-            row.iter()
-                .for_each(|span| self.bar(lane, span, y, ROW_HEIGHT - 2.0));
+            for span in row {
+                self.bar(lane, span, y, ROW_HEIGHT - 2.0);
+            }
             self.y += ROW_HEIGHT;
         }
         for mark in &track.marks {
@@ -149,9 +156,11 @@ impl Renderer<'_> {
         self.y += GAP;
     }
 
+    /// Draws `span` as a bar at the vertical position `y`, with its name if that fits.
     fn bar(&mut self, lane: Lane, span: &Span, y: f64, height: f64) {
         let end = span.end.unwrap_or(self.timeline.end);
-        let (from, to) = (self.x(span.begin), self.x(end));
+        let from = self.x(span.begin);
+        let to = self.x(end);
         let bar_width = (to - from).max(MIN_BAR_WIDTH);
         let class = match (span.kind, lane) {
             (Kind::Running, Lane::Member(MemberId::Server(_)) | Lane::Checkpoints) => "leader",
@@ -165,16 +174,19 @@ impl Renderer<'_> {
                  width=\"{bar_width:.1}\" height=\"{height}\" rx=\"2\"/>"
         );
         if bar_width > CHAR_WIDTH * span.name.chars().count() as f64 + 8.0 {
-            let (x, y) = (from + bar_width / 2.0, y + height / 2.0 + 4.0);
+            let x = from + bar_width / 2.0;
+            let y = y + height / 2.0 + 4.0;
             let name = escape(&span.name);
             self.bars += &format!("<text class=\"in\" x=\"{x:.1}\" y=\"{y:.1}\">{name}</text>");
         }
         self.bars.push_str("</g>\n");
     }
 
+    /// Draws a cross for a kill or a failure, or else a triangle, in the lane that starts at `top`.
     fn mark(&mut self, lane: Lane, mark: &Span, top: f64) {
         let title = self.tooltip(lane, mark, "");
-        let (x, y) = (self.x(mark.begin), top + LANE_HEIGHT / 2.0);
+        let x = self.x(mark.begin);
+        let y = top + LANE_HEIGHT / 2.0;
         let shape = match mark.kind {
             Kind::Kill => {
                 // A kill is drawn as a vertical line down to the bottom of the last lane. That
@@ -186,7 +198,9 @@ impl Renderer<'_> {
             }
             Kind::Failure => cross("failure", x, y, 3.5),
             _ => {
-                let (class, x, y) = (mark.kind.name(), x - 4.0, top - 1.0);
+                let class = mark.kind.name();
+                let x = x - 4.0;
+                let y = top - 1.0;
                 format!("<path class=\"{class}\" d=\"M{x:.1} {y:.1}h8l-4 7z\"/>")
             }
         };
@@ -209,6 +223,7 @@ impl Renderer<'_> {
         escape(&lines.join("\n"))
     }
 
+    /// Returns the labels of the time axis, with grid lines down to `bottom`.
     fn time_axis(&self, bottom: f64) -> String {
         let total = self.timeline.duration();
         let step = tick_interval(total, (self.plot_width() / TICK_SPACING) as u32);
@@ -216,7 +231,8 @@ impl Renderer<'_> {
         let mut at = std::time::Duration::ZERO;
         while at <= total {
             let x = self.x(self.timeline.begin.after(at));
-            let (text, top) = (format_tick(at, step), TOP - 6.0);
+            let text = format_tick(at, step);
+            let top = TOP - 6.0;
             out += &format!(
                 "<path class=\"grid\" d=\"M{x:.1} {top}V{bottom:.1}\"/>\
                      <text class=\"tick\" x=\"{x:.1}\" y=\"{:.1}\">{text}</text>\n",
@@ -227,12 +243,14 @@ impl Renderer<'_> {
         out
     }
 
+    /// Returns the legend of the colors and the kill mark, with its baseline at `y`.
     fn legend(&self, y: f64) -> String {
         let mut out = String::new();
         let mut x = LEFT;
-        let (classes, failure) = match self.timeline.tracks.contains_key(&Lane::Job) {
-            true => (&JOB_LEGEND[..], "failure"),
-            false => (&CLUSTER_LEGEND[..], "kill -9"),
+        let (classes, failure) = if self.timeline.tracks.contains_key(&Lane::Job) {
+            (&JOB_LEGEND[..], "failure")
+        } else {
+            (&CLUSTER_LEGEND[..], "kill -9")
         };
         for (class, text) in classes {
             out += &format!(
@@ -248,8 +266,10 @@ impl Renderer<'_> {
         out + &format!("<text class=\"legend\" x=\"{x:.1}\" y=\"{y:.1}\">{failure}</text>")
     }
 
+    /// Adds the title, the axis and the legend to the lanes, and returns the whole document.
     fn finish(self) -> String {
-        let (width, bottom) = (self.width, self.y);
+        let width = self.width;
+        let bottom = self.y;
         let height = bottom + LEGEND_HEIGHT;
         let axis = self.time_axis(bottom - GAP);
         let legend = self.legend(bottom + 16.0);
@@ -257,7 +277,8 @@ impl Renderer<'_> {
         let (title, sub) = title.split_once(": ").unwrap_or((&title, ""));
         let last_lane_end = format!("{:.1}", bottom - GAP);
         let bars = self.bars.replace(BOTTOM_PLACEHOLDER, &last_lane_end);
-        let (marks, labels) = (self.marks, self.labels);
+        let marks = self.marks;
+        let labels = self.labels;
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"tl\" viewBox=\"0 0 {width} \
              {height:.0}\" width=\"{width}\" height=\"{height:.0}\">\n<style>\n{CSS}</style>\n\
@@ -277,8 +298,12 @@ impl Renderer<'_> {
 /// drawn.
 const BOTTOM_PLACEHOLDER: &str = "\u{1}";
 
+/// Returns a diagonal cross that extends `arm` pixels from its center at `x` and `y`.
 fn cross(class: &str, x: f64, y: f64, arm: f64) -> String {
-    let (left, right, top, low) = (x - arm, x + arm, y - arm, y + arm);
+    let left = x - arm;
+    let right = x + arm;
+    let top = y - arm;
+    let low = y + arm;
     format!(
         "<path class=\"{class}\" d=\"M{left:.1} {top:.1}L{right:.1} {low:.1}M{left:.1} \
          {low:.1}L{right:.1} {top:.1}\"/>"

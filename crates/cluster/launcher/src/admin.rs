@@ -74,6 +74,7 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
+    /// Joins the running `cluster` as an observer, and waits if it is electing a leader.
     pub(crate) fn join(cluster: Cluster, options: &Options) -> Result<Self> {
         let Options { timeout, print, .. } = *options;
         let observer = observer_options(cluster.credentials.clone());

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Each host has one *agent*, a thread that executes the decisions of the state machines in the
-//! `decisions` module. The launcher has no persistent state, because the program's entire state is in
-//! the heap. Any process may crash, including this one. Calling [`run()`] again with the same
+//! `decisions` module. The launcher has no persistent state, because the program's entire state is
+//! in the heap. Any process may crash, including this one. Calling [`run()`] again with the same
 //! directory resumes the program.
 //!
 //! Members and daemons are subcommands of the current executable, which must be `plurix`.

@@ -32,6 +32,7 @@ pub(super) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a Checkpoi
     table::print(header, rows);
 }
 
+/// Prints the checkpoints in a data directory.
 pub(super) fn list(args: &DirArgs) -> anyhow::Result<Exit> {
     let inspector = open(args)?;
     let statuses = inspector.checkpoints().iter().map(Checkpoint::status);
@@ -53,10 +54,13 @@ pub(super) fn open(args: &DirArgs) -> anyhow::Result<Inspector> {
 }
 
 pub(super) fn file_json(file: &CheckpointFileInfo) -> Value {
-    let (id, bytes, pages) = (file.id.0, file.bytes, file.pages);
+    let id = file.id.0;
+    let bytes = file.bytes;
+    let pages = file.pages;
     json!({"id": id, "bytes": bytes, "pages": pages, "is_marked_damaged": file.is_marked_damaged})
 }
 
+/// Prints the details of one checkpoint, by default the newest.
 pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
     let inspector = open(&options.place)?;
     let checkpoint = inspector.checkpoint(options.id)?;
@@ -69,9 +73,13 @@ pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
     })
 }
 
+/// Prints the properties of `checkpoint`, and a table of the files that hold its pages.
 fn print_details(inspector: &Inspector, checkpoint: &Checkpoint) {
-    let (status, cluster) = (&checkpoint.status(), inspector.cluster());
-    let (id, commit, pages) = (status.id, status.commit, status.pages);
+    let status = &checkpoint.status();
+    let cluster = inspector.cluster();
+    let id = status.id;
+    let commit = status.commit;
+    let pages = status.pages;
     let date = format_date(Duration::from_millis(status.taken_at_ms));
     let age = format_age(age(status));
     let duration = format_duration(Duration::from_micros(status.duration_us));
@@ -92,9 +100,18 @@ fn print_details(inspector: &Inspector, checkpoint: &Checkpoint) {
         status.strategy, status.generation, status.term, status.changed, status.compacted
     ));
     let rows = inspector.files(checkpoint).into_iter().map(|file| {
-        let state = file.is_marked_damaged.then_some("damaged");
-        let (size, state) = (format_bytes(file.bytes), state.unwrap_or("").to_owned());
-        vec![file.id.0.to_string(), file.pages.to_string(), size, state]
+        let state = if file.is_marked_damaged {
+            "damaged"
+        } else {
+            ""
+        };
+        let size = format_bytes(file.bytes);
+        vec![
+            file.id.0.to_string(),
+            file.pages.to_string(),
+            size,
+            state.to_owned(),
+        ]
     });
     table::print("file|pages|size|", rows);
 }

@@ -91,8 +91,11 @@ enum ConflictKind {
 }
 
 impl ConflictKind {
+    /// Classifies a conflict by the masks of the bytes that the `stations` write in the cache line.
     fn classify(stations: &[StationConflicts]) -> Self {
-        let (mut all, mut overlap, mut writers) = (0u64, 0u64, 0);
+        let mut all = 0u64;
+        let mut overlap = 0u64;
+        let mut writers = 0;
         for station in stations.iter().filter(|station| station.bytes != 0) {
             overlap |= all & station.bytes;
             all |= station.bytes;
@@ -114,6 +117,7 @@ impl ConflictKind {
     }
 }
 
+/// Queries the contended cache lines, finds their heap blocks, and prints them with advice.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (ref address, credentials) = options.target.resolve()?;
     let conflicts = plurix::conflicts(address, credentials.clone(), options.limit, options.reset)?;
@@ -146,6 +150,7 @@ fn offset_of(line: &CacheLineConflicts) -> u64 {
 }
 
 impl ContendedLine {
+    /// Combines the page server's counters for a cache `line` with its `location` in the heap.
     fn new(line: &CacheLineConflicts, location: AddressInfo) -> Self {
         let access = |station: &StationConflicts| StationAccess {
             station: station.station,
@@ -183,7 +188,8 @@ impl ContendedLine {
 
 /// Returns the half-open ranges of consecutive set bits.
 fn bit_ranges(mut bits: u64) -> Vec<(u32, u32)> {
-    let (mut ranges, mut at) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
+    let mut at = 0;
     while bits != 0 {
         let skip = bits.trailing_zeros();
         bits >>= skip;
@@ -245,39 +251,46 @@ fn format_stations(stations: &[u32]) -> String {
     }
 }
 
+/// Prints a table of the contended cache lines, followed by the advice.
 fn print_text(output: &Output) {
-    let (rejected, since) = (output.rejected, format_millis(output.since_ms));
+    let rejected = output.rejected;
+    let since = format_millis(output.since_ms);
     output::print_line(format!("{rejected} transactions were rejected in {since}"));
     if output.cache_lines.is_empty() {
         return;
     }
-    let rows = output.cache_lines.iter().map(|line| {
-        let count = match line.error {
-            0 => line.count.to_string(),
-            error => format!("{}..{}", line.count - error.min(line.count), line.count),
-        };
-        let access = |access: &StationAccess| {
-            let ranges = access.bytes.iter();
-            let bytes: Vec<_> = ranges.map(|(a, b)| format!("{a}..{b}")).collect();
-            match bytes.is_empty() {
-                true => format!("{} reads", access.station),
-                false => format!("{} writes {}", access.station, bytes.join("+")),
-            }
-        };
-        let mut parts: Vec<_> = line.stations.iter().map(access).collect();
-        if line.has_more_stations {
-            parts.push("others".to_owned());
-        }
-        vec![
-            count,
-            format!("{:#x}", line.location.offset),
-            line.kind.name().to_owned(),
-            parts.join(", "),
-            line.describe_location(),
-        ]
-    });
+    let rows = output.cache_lines.iter().map(row);
     table::print("conflicts|address|kind|stations|location", rows);
     output.advice.iter().for_each(output::print_line);
+}
+
+/// Returns the cells of a cache `line` in the table of conflicts.
+fn row(line: &ContendedLine) -> Vec<String> {
+    // The page server may have overestimated the count by up to `error`.
+    let count = match line.error {
+        0 => line.count.to_string(),
+        error => format!("{}..{}", line.count - error.min(line.count), line.count),
+    };
+    let access = |access: &StationAccess| {
+        let ranges = access.bytes.iter();
+        let bytes: Vec<_> = ranges.map(|(a, b)| format!("{a}..{b}")).collect();
+        if bytes.is_empty() {
+            format!("{} reads", access.station)
+        } else {
+            format!("{} writes {}", access.station, bytes.join("+"))
+        }
+    };
+    let mut parts: Vec<_> = line.stations.iter().map(access).collect();
+    if line.has_more_stations {
+        parts.push("others".to_owned());
+    }
+    vec![
+        count,
+        format!("{:#x}", line.location.offset),
+        line.kind.name().to_owned(),
+        parts.join(", "),
+        line.describe_location(),
+    ]
 }
 
 #[cfg(test)]

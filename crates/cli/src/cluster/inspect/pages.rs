@@ -78,6 +78,7 @@ struct Output {
     last_commit: Option<u64>,
 }
 
+/// Lists the blocks in a range of pages, and asks the page server which stations cache them.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let PageRange { first, end } = options.range;
     let blocks = (options.target.join_observer()?).page_map(first, end, options.limit)?;
@@ -103,6 +104,7 @@ fn query_range(block: &PageSpan) -> (u32, u32) {
     (block.page, block.pages.min(QUERY_PAGES_PER_BLOCK) as u32)
 }
 
+/// Prints a table with one row per block.
 fn print_text(entries: &[Output]) {
     let rows = entries.iter().map(|entry| {
         let usage = match &entry.block.kind {

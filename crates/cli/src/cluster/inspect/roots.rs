@@ -12,6 +12,7 @@ Examples:
 
 The type column is a fingerprint of the value's layout. Equal fingerprints mean equal types.";
 
+/// Prints a table of the heap's roots.
 pub(crate) fn run(options: &InspectArgs) -> anyhow::Result<Exit> {
     let roots = options.target.join_observer()?.roots()?;
     output::print_result(options.json, &roots, |roots| {

@@ -22,8 +22,10 @@ pub(crate) struct CancelOptions {
     server: ConnectArgs,
 }
 
+/// Cancels a job, and deletes the backups of its files. Fails if it has already finished.
 pub(crate) fn cancel(options: &CancelOptions) -> anyhow::Result<Exit> {
-    let (mut station, number) = (join_observer(&options.server)?, options.number);
+    let mut station = join_observer(&options.server)?;
+    let number = options.number;
     let state = find(&mut station, number)?.state;
     match cancel_with(&mut station, number, |it| clean_up(it, number))? {
         Some(cleaned) => cleaned?,

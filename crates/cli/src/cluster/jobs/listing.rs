@@ -12,6 +12,7 @@ pub(crate) const EXAMPLES: &str = "\
 Example:
   plurix cluster jobs --join node-1:7700 --json";
 
+/// Prints a table of the heap's jobs, and why any of them is waiting or has failed.
 pub(crate) fn list_jobs(options: &QueryArgs) -> anyhow::Result<Exit> {
     let jobs = list(&mut join_observer(&options.server)?)?;
     if options.json {
@@ -35,12 +36,14 @@ pub(crate) fn list_jobs(options: &QueryArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
+/// Returns the cells of `job` in the table of jobs.
 fn row(job: &Job) -> Vec<String> {
     let is_running = job.state == State::Running;
     let exit_code = or_dash((!is_running).then_some(job.exit_code));
-    let workers = match is_running {
-        true => format!("{}/{}", job.live_workers, job.workers),
-        false => job.workers.to_string(),
+    let workers = if is_running {
+        format!("{}/{}", job.live_workers, job.workers)
+    } else {
+        job.workers.to_string()
     };
     vec![
         job.number.to_string(),
@@ -53,6 +56,7 @@ fn row(job: &Job) -> Vec<String> {
     ]
 }
 
+/// Returns the entry of `job` in the output of `--json`.
 fn as_json(job: &Job) -> Value {
     json!({
         "number": job.number,

@@ -41,6 +41,7 @@ pub(crate) struct LogsOptions {
     json: bool,
 }
 
+/// Prints a job's output, and rejoins the cluster if the session is lost meanwhile.
 pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
     let address = &options.server.address;
     let session = observer_options(options.server.credentials()?);
@@ -70,10 +71,12 @@ pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
     if let Some(failure) = &job.failure {
         output::eprint_line(failure);
     }
-    Ok(match (options.follow, job.state) {
-        (true, State::Cancelled) => Exit::Interrupted,
-        (true, _) => Exit::Code(job.exit_code as u8),
-        (false, _) => Exit::Done,
+    Ok(if !options.follow {
+        Exit::Done
+    } else if job.state == State::Cancelled {
+        Exit::Interrupted
+    } else {
+        Exit::Code(job.exit_code as u8)
     })
 }
 
@@ -95,21 +98,13 @@ impl Reader<'_> {
         loop {
             let mut job = find(station, number)?;
             let suspension = station.transaction(|tx| suspension(tx, number))?;
-            if *self.submitted.get_or_insert(job.submitted) != job.submitted {
+            // After a rollback of the heap, the number may belong to another job.
+            let submitted = *self.submitted.get_or_insert(job.submitted);
+            if submitted != job.submitted {
                 return Err(JobError::Unknown(number));
             }
             for entry in self.printed.read(station)? {
-                let is_printed = if self.options.json {
-                    let stream = format!("{:?}", entry.stream).to_lowercase();
-                    let text = String::from_utf8_lossy(&entry.bytes);
-                    let line = serde_json::json!({ "stream": stream, "text": text });
-                    output::print_bytes(format!("{line}\n").as_bytes())
-                } else if entry.stream == Stream::Stdout {
-                    output::print_bytes(&entry.bytes)
-                } else {
-                    output::check("standard error", stderr().write_all(&entry.bytes))
-                };
-                if !is_printed {
+                if !self.print(&entry) {
                     return Ok(None);
                 }
             }
@@ -125,6 +120,20 @@ impl Reader<'_> {
                 output::eprint_line(report);
             }
             station.wait_for_update(POLL_INTERVAL)?;
+        }
+    }
+
+    /// Prints one chunk of output on its stream, or as JSON. Returns `false` if that has failed.
+    fn print(&self, entry: &plurix_jobs::Entry) -> bool {
+        if self.options.json {
+            let stream = format!("{:?}", entry.stream).to_lowercase();
+            let text = String::from_utf8_lossy(&entry.bytes);
+            let line = serde_json::json!({ "stream": stream, "text": text });
+            output::print_bytes(format!("{line}\n").as_bytes())
+        } else if entry.stream == Stream::Stdout {
+            output::print_bytes(&entry.bytes)
+        } else {
+            output::check("standard error", stderr().write_all(&entry.bytes))
         }
     }
 }

@@ -40,31 +40,42 @@ pub(crate) struct SubmitOptions {
     command: Vec<OsString>,
 }
 
+/// Stores the job in the heap, prints its number, and then uploads its standard input.
 pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
-    let mut team = TeamOptions::new("");
-    team.consistency = options.start.model;
-    let needs_checkpoints = team.consistency != Some(Consistency::Transactional);
-    let mut policy = CheckpointPolicy::default();
-    policy.schedule = options.checkpoint_interval.unwrap_or_default();
-    let is_enabled = needs_checkpoints || options.checkpoint_interval.is_some();
-    team.checkpoints = options.checkpoints.apply(is_enabled.then_some(policy))?;
-    team.validate().map_err(UsageError::new)?;
+    let checkpoints = checkpoint_policy(options)?;
     let mut station = join_observer(&options.server)?;
     let stations = station.members().clamp(1, plurix_jobs::SLOTS_MAX as _) as u16;
     let (submission, mut unmodified) =
-        (options.start).submission(&options.command, stations, team.checkpoints, false)?;
-    let on_create = |tx: &mut plurix::Transaction<'_>, number| {
-        unmodified
-            .iter()
-            .try_for_each(|it| it.on_create(tx, number))
+        (options.start).submission(&options.command, stations, checkpoints, false)?;
+    let on_create = |tx: &mut plurix::Transaction<'_>, number| match &unmodified {
+        Some(unmodified) => unmodified.on_create(tx, number),
+        None => Ok(()),
     };
     let number = plurix_jobs::submit(&mut station, &submission, on_create)?;
-    match options.json {
-        true => output::print_line(serde_json::json!({ "number": number })),
-        false => output::print_line(number),
+    if options.json {
+        output::print_line(serde_json::json!({ "number": number }))
+    } else {
+        output::print_line(number)
     }
     if let Some(unmodified) = &mut unmodified {
         unmodified.upload_all(&mut station, number)?;
     }
     Ok(Exit::Done)
+}
+
+/// Returns the job's validated checkpoint policy. A transactional job has none by default, because
+/// its commits already save its work.
+fn checkpoint_policy(options: &SubmitOptions) -> Result<Option<CheckpointPolicy>, UsageError> {
+    let is_transactional = options.start.model == Some(Consistency::Transactional);
+    let mut base = None;
+    if !is_transactional || options.checkpoint_interval.is_some() {
+        let mut policy = CheckpointPolicy::default();
+        policy.schedule = options.checkpoint_interval.unwrap_or_default();
+        base = Some(policy);
+    }
+    let mut team = TeamOptions::new("");
+    team.consistency = options.start.model;
+    team.checkpoints = options.checkpoints.apply(base)?;
+    team.validate().map_err(UsageError::new)?;
+    Ok(team.checkpoints)
 }

@@ -33,7 +33,7 @@ pub(super) struct HeapView {
     pub(super) stations: Vec<Measured<StationStatus>>,
 }
 
-/// A status, with the activity since the previous sample or since the term began.
+/// A status, with its rates since the previous sample or since the term began.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Measured<T> {
     #[serde(flatten)]
@@ -61,7 +61,8 @@ impl HeapView {
     /// Computes the statistics for the sample `now`, relative to the previous sample `before`.
     pub(super) fn new(before: &Status, now: &Status) -> Self {
         // Counters restart in each term, and for each incarnation of a station.
-        let (new_term, new_station) = (Status::default(), StationStatus::default());
+        let new_term = Status::default();
+        let new_station = StationStatus::default();
         let is_same_term = before.term == now.term;
         let before = if is_same_term { before } else { &new_term };
         let seconds = now.uptime_ms.saturating_sub(before.uptime_ms).max(1) as f64 / 1e3;
@@ -72,7 +73,8 @@ impl HeapView {
         }));
 
         let workers = now.stations.iter().filter(|it| !it.observer).count();
-        let (mut total, mut stations) = (Rates::default(), Vec::new());
+        let mut total = Rates::default();
+        let mut stations = Vec::new();
         for &pair @ [_, station] in &samples {
             let mut recent = Rates::default();
             recent.measure(&STATION_COUNTERS, pair, seconds);
@@ -101,7 +103,8 @@ impl HeapView {
 
     /// Formats a summary and the station table. `commits` holds recent commit rates, oldest first.
     pub(super) fn lines(&self, commits: &[f64]) -> Vec<Line> {
-        let (heap, history) = (&self.heap, sparkline(commits));
+        let heap = &self.heap;
+        let history = sparkline(commits);
         let workers = self.stations.iter().filter(|it| !it.status.observer);
         let [commits, conflicts, misses, bytes] =
             ["commits", "conflicts", "misses", "bytes"].map(|it| heap.recent.format(it));
@@ -110,7 +113,8 @@ impl HeapView {
              {bytes}/s  {history}",
             workers.count()
         );
-        let (commit, miss) = (heap.commit_latency, heap.miss_latency);
+        let commit = heap.commit_latency;
+        let miss = heap.miss_latency;
         let [p50, p90, p99] = [commit.p50_us, commit.p90_us, commit.p99_us].map(format_us);
         let [max, miss_p50, miss_p99] = [commit.max_us, miss.p50_us, miss.p99_us].map(format_us);
         let latency = format!(
@@ -149,8 +153,10 @@ fn recent_latency(
     sum.percentiles()
 }
 
+/// Returns the cells of `station` for the [`COLUMNS`], with dashes for what it has not reported.
 fn row(station: &Measured<StationStatus>) -> Vec<String> {
-    let (status, commit) = (&station.status, station.commit_latency);
+    let status = &station.status;
+    let commit = station.commit_latency;
     let link = or_dash(Some(&status.transport).filter(|it| !it.is_empty()));
     let mut cells = vec![status.station.to_string(), station_state(status), link];
     for (name, _) in STATION_COUNTERS {
@@ -192,8 +198,12 @@ pub(super) mod tests {
 
     /// Returns the status of a page server with two stations after `seconds` of uptime.
     pub(crate) fn status(seconds: u64, commits: [u64; 2], conflicts: u64) -> Status {
-        let mut status = Status::default();
-        (status.term, status.uptime_ms, status.conflicts) = (3, seconds * 1000, conflicts);
+        let mut status = Status {
+            term: 3,
+            uptime_ms: seconds * 1000,
+            conflicts,
+            ..Status::default()
+        };
         for (number, commits) in (1..).zip(commits) {
             let mut stats = Box::<StationStats>::default();
             stats.waited_us = seconds * 500_000;
@@ -213,7 +223,8 @@ pub(super) mod tests {
 
     #[test]
     fn rates_cover_the_time_since_the_previous_sample_of_a_term_and_incarnation() {
-        let (mut before, now) = (status(10, [100, 0], 4), status(12, [300, 50], 8));
+        let mut before = status(10, [100, 0], 4);
+        let now = status(12, [300, 50], 8);
         let HeapView { heap, stations } = HeapView::new(&before, &now);
         let rates = ["commits", "conflicts"].map(|it| heap.recent.get(it));
         assert_eq!((rates, heap.recent.wait_fraction), ([125.0, 2.0], 0.5));

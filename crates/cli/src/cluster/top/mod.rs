@@ -18,6 +18,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use crossterm::event::{self, Event as Input};
+use plurix::net::Address;
 
 use crate::client::join::{is_shutdown, observer_options};
 use crate::client::observer::ObserverArgs;
@@ -75,6 +76,7 @@ enum Event {
     Stop,
 }
 
+/// Parses `--interval`, which must be at least [`MIN_INTERVAL`].
 fn parse_interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text)?;
     if interval < MIN_INTERVAL {
@@ -86,6 +88,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     Ok(interval)
 }
 
+/// Joins the cluster as an observer, and shows its statistics once or periodically.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (address, credentials) = options.target.resolve()?;
     let mut observer = Observer::join(address.clone(), observer_options(credentials))?;
@@ -97,23 +100,38 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         return Ok(Exit::Done);
     }
 
+    watch(options, &address, observer, screen)
+}
+
+/// Shows a new sample after each interval, until the user quits or the page server shuts down.
+fn watch(
+    options: &Options,
+    address: &Address,
+    observer: Observer,
+    mut screen: Screen,
+) -> anyhow::Result<Exit> {
     // A send fails only after the loop below has ended.
     let (sender, events) = mpsc::channel();
-    let (stop, samples) = (sender.clone(), sender.clone());
+    let stop = sender.clone();
+    let samples = sender.clone();
     signals::on_stop(move || _ = stop.send(Event::Stop))?;
     let report = move |it: plurix::Result<_>| _ = samples.send(Event::Sample(it.map(Box::new)));
     let _sampler = Sampler::spawn(observer, options.interval, report)?;
-    let terminal = (!options.json && std::io::stdout().is_terminal()).then(Terminal::open);
-    let terminal = terminal.transpose().context(DRAW_ERROR)?;
-    if terminal.is_some() {
-        let mut inputs = std::iter::from_fn(|| event::read().ok()).map(Event::Input);
+    let mut terminal = None;
+    if !options.json && std::io::stdout().is_terminal() {
+        terminal = Some(Terminal::open().context(DRAW_ERROR)?);
         spawn("plurix-keys", move || {
-            _ = inputs.all(|it| sender.send(it).is_ok())
+            while let Ok(input) = event::read() {
+                if sender.send(Event::Input(input)).is_err() {
+                    break;
+                }
+            }
         })?;
     }
     loop {
         if let Some(terminal) = &terminal {
-            let (interval, sort) = (format_duration(options.interval), screen.sort_column());
+            let interval = format_duration(options.interval);
+            let sort = screen.sort_column();
             let keys = format!("q quits, v view, s sort ({sort}), r reverse");
             let title = format!("plurix cluster top  {address}, every {interval}; {keys}");
             terminal.draw(title, screen.lines()).context(DRAW_ERROR)?;
@@ -147,6 +165,8 @@ fn print(options: &Options, screen: &mut Screen) -> bool {
     let lines = screen.lines().into_iter();
     let mut text = String::from_iter(lines.map(|it| format!("{}\n", it.content().trim_end())));
     // An empty line separates the samples.
-    text.extend((!options.once).then_some('\n'));
+    if !options.once {
+        text.push('\n');
+    }
     output::print_bytes(text.as_bytes())
 }

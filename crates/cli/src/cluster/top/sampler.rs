@@ -57,6 +57,7 @@ impl Observer {
         }
     }
 
+    /// Reads the statistics of all teams. Rejoins once if the session was lost.
     fn teams(&mut self) -> plurix::Result<Vec<TeamStatistics>> {
         match read_teams(&mut self.station) {
             Err(error) if is_lost_session(&error) => {
@@ -92,13 +93,16 @@ impl Sampler {
         report: impl Fn(plurix::Result<Sample>) + Send + 'static,
     ) -> std::io::Result<Self> {
         // Nothing is sent on these channels. Each signals by disconnecting.
-        let ((quit, has_quit), (running, ended)) = (mpsc::channel(), mpsc::channel());
+        let (quit, has_quit) = mpsc::channel();
+        let (running, ended) = mpsc::channel();
         spawn("plurix-watch", move || {
             report(observer.sample());
             while has_quit.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 report(observer.sample());
             }
-            drop((observer, running));
+            // Leave the cluster before reporting the end.
+            drop(observer);
+            drop(running);
         })?;
         Ok(Self {
             quit: Some(quit),

@@ -53,11 +53,14 @@ pub(super) struct Screen {
 }
 
 impl Screen {
+    /// Computes the statistics from a new sample and the previous one.
     pub(super) fn update(&mut self, Sample { status, teams }: Sample) {
         self.heap = HeapView::new(&self.heap.heap.status, &status);
         let before = self.team_samples.as_deref().unwrap_or_default();
         self.teams = teams.iter().map(|it| Team::new(before, it)).collect();
-        if self.team_samples.replace(teams).is_some() {
+        // The rate of the first sample covers the whole term, so the sparkline omits it.
+        let is_first = self.team_samples.replace(teams).is_none();
+        if !is_first {
             self.commits.push(self.heap.heap.recent.get("commits"));
         }
         if self.commits.len() > SPARKLINE_SAMPLES {
@@ -112,7 +115,8 @@ impl Screen {
             KeyCode::Home => *offset = 0,
             KeyCode::Char('v') | KeyCode::Tab => {
                 let views = View::value_variants();
-                (self.view, *offset) = (views[(self.view as usize + 1) % views.len()], 0);
+                self.view = views[(self.view as usize + 1) % views.len()];
+                *offset = 0;
             }
             KeyCode::Char('s') => self.sort += 1,
             KeyCode::Char('r') => self.is_reversed = !self.is_reversed,
@@ -144,6 +148,7 @@ pub(super) fn table_lines(
 pub(super) struct Terminal(io::Stdout);
 
 impl Terminal {
+    /// Switches to the alternate screen and to raw mode. A panic switches back.
     pub(super) fn open() -> io::Result<Self> {
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
@@ -153,11 +158,14 @@ impl Terminal {
         }));
         let mut terminal = Self(io::stdout());
         enable_raw_mode()?;
-        execute!(terminal.0, EnterAlternateScreen, Hide).map(|()| terminal)
+        execute!(terminal.0, EnterAlternateScreen, Hide)?;
+        Ok(terminal)
     }
 
+    /// Replaces the screen's contents. Text that does not fit is cut off.
     pub(super) fn draw(&self, title: String, lines: Vec<Line>) -> io::Result<()> {
-        let ((width, height), mut out) = (size()?, self.0.lock());
+        let (width, height) = size()?;
+        let mut out = self.0.lock();
         queue!(out, BeginSynchronizedUpdate, Clear(ClearType::All))?;
         for (row, line) in (0..height).zip([title.bold(), plain("")].iter().chain(&lines)) {
             let text: String = line.content().chars().take(width.into()).collect();

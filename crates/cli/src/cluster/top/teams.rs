@@ -88,10 +88,12 @@ impl Team {
         });
         Self {
             name: now.name.clone(),
-            state: match now.is_over {
-                true => "finished",
-                false if stations.iter().all(|it| it.state == "running") => "running",
-                false => "forming",
+            state: if now.is_over {
+                "finished"
+            } else if stations.iter().all(|it| it.state == "running") {
+                "running"
+            } else {
+                "forming"
             },
             phases: totals().map(|total| total.phases).min(),
             workers: totals().map(|total| u64::from(total.workers)).sum(),
@@ -105,11 +107,16 @@ impl Team {
 
     /// Formats a title, a table of the stations, and a table of the regions.
     pub(super) fn lines(&self) -> Vec<Line> {
-        let (name, state, size) = (&self.name, self.state, self.stations.len());
+        let name = &self.name;
+        let state = self.state;
+        let size = self.stations.len();
         let mut title = format!("{name}: {state}; stations {size}, workers {}", self.workers);
-        title.extend(self.elapsed_ms.map(|it| format!("; {}", format_millis(it))));
-        let percent = self.imbalance.map(|it| it * 100.0);
-        title.extend(percent.map(|it| format!("; imbalance {it:.0} %")));
+        if let Some(ms) = self.elapsed_ms {
+            title += &format!("; {}", format_millis(ms));
+        }
+        if let Some(imbalance) = self.imbalance {
+            title += &format!("; imbalance {:.0} %", imbalance * 100.0);
+        }
 
         let rows = self.stations.iter().map(|it| {
             let phases = it.total.map(|total| total.phases);
@@ -129,6 +136,7 @@ impl Team {
 }
 
 impl Station {
+    /// Computes a station's rates between the samples `before` and `now`. Its team may be over.
     fn new(before: Option<&StationStatistics>, now: &StationStatistics, is_over: bool) -> Self {
         let mut station = Self {
             rank: now.rank,
@@ -166,7 +174,9 @@ impl Station {
 
 /// Combines the rates of the stations that have any. Waits are weighted by the number of workers.
 fn combine(stations: &[Station]) -> Option<Rates> {
-    let (mut all, mut workers, mut phases) = (Rates::default(), 0.0, 0.0);
+    let mut all = Rates::default();
+    let mut workers = 0.0;
+    let mut phases = 0.0;
     for (total, recent) in stations
         .iter()
         .flat_map(|it| it.total.zip(it.recent.as_ref()))
@@ -174,7 +184,8 @@ fn combine(stations: &[Station]) -> Option<Rates> {
         let weight = f64::from(total.workers.max(1));
         all.add(recent);
         all.wait_fraction += recent.wait_fraction * weight;
-        (workers, phases) = (workers + weight, recent.get("phases").max(phases));
+        workers += weight;
+        phases = recent.get("phases").max(phases);
     }
     all.wait_fraction /= workers;
     *all.get_mut("phases") = phases;
@@ -188,8 +199,10 @@ fn row(rank: &str, state: &str, phases: Option<u64>, recent: Option<&Rates>) -> 
     cells
 }
 
+/// Returns the cells of the region with this `number` for the [`REGION_COLUMNS`].
 fn region_row((number, region): (usize, &Region)) -> Vec<String> {
-    let (counts, size) = (region.counts, format_bytes(region.bytes));
+    let counts = region.counts;
+    let size = format_bytes(region.bytes);
     let mut cells = vec![number.to_string(), region.model.clone(), size];
     cells.extend([counts.loads, counts.stores].map(|it| it.to_string()));
     cells.push(format_millis(counts.waited_ns / 1_000_000));
@@ -205,8 +218,11 @@ pub(super) mod tests {
     /// Returns the statistics of a station with two workers after `seconds`.
     fn sample(seconds: u64, phases: u64, faults: u64, waited: u64, busiest: u64) -> StationSample {
         let mut stats = StationSample::default();
-        (stats.start_commit, stats.phases, stats.workers) = (7, phases, 2);
-        (stats.counts.faults, stats.counts.bytes) = (faults, 4096 * faults);
+        stats.start_commit = 7;
+        stats.phases = phases;
+        stats.workers = 2;
+        stats.counts.faults = faults;
+        stats.counts.bytes = 4096 * faults;
         [stats.elapsed, stats.waited, stats.busiest] =
             [seconds, waited, busiest].map(Duration::from_secs);
         stats
@@ -218,8 +234,10 @@ pub(super) mod tests {
         "jacobi".clone_into(&mut team.name);
         for (rank, sample) in (0..).zip(samples) {
             let mut station = StationStatistics::default();
-            (station.rank, station.incarnation) = (rank, Some(rank.into()));
-            (station.is_alive, station.sample) = (true, *sample);
+            station.rank = rank;
+            station.incarnation = Some(rank.into());
+            station.is_alive = true;
+            station.sample = *sample;
             team.stations.push(station);
         }
         team
@@ -258,8 +276,10 @@ pub(super) mod tests {
 
     #[test]
     fn rates_restart_when_the_team_restarts() {
-        let (before, mut again) = (samples().0, sample(11, 30, 110, 0, 11));
-        (again.start_commit, again.first_phase) = (8, 8);
+        let before = samples().0;
+        let mut again = sample(11, 30, 110, 0, 11);
+        again.start_commit = 8;
+        again.first_phase = 8;
         let now = team(&[Some(again), before[0].stations[1].sample]);
         assert_eq!(first_rates(&before, &now), [2.0, 10.0, 0.0]);
         // The second station has published no new statistics.

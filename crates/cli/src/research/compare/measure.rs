@@ -79,7 +79,8 @@ impl<'m> Measurer<'m> {
         let plan = self.plan;
         let due = |round, journal: &Journal| plan.due(round, journal.outcomes());
         let planned = (0..plan.repetitions).map(|round| due(round, journal).len() as u64);
-        let (mut done, mut total) = (0, planned.sum());
+        let mut done = 0;
+        let mut total = planned.sum();
         for round in 0.. {
             let configurations = due(round, journal);
             if round >= plan.repetitions {
@@ -100,6 +101,7 @@ impl<'m> Measurer<'m> {
         Ok(())
     }
 
+    /// Runs and verifies one `configuration`, as its repetition number `round`.
     fn run_once(
         &mut self,
         journal: &Journal,
@@ -108,13 +110,7 @@ impl<'m> Measurer<'m> {
     ) -> anyhow::Result<Outcome> {
         let program = configuration.sized_program(self.size(configuration)?);
         let stations = configuration.stations;
-        let checksum = journal.checksum(&program, stations);
-        let expected = match (checksum, self.executable(&program)) {
-            _ if program.check.is_some() => None,
-            (Some(checksum), _) => Some(checksum.to_owned()),
-            (None, Some(path)) => Some(self.native_checksum(path, &program, stations)?),
-            (None, None) => None,
-        };
+        let expected = self.expected_checksum(journal, &program, stations)?;
         let checkpoints = configuration.checkpoints.as_ref();
         let interval = checkpoints.and_then(|it| parse_duration(&it.interval).ok());
         let interval_s = interval.unwrap_or_default().as_secs_f64();
@@ -127,10 +123,13 @@ impl<'m> Measurer<'m> {
         };
         let start = Instant::now();
         let (command, mut result) =
-            self.execute((configuration, &program), context, expected.is_none())?;
-        (outcome.command, outcome.wall_s) = (command, start.elapsed().as_secs_f64());
+            self.execute(configuration, &program, context, expected.is_none())?;
+        outcome.command = command;
+        outcome.wall_s = start.elapsed().as_secs_f64();
         outcome.is_oversubscribed = configuration.is_oversubscribed(processors());
-        if let (Some(_), Ok(summary)) = (&program.path, &mut result) {
+        if program.path.is_some()
+            && let Ok(summary) = &mut result
+        {
             let output = program_output(summary)?;
             summary["facts"]["checksum"] = checksum_of(&output).into();
             if let Some(check) = &program.check {
@@ -141,6 +140,26 @@ impl<'m> Measurer<'m> {
             }
         }
         Ok(outcome.with_result(result, expected.as_deref()))
+    }
+
+    /// Returns the checksum that the output of `program` must have: that of an earlier run, or of a
+    /// run without Plurix. Returns `None` if the program is verified in another way.
+    fn expected_checksum(
+        &self,
+        journal: &Journal,
+        program: &Program,
+        stations: u32,
+    ) -> anyhow::Result<Option<String>> {
+        if program.check.is_some() {
+            return Ok(None);
+        }
+        if let Some(checksum) = journal.checksum(program, stations) {
+            return Ok(Some(checksum.to_owned()));
+        }
+        let Some(path) = self.executable(program) else {
+            return Ok(None);
+        };
+        self.native_checksum(path, program, stations).map(Some)
     }
 
     /// Runs a program's `check` on its `output`, which remains in a file for inspection.
@@ -156,15 +175,19 @@ impl<'m> Measurer<'m> {
         Some(&self.executables[program.path.as_deref()?])
     }
 
-    /// Runs `plurix demo`. Returns its command line and its result.
+    /// Runs `plurix demo`. Returns its command line and its result. A built-in application checks
+    /// its own result only if it `must_verify`.
     fn execute(
         &self,
-        (configuration, program): (&Configuration, &Program),
+        configuration: &Configuration,
+        program: &Program,
         context: Context<'_>,
         must_verify: bool,
     ) -> anyhow::Result<(String, Result<Value, String>)> {
-        let (executable, mut command) = (self.executable(program), self.runner.plurix());
-        let (mut options, mut line) = (vec![RUN_TIMEOUT_ARG.to_owned()], Vec::new());
+        let executable = self.executable(program);
+        let mut command = self.runner.plurix();
+        let mut options = vec![RUN_TIMEOUT_ARG.to_owned()];
+        let mut line = Vec::new();
         if executable.is_some() {
             command.env(THREADS, configuration.stations.to_string());
             line.push(format!("{THREADS}={}", configuration.stations));
@@ -215,7 +238,7 @@ impl<'m> Measurer<'m> {
             let time = |size| {
                 let program = baseline.sized_program(size);
                 let (command, result) =
-                    self.execute((&baseline, &program), Context::default(), false)?;
+                    self.execute(&baseline, &program, Context::default(), false)?;
                 let result =
                     result.map_err(|reason| anyhow!("'{command}' has failed: {reason}"))?;
                 result["work_s"].as_f64().context("a run reported no time")
@@ -235,16 +258,21 @@ fn calibrate(
     target_s: f64,
     mut time: impl FnMut(u64) -> anyhow::Result<f64>,
 ) -> anyhow::Result<u64> {
-    let (mut previous, mut size) = ((0.0, 0.0), initial as f64);
+    let mut size = initial as f64;
+    let mut previous_size = 0.0;
+    let mut previous_seconds = 0.0;
     for _ in 0..CALIBRATIONS_MAX {
         let seconds = time(size as u64)?;
         // The secant accounts for start-up costs. It is bounded, because the times are noisy.
-        let (slope, mean) = ((seconds - previous.1) / (size - previous.0), seconds / size);
+        let slope = (seconds - previous_seconds) / (size - previous_size);
+        let mean = seconds / size;
         let needed = size + (target_s - seconds) / slope.clamp(mean / 2.0, 2.0 * mean);
-        if seconds >= EXTRAPOLATION_MIN * target_s && previous.0 > 0.0 || seconds >= target_s {
+        let can_extrapolate = previous_size > 0.0 && seconds >= EXTRAPOLATION_MIN * target_s;
+        if can_extrapolate || seconds >= target_s {
             return Ok((needed.ceil() as u64).max(initial));
         }
-        previous = (size, seconds);
+        previous_size = size;
+        previous_seconds = seconds;
         size = (needed / 2.0).min(8.0 * size).max(1.5 * size).ceil();
     }
     Err(anyhow!("the running time does not grow with the size"))

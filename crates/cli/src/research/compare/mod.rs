@@ -63,6 +63,7 @@ pub(crate) struct Options {
     json: bool,
 }
 
+/// Executes the runs of the plan that `--out` lacks, and writes the report, even if interrupted.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let name = &options.plan;
     let mut text = match Plan::built_in(name) {
@@ -91,6 +92,26 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         result => result.map(|()| true)?,
     };
     let page = write_results(out, &plan, &journal, machine.as_ref())?;
+    print_summary(options, &journal, &page, is_complete)?;
+    if !is_complete {
+        output::eprint_line("interrupted; run the same command to resume");
+        return Ok(Exit::Interrupted);
+    }
+    if let Some(run) = journal.unresolved_failure() {
+        let command = &run.command;
+        let error = run.error.as_deref().unwrap_or_default();
+        bail!("'{command}' has failed: {error}; repeat the comparison to retry the failed runs");
+    }
+    Ok(Exit::Done)
+}
+
+/// Prints the numbers of runs and failures, and the path of the report's `page`.
+fn print_summary(
+    options: &Options,
+    journal: &Journal,
+    page: &Path,
+    is_complete: bool,
+) -> anyhow::Result<Exit> {
     let runs = journal.outcomes().len();
     let errors = journal.outcomes().iter().filter(|it| it.error.is_some());
     let failed = errors.count();
@@ -105,16 +126,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         output::print_line(format_args!(
             "{runs} runs, {failed} failed; the report is in {page}"
         ));
-    })?;
-    if !is_complete {
-        output::eprint_line("interrupted; run the same command to resume");
-        return Ok(Exit::Interrupted);
-    }
-    if let Some(run) = journal.unresolved_failure() {
-        let (command, error) = (&run.command, run.error.as_deref().unwrap_or_default());
-        bail!("'{command}' has failed: {error}; repeat the comparison to retry the failed runs");
-    }
-    Ok(Exit::Done)
+    })
 }
 
 /// Moves the plan to `count` real hosts, and reports the parts of it that cannot use them.
@@ -142,7 +154,7 @@ fn run_plan(options: &Options, plan: &Plan, journal: &mut Journal) -> anyhow::Re
     let mut measurer = Measurer::new(&runner, options, plan)?;
     with_progress("comparing", |progress| measurer.run_all(journal, progress))?;
     with_progress("simulating", |progress| {
-        simulate::simulate_all(&runner, (plan, &options.out), progress)
+        simulate::simulate_all(&runner, plan, &options.out, progress)
     })
 }
 
@@ -154,7 +166,8 @@ fn write_results(
     machine: Option<&Machine>,
 ) -> anyhow::Result<PathBuf> {
     let simulations: Vec<Simulation> = load_json(&out.join("estimates.json"))?;
-    let (outcomes, page) = (journal.outcomes(), out.join("report.html"));
+    let outcomes = journal.outcomes();
+    let page = out.join("report.html");
     output::write_file(&page, render_report(plan, outcomes, machine))?;
     journal.write_csv(&out.join("runs.csv"))?;
     let results = json!({
@@ -169,7 +182,9 @@ fn write_results(
 /// Opens the journal of the plan `text` in `out`. Fails if `out` has results of another plan, which
 /// are not comparable. A plan that has failed before its first measurement is replaced.
 fn open_journal(out: &Path, text: &str) -> anyhow::Result<Journal> {
-    let (file, runs, dir) = (out.join("plan.toml"), out.join("runs.jsonl"), out.display());
+    let file = out.join("plan.toml");
+    let runs = out.join("runs.jsonl");
+    let dir = out.display();
     ensure!(
         runs.exists() || fs::read_dir(out)?.next().is_none(),
         "{dir} is not empty and holds no comparison; choose another --out"
@@ -194,7 +209,8 @@ fn measuring_machine(
     plan: &Plan,
     journal: &Journal,
 ) -> anyhow::Result<Option<Machine>> {
-    let (file, current) = (out.join("machine.json"), describe_machine());
+    let file = out.join("machine.json");
+    let current = describe_machine();
     if journal.outcomes().is_empty() {
         output::write_file(&file, serde_json::to_vec_pretty(&current)?)?;
     }
@@ -214,6 +230,7 @@ fn measuring_machine(
     Ok(Some(saved))
 }
 
+/// Describes this machine and this build for the report.
 fn describe_machine() -> Machine {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|it| it.strip_prefix("model name"));
@@ -223,9 +240,10 @@ fn describe_machine() -> Machine {
     Machine {
         hardware: format!("{cores} × {model}, Linux {}", system.trim()),
         processors: cores,
-        version: match cfg!(debug_assertions) {
-            true => format!("{}, built with assertions", env!("CARGO_PKG_VERSION")),
-            false => env!("CARGO_PKG_VERSION").to_owned(),
+        version: if cfg!(debug_assertions) {
+            format!("{}, built with assertions", env!("CARGO_PKG_VERSION"))
+        } else {
+            env!("CARGO_PKG_VERSION").to_owned()
         },
         date: format_date(UNIX_EPOCH.elapsed().unwrap_or_default()),
     }

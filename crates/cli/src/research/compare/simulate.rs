@@ -26,15 +26,20 @@ const TCP_EFFICIENCY: f64 = 1448.0 / 1514.0;
 /// Simulates all cases of the plan that `estimates.json` lacks, and adds them to that file.
 pub(super) fn simulate_all(
     runner: &Runner,
-    (plan, out): (&Plan, &Path),
+    plan: &Plan,
+    out: &Path,
     progress: &mut dyn FnMut(u64, u64),
 ) -> anyhow::Result<()> {
     let file = out.join("estimates.json");
     let mut results: Vec<Simulation> = load_json(&file)?;
     let mut cases: Vec<_> = plan.studies.iter().flat_map(cases).collect();
     cases.sort_by_key(|(case, program)| (&program.name, &program.arguments, case.stations));
-    let groups = cases.chunk_by(|a, b| a.1 == b.1 && a.0.stations == b.0.stations);
-    let (dir, mut done) = (plurix::TemporaryDir::new()?, 0);
+    // The cases with the same program and number of stations share a trace.
+    let groups = cases.chunk_by(|(left, left_program), (right, right_program)| {
+        left_program == right_program && left.stations == right.stations
+    });
+    let dir = plurix::TemporaryDir::new()?;
+    let mut done = 0;
     let trace = dir.path().join("trace").to_string_lossy().into_owned();
     for group in groups {
         let mut is_recorded = false;
@@ -47,7 +52,7 @@ pub(super) fn simulate_all(
             let recorded = if is_recorded {
                 Ok(Value::Null)
             } else {
-                record(runner, (case, program), &trace)?
+                record(runner, case, program, &trace)?
             };
             is_recorded = recorded.is_ok();
             let simulated = match recorded {
@@ -69,9 +74,11 @@ pub(super) fn simulate_all(
     Ok(())
 }
 
+/// Records `program` in the file `trace`. The inner error is the message of a failed recording.
 fn record(
     runner: &Runner,
-    (case, program): (&Simulation, &Program),
+    case: &Simulation,
+    program: &Program,
     trace: &str,
 ) -> anyhow::Result<Result<Value, String>> {
     let mut command = runner.plurix();

@@ -92,6 +92,7 @@ struct Output {
     estimates: Vec<Estimate>,
 }
 
+/// Estimates the cost of failures under each strategy, in parallel, and prints the results.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (trace, recorded_workers) = options.recording.load()?;
     let settings = Settings {
@@ -101,7 +102,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let run_case = |strategy, on_step: &dyn Fn()| {
         estimate(&trace.workers, strategy, settings).inspect(|_| on_step())
     };
-    let estimates = run_in_parallel("estimating", (&Strategy::ALL, 1), run_case);
+    let estimates = run_in_parallel("estimating", &Strategy::ALL, 1, run_case);
     let result = Output {
         stations: trace.workers.len(),
         recorded_workers,
@@ -117,7 +118,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 /// callback `steps` times.
 pub(crate) fn run_in_parallel<C: Copy + Send, T: Send>(
     label: &'static str,
-    (cases, steps): (&[C], u64),
+    cases: &[C],
+    steps: u64,
     run_case: impl Fn(C, &dyn Fn()) -> T + Sync,
 ) -> Vec<T> {
     let (run_case, (step_tx, step_rx)) = (&run_case, mpsc::channel());
@@ -141,6 +143,7 @@ pub(crate) fn run_in_parallel<C: Copy + Send, T: Send>(
     })
 }
 
+/// Prints a table with one row per checkpoint strategy.
 fn print_text(result: &Output) {
     print_line(format_args!(
         "{} stations, {} of shared memory, {} independent failures",

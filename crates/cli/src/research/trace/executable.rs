@@ -24,8 +24,10 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// Runs the command line `program` twice: natively, and then recorded. Returns the recording, and
 /// the standard output of the second run. Fails with [`Interrupted`] after a signal.
 pub(super) fn record(program: &[OsString], workers: u16) -> Result<(Recorded, Vec<u8>)> {
-    let (runner, directory) = (Runner::start()?, plurix::TemporaryDir::new()?);
-    let (records, input) = (directory.path().join("records"), tell(io::stdin()));
+    let runner = Runner::start()?;
+    let directory = plurix::TemporaryDir::new()?;
+    let records = directory.path().join("records");
+    let input = tell(io::stdin());
     fs::create_dir(&records)?;
     if FileType::from_raw_mode(fstat(io::stdin())?.st_mode).is_fifo() {
         output::eprint_line("warning: the program runs twice, but can read its pipe only once");
@@ -95,7 +97,9 @@ fn children_cpu_time() -> Result<Duration> {
 /// in the order of their addresses. Faults inflate the compute times, so their sum is scaled to
 /// `cpu_time`.
 fn merge(nodes: &[Vec<Record>], cpu_time: Duration) -> Trace {
-    let (mut pages, mut phases, mut total) = (BTreeSet::new(), BTreeSet::new(), 0);
+    let mut pages = BTreeSet::new();
+    let mut phases = BTreeSet::new();
+    let mut total = 0;
     for records in nodes {
         let mut phase = 0;
         for record in records {
@@ -110,50 +114,68 @@ fn merge(nodes: &[Vec<Record>], cpu_time: Duration) -> Trace {
         }
     }
     let offsets = BTreeMap::from_iter(pages.into_iter().zip((0..).step_by(PAGE_BYTES)));
-    let (phases, length) = (Vec::from_iter(phases), PAGE_BYTES as u64);
+    let phases = Vec::from_iter(phases);
     let scale = cpu_time.as_micros() as f64 / total.max(1) as f64;
-    let convert = |records: &Vec<Record>| {
-        let (mut events, mut ended, mut seen) = (Vec::new(), 0, BTreeSet::new());
-        for record in records.iter().chain([&Record::Phase(u64::MAX)]) {
-            let event = match *record {
-                Record::Phase(next) => {
-                    while phases.get(ended).is_some_and(|it| *it < next) {
-                        events.push(Event::EndPhase);
-                        seen.clear();
-                        ended += 1;
-                    }
-                    continue;
-                }
-                Record::Compute(time) if time > 0 && ended < phases.len() => {
-                    Event::Compute((time as f64 * scale) as u64)
-                }
-                // A page that another node takes away is reported again.
-                Record::Read(page) if seen.insert((page, false)) => {
-                    Event::Read(offsets[&page], length)
-                }
-                Record::Write(page) if seen.insert((page, true)) => {
-                    Event::Write(offsets[&page], length)
-                }
-                _ => continue,
-            };
-            match (events.last_mut(), event) {
-                (Some(Event::Read(start, bytes)), Event::Read(next, _))
-                | (Some(Event::Write(start, bytes)), Event::Write(next, _))
-                    if *start + *bytes == next =>
-                {
-                    *bytes += length
-                }
-                _ => events.push(event),
-            }
-        }
-        events
-    };
+    let convert = |records: &Vec<Record>| to_events(records, &offsets, &phases, scale);
     let has_accesses =
         |records: &&Vec<Record>| records.iter().any(|it| matches!(it, Record::Read(_)));
     Trace {
-        bytes: offsets.len() as u64 * length,
+        bytes: offsets.len() as u64 * PAGE_BYTES as u64,
         is_page_granular: true,
         workers: nodes.iter().filter(has_accesses).map(convert).collect(),
+    }
+}
+
+/// Converts the `records` of one node. `offsets` maps each page to its offset in the trace's
+/// region, `phases` are those in which any node has accessed a page, and compute times are
+/// multiplied by `scale`.
+fn to_events(
+    records: &[Record],
+    offsets: &BTreeMap<u64, u64>,
+    phases: &[u64],
+    scale: f64,
+) -> Vec<Event> {
+    let mut events = Vec::new();
+    let mut ended = 0;
+    let mut seen = BTreeSet::new();
+    // The last record ends all remaining phases.
+    for record in records.iter().chain([&Record::Phase(u64::MAX)]) {
+        let event = match *record {
+            Record::Phase(next) => {
+                while phases.get(ended).is_some_and(|it| *it < next) {
+                    events.push(Event::EndPhase);
+                    seen.clear();
+                    ended += 1;
+                }
+                continue;
+            }
+            Record::Compute(time) if time > 0 && ended < phases.len() => {
+                Event::Compute((time as f64 * scale) as u64)
+            }
+            // A page that another node takes away is reported again.
+            Record::Read(page) if seen.insert((page, false)) => {
+                Event::Read(offsets[&page], PAGE_BYTES as u64)
+            }
+            Record::Write(page) if seen.insert((page, true)) => {
+                Event::Write(offsets[&page], PAGE_BYTES as u64)
+            }
+            _ => continue,
+        };
+        push_merged(&mut events, event);
+    }
+    events
+}
+
+/// Appends `event`, or extends the last event if that is the same kind of access and adjacent.
+fn push_merged(events: &mut Vec<Event>, event: Event) {
+    match (events.last_mut(), event) {
+        (Some(Event::Read(start, bytes)), Event::Read(next, length))
+        | (Some(Event::Write(start, bytes)), Event::Write(next, length))
+            if *start + *bytes == next =>
+        {
+            *bytes += length
+        }
+        _ => events.push(event),
     }
 }
 
@@ -164,7 +186,8 @@ mod tests {
     #[test]
     fn phases_are_aligned_and_pages_are_compacted() {
         use Record::{Compute, Phase, Read, Write};
-        let (low, high) = (0x5000, 0x9000);
+        let low = 0x5000;
+        let high = 0x9000;
         let nodes = [
             vec![
                 Read(low),
@@ -179,7 +202,9 @@ mod tests {
         ];
         let trace = merge(&nodes, Duration::from_micros(20));
         use Event::EndPhase;
-        let (read, write, compute) = (Event::Read, Event::Write, Event::Compute);
+        let read = Event::Read;
+        let write = Event::Write;
+        let compute = Event::Compute;
         let first = [
             read(0, 8192),
             EndPhase,

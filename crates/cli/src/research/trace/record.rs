@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use plurix_apps::team::{RecordArguments, SyntheticCommand};
+use plurix_trace::Recorded;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -52,10 +53,12 @@ pub(crate) struct Options {
     json: bool,
 }
 
+/// Records a built-in application or an executable, saves the trace, and prints its size.
 pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
-    let (executable, out) = (options.executable, options.out);
+    let executable = options.executable;
+    let out = options.out;
     let cannot_write = || format!("cannot write {}", out.display());
-    save(&out, None).with_context(cannot_write)?;
+    check_writable(&out).with_context(cannot_write)?;
     let recorded = match options.app {
         Some(app) if executable.is_empty() => app.record()?,
         None if !executable.is_empty() => {
@@ -65,9 +68,10 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
                 result => result?,
             };
             // A closed pipe must not cost the trace.
-            let _ = match options.json {
-                true => io::stderr().write_all(&printed),
-                false => io::stdout().write_all(&printed),
+            let _ = if options.json {
+                io::stderr().write_all(&printed)
+            } else {
+                io::stdout().write_all(&printed)
             };
             recorded
         }
@@ -77,14 +81,24 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         }
     };
     let encoded = recorded.trace.encode();
-    save(&out, Some(&encoded)).with_context(cannot_write)?;
+    save(&out, &encoded).with_context(cannot_write)?;
     if !recorded.is_complete {
         output::eprint_line(
             "warning: the trace is incomplete: the program's threads returned to one station for \
              a while, where their accesses are not recorded",
         );
     }
-    let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
+    print_summary(&recorded, &out, encoded.len() as u64, options.json)
+}
+
+/// Prints the size of the trace, which has `bytes` in the file `out`, and the cost of recording it.
+fn print_summary(
+    recorded: &Recorded,
+    out: &Path,
+    bytes: u64,
+    as_json: bool,
+) -> anyhow::Result<Exit> {
+    let events = recorded.trace.events();
     let untraced = recorded.untraced_time.as_secs_f64();
     let traced = recorded.traced_time.as_secs_f64();
     let summary = json!({
@@ -98,7 +112,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         "untraced_s": untraced,
         "traced_s": traced,
     });
-    output::print_result(options.json, &summary, |_| {
+    output::print_result(as_json, &summary, |_| {
         output::print_line(format_args!(
             "{}: {events} events in {}, {:.2} bytes each; recording took {}, {:.1} times the \
              untraced run time",
@@ -111,17 +125,35 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     })
 }
 
-/// Replaces the file `out` atomically by `bytes`. Without bytes, only checks that this is possible.
-fn save(out: &Path, bytes: Option<&[u8]>) -> io::Result<()> {
-    let out = fs::canonicalize(out).or_else(|_| std::path::absolute(out))?;
+/// Fails early if [`save`] could not write the file `out`.
+fn check_writable(out: &Path) -> io::Result<()> {
+    open_replacement(&resolve(out)?).map(drop)
+}
+
+/// Replaces the file `out` atomically by `bytes`, or writes them to a pipe or a device.
+fn save(out: &Path, bytes: &[u8]) -> io::Result<()> {
+    let out = resolve(out)?;
+    let Some(mut file) = open_replacement(&out)? else {
+        return fs::write(&out, bytes);
+    };
+    file.write_all(bytes)?;
+    output::sync(&file)?;
+    file.persist(&out)?;
+    Ok(())
+}
+
+/// Returns the absolute path of `out`, and follows symbolic links if it exists.
+fn resolve(out: &Path) -> io::Result<PathBuf> {
+    fs::canonicalize(out).or_else(|_| std::path::absolute(out))
+}
+
+/// Creates a temporary file next to `out`. Returns `None` if `out` is a pipe or a device.
+fn open_replacement(out: &Path) -> io::Result<Option<NamedTempFile>> {
     if out.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());
-    } else if out.exists() && !out.is_file() {
-        return bytes.map_or(Ok(()), |it| fs::write(&out, it));
     }
-    let mut file = NamedTempFile::new_in(out.with_file_name(""))?;
-    bytes.map_or(Ok(()), |bytes| {
-        file.write_all(bytes).and_then(|()| output::sync(&file))?;
-        Ok(file.persist(&out).map(drop)?)
-    })
+    if out.exists() && !out.is_file() {
+        return Ok(None);
+    }
+    NamedTempFile::new_in(out.with_file_name("")).map(Some)
 }

@@ -95,18 +95,22 @@ struct Output {
 /// Parses `--round-trip`. The limit keeps virtual time from overflowing 64 bits.
 fn parse_round_trip(text: &str) -> Result<Duration, String> {
     let time = parse_duration(text)?;
-    let fits = time <= Duration::from_secs(1);
-    fits.then_some(time).ok_or("expected at most 1s".to_owned())
+    if time > Duration::from_secs(1) {
+        return Err("expected at most 1s".to_owned());
+    }
+    Ok(time)
 }
 
 fn parse_bandwidth(text: &str) -> Result<u64, String> {
     let bytes = parse_bytes(text)?;
-    let fits = bytes >= 1 << 20;
-    fits.then_some(bytes)
-        .ok_or("expected at least 1MiB".to_owned())
+    if bytes < 1 << 20 {
+        return Err("expected at least 1MiB".to_owned());
+    }
+    Ok(bytes)
 }
 
 impl Options {
+    /// Returns the consistency models that the options select.
     fn models(&self) -> Vec<Model> {
         let is_selected = |model: &Model| {
             let (memory, coherence) = match model {
@@ -123,6 +127,7 @@ impl Options {
         Model::ALL.into_iter().filter(is_selected).collect()
     }
 
+    /// Returns the simulated cluster that the options describe.
     fn cluster(&self) -> Cluster {
         let checkpoints = CheckpointPolicy {
             interval: self.checkpoint_interval.as_secs_f64(),
@@ -140,8 +145,10 @@ impl Options {
     }
 }
 
+/// Simulates the trace under each selected model, in parallel, and prints the speedups.
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let (models, cluster) = (options.models(), options.cluster());
+    let models = options.models();
+    let cluster = options.cluster();
     if models.is_empty() {
         let reason = if matches!(options.model, Some(ModelArg::Weak | ModelArg::Sequential)) {
             "--coherence needs --model transactional"
@@ -154,7 +161,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (trace, recorded_workers) = options.recording.load()?;
     let workers = &trace.workers;
     let run_model = |model, on_phase: &dyn Fn()| simulate(workers, model, cluster, on_phase);
-    let outcomes = run_in_parallel("simulating", (&models, trace.phases()), run_model);
+    let outcomes = run_in_parallel("simulating", &models, trace.phases(), run_model);
     let mut result = Output {
         stations: workers.len(),
         recorded_workers,
@@ -162,7 +169,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         work_s: total_work(workers),
         speeds: Vec::new(),
         skipped: Vec::new(),
-        not_validated: not_validated((workers.len(), recorded_workers), &models, cluster),
+        not_validated: not_validated(workers.len(), recorded_workers, &models, cluster),
     };
     for (model, outcome) in models.iter().zip(outcomes) {
         match outcome {
@@ -180,7 +187,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 
 /// Returns the aspects of a simulation that lie outside the real runs of the paper.
 fn not_validated(
-    (stations, recorded): (usize, usize),
+    stations: usize,
+    recorded: usize,
     models: &[Model],
     cluster: Cluster,
 ) -> Vec<String> {
@@ -197,10 +205,11 @@ fn not_validated(
         (invalidates, "the invalidate protocol"),
         (cluster.checkpoints.is_some(), "checkpoints"),
     ];
-    let present = aspects.into_iter().filter(|aspect| aspect.0);
-    present.map(|aspect| aspect.1.to_owned()).collect()
+    let present = aspects.into_iter().filter(|(is_present, _)| *is_present);
+    present.map(|(_, text)| text.to_owned()).collect()
 }
 
+/// Prints a table with one row per model, and the limits of the prediction.
 fn print_text(result: &Output) {
     print_line(format_args!(
         "{} simulated stations, {} of shared memory; a single station would take {}",

@@ -208,8 +208,8 @@ impl Driver {
         None
     }
 
-    /// Forwards a line of a member's output to the launchers. Returns an event if the member reports
-    /// that it is ready.
+    /// Forwards a line of a member's output to the launchers. Returns an event if the member
+    /// reports that it is ready.
     fn handle_line(&mut self, member: MemberId, line: String) -> Option<Event> {
         if let Ok(alert) = serde_json::from_str(&line) {
             self.reply(Reply::Alert(member, alert));

@@ -81,6 +81,7 @@ impl Process {
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
+    /// Sends the signal for `fault`. A kill is remembered, so that the exit is attributed to it.
     pub(super) fn inject(&mut self, fault: Fault) {
         match fault {
             Fault::Suspend => self.signal(Signal::STOP),

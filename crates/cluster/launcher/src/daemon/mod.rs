@@ -501,8 +501,8 @@ impl Daemon {
         }
     }
 
-    /// Disconnects silent launchers. Returns whether no launcher is attached, and there is no reason
-    /// to wait for one any longer.
+    /// Disconnects silent launchers. Returns whether no launcher is attached, and there is no
+    /// reason to wait for one any longer.
     fn is_abandoned(&mut self, now: Duration) -> bool {
         let job = self.members.as_ref().map(|it| &it.job);
         let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.settings.failure_timeout);

@@ -152,6 +152,8 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
+    /// Creates the supervisor for host number `host`. If that host has the replica from which a
+    /// replicated job resumes, it first runs that page server standalone.
     pub(crate) fn new(job: Job, host: usize) -> Self {
         let is_seed = job.server_on(host).is_some_and(|it| it.is_seed);
         let is_seeding = is_seed && !job.is_committed && job.servers.len() > 1;

@@ -227,6 +227,7 @@ fn resume_between_kinds(
     Ok(checks)
 }
 
+/// Returns the report for a host whose agent did not start or answer.
 fn unreachable_host(Host { name, problem, .. }: &Host) -> HostReport {
     let text = format!(
         "{problem}; make sure that 'ssh {name} true' works without a password, or specify another \
@@ -272,6 +273,7 @@ fn check_clock(remote: [SystemTime; 2], local: [SystemTime; 2]) -> Check {
     Check::new("clock", Status::Warning, text)
 }
 
+/// Turns the result of a connection test into a check. `round_trip` is `None` if it has failed.
 fn check_connection(name: &str, round_trip: Option<Duration>) -> Check {
     let Some(time) = round_trip else {
         let text = format!(

@@ -38,6 +38,8 @@ impl Workspace {
             .context("cannot store a test program; set TMPDIR to a directory that allows execution")
     }
 
+    /// Creates a private directory with the test program. Fails if `parent` is mounted with
+    /// `noexec`.
     fn new_in(parent: &Path) -> std::io::Result<Self> {
         let private = fs::Permissions::from_mode(0o700);
         let mut builder = tempfile::Builder::new();

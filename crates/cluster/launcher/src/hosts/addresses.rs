@@ -48,6 +48,7 @@ pub(crate) struct Responder {
 }
 
 impl Responder {
+    /// Listens on a free port, and starts a thread that sends a random token to each connection.
     pub(crate) fn start() -> io::Result<Self> {
         let addresses = local_addresses();
         let listener = bind(addresses.iter().any(IpAddr::is_ipv6))?;

@@ -141,7 +141,8 @@ impl Resize<'_> {
         self.admin.report(name, Some(moved))
     }
 
-    /// Starts an agent on the host `name`, and gives it a page server and its share of the stations.
+    /// Starts an agent on the host `name`, and gives it a page server and its share of the
+    /// stations.
     fn add(&mut self, name: &str) -> Result<Report> {
         check_movable(&self.job)?;
         let running = &self.remote.hosts[SUBJECT].running_job;

@@ -45,6 +45,7 @@ impl Layout {
 }
 
 impl Job {
+    /// Returns the part of the job that can change while it runs.
     pub(crate) fn layout(&self) -> Layout {
         Layout {
             id: self.id,
@@ -107,6 +108,7 @@ pub(crate) fn read<'a>(tx: &'a Transaction<'_>) -> plurix::Result<&'a [u8]> {
     stored.map_or(Ok(&[]), |stored| tx.get(stored))
 }
 
+/// Replaces the layout in the heap, and makes the transaction durable.
 fn write(tx: &mut Transaction<'_>, layout: &Layout) -> plurix::Result<()> {
     // A rollback must not restore an earlier layout after agents have applied this one.
     tx.durable();

@@ -21,12 +21,10 @@ use super::ssh::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
 use crate::agent::Agent;
 use crate::agent::site::Site;
 use crate::clock::{ActiveClock, WAIT_MAX, format_duration};
+use crate::decisions::preemption::StopCause;
 use crate::error::{Context, Result, bail};
 use crate::event::{Event, Input, Level};
 use crate::job::{HostState, Job, Layout};
-
-use crate::decisions::preemption::StopCause;
-
 use crate::member::Failure;
 use crate::protocol::{Reply, Request, StationList};
 use crate::random;

@@ -53,8 +53,8 @@ impl Connections {
         }
     }
 
-    /// Asks the agents to stop, or detaches from them if this launcher is not the owner. Returns the
-    /// names of the job's hosts that are unreachable.
+    /// Asks the agents to stop, or detaches from them if this launcher is not the owner. Returns
+    /// the names of the job's hosts that are unreachable.
     fn request_stop(&mut self) -> Vec<String> {
         // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
         // A queued `Stop` could arrive after the partition heals and end a healthy job.
@@ -114,7 +114,8 @@ impl Connections {
         }
     }
 
-    /// Notes the progress of a host's shutdown. Returns the event for the observer, if there is one.
+    /// Notes the progress of a host's shutdown. Returns the event for the observer, if there is
+    /// one.
     fn handle_while_stopping(&mut self, index: usize, event: LinkEvent) -> Option<Event> {
         match event {
             LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
@@ -142,7 +143,7 @@ impl Connections {
             let Some(mut link) = host.link.take() else {
                 continue;
             };
-            // A shell that has closed its output is about to exit by itself.
+            // A shell that has closed its output is about to exit without a kill.
             while !host.is_linked
                 && !link.has_exited()
                 && self.clock.now() - started_at < EXIT_TIMEOUT

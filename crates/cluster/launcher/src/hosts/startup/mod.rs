@@ -28,7 +28,6 @@ use crate::clock::format_duration;
 use crate::cluster::{Cluster, is_connected};
 use crate::error::{Result, bail, ensure};
 use crate::event::{Event, Level};
-
 use crate::job::{Job, Server, agent_number};
 use crate::lease::WAIT_MAX;
 use crate::protocol::{HostInfo, Reply, Request};

@@ -100,8 +100,8 @@ impl Startup<'_, '_> {
     }
 }
 
-/// Adds a voting page server on each of the `voters`. The `seed` keeps its directory, and the others
-/// get new ones.
+/// Adds a voting page server on each of the `voters`. The `seed` keeps its directory, and the
+/// others get new ones.
 fn add_voters(
     job: &mut Job,
     up: &[usize],
@@ -128,8 +128,8 @@ fn add_voters(
     }
 }
 
-/// Returns what each host with one of the `addresses` can contribute to storing shards, in the order
-/// of the job's hosts.
+/// Returns what each host with one of the `addresses` can contribute to storing shards, in the
+/// order of the job's hosts.
 fn store_candidates<'a>(
     up: &[usize],
     prepared: &'a [Prepared],
