@@ -12,20 +12,20 @@
 mod agent;
 mod arguments;
 mod backup;
-mod checkpoint;
+mod checkpoint_format;
+mod checkpoint_options;
 mod client;
+mod cluster;
 mod control;
+mod control_directory;
 mod doctor;
 mod drain;
 mod executable;
-mod inspect;
-mod jobs;
-mod keys;
 mod logging;
-mod members;
 mod metrics;
 mod output;
-mod page_server;
+mod progress_bar;
+mod quoting;
 mod reporter;
 #[cfg(feature = "research")]
 mod research;
@@ -33,25 +33,19 @@ mod restore;
 mod restore_point;
 mod run;
 mod server_settings;
-mod shutdown;
-mod station;
-mod status;
 mod table;
-mod tasks;
-mod team_checkpoints;
 mod test_team;
 mod timeline;
 mod timestamp;
-mod top;
 mod units;
 
 use std::process::ExitCode;
 
-use clap::ArgMatches;
 use plurix_jobs::app::AppError;
 use plurix_launcher::{EXIT_FATAL, signals, threads};
 
-use arguments::{ClusterCommand, Command, man_and_completions};
+use arguments::{Command, man_and_completions};
+use cluster::{ClusterCommand, page_server, station};
 
 /// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +86,7 @@ const EXIT_BROKEN_PIPE: u8 = 141;
 /// Exit code for a usage error. Matches clap's.
 const EXIT_USAGE: u8 = 2;
 
+/// Parses the command line and executes the command, unless this process is a job's worker.
 fn main() -> ExitCode {
     // Building the parser would add several milliseconds to every start and recovery of a job.
     let first_argument = std::env::args_os().nth(1);
@@ -106,6 +101,7 @@ fn main() -> ExitCode {
     };
     logging.init();
     plurix::retain_freed_memory();
+    // A page server or a station must not block when its output is not read.
     let is_member = matches!(
         command,
         Command::PageServer(_)
@@ -119,7 +115,7 @@ fn main() -> ExitCode {
     let exit = match command {
         Command::Run(job) => run::run(job.program, job.cluster, &job.matches),
         Command::Job(command) => control::run(&command),
-        Command::Cluster(command) => run_cluster_command(&command, &matches),
+        Command::Cluster(command) => cluster::run(&command, &matches),
         Command::Agent(options) => agent::run(&options),
         Command::Doctor(options) => doctor::run(&options),
         Command::PageServer(options) => page_server::run(&options, &matches),
@@ -136,25 +132,6 @@ fn main() -> ExitCode {
     conclude(exit)
 }
 
-fn run_cluster_command(command: &ClusterCommand, matches: &ArgMatches) -> anyhow::Result<Exit> {
-    match command {
-        ClusterCommand::PageServer(options) => page_server::run(options, matches),
-        ClusterCommand::Station(options) => station::run(options),
-        ClusterCommand::Status(options) => status::run(options),
-        ClusterCommand::Top(options) => top::run(options),
-        ClusterCommand::Inspect(command) => inspect::run(command),
-        ClusterCommand::Tasks(options) => tasks::run(options),
-        ClusterCommand::Checkpoint(options) => checkpoint::run(options),
-        ClusterCommand::Keys(options) => keys::run(options),
-        ClusterCommand::Members(options) => members::run(options),
-        ClusterCommand::Shutdown(options) => shutdown::run(options),
-        ClusterCommand::Submit(options) => jobs::submit(options),
-        ClusterCommand::Jobs(options) => jobs::list_jobs(options),
-        ClusterCommand::Logs(options) => jobs::logs(options),
-        ClusterCommand::Cancel(options) => jobs::cancel(options),
-    }
-}
-
 /// Reports the error of a command or of writing its results, and returns the exit code.
 fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
     let code = match exit.and_then(|exit| output::finish().map(|()| exit)) {
@@ -164,10 +141,7 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
             // The run that holds the job's directory may have written to the same file.
             let _ = rustix::fs::seek(std::io::stderr(), rustix::fs::SeekFrom::End(0));
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
-            if error.is::<UsageError>()
-                || matches!(error.downcast_ref(), Some(plurix_launcher::Error::Usage(_)))
-                || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
-            {
+            if is_usage_error(&error) {
                 ExitCode::from(EXIT_USAGE)
             } else if is_fatal(&error) {
                 ExitCode::from(EXIT_FATAL)
@@ -182,13 +156,20 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
 
 /// Formats an error followed by its causes, omitting causes that the message already contains.
 fn format_error_chain(error: &anyhow::Error) -> String {
-    let causes = error.chain().skip(1).map(ToString::to_string);
-    causes.fold(error.to_string(), |text, cause| {
-        match text.contains(&cause) {
-            true => text,
-            false => format!("{text}: {cause}"),
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
         }
-    })
+    }
+    text
+}
+
+/// Returns whether the command line has caused `error`.
+fn is_usage_error(error: &anyhow::Error) -> bool {
+    error.is::<UsageError>()
+        || matches!(error.downcast_ref(), Some(plurix_launcher::Error::Usage(_)))
+        || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
 }
 
 /// Returns whether the reader of a job's output has exited.

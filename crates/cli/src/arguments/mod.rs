@@ -1,28 +1,22 @@
 //! Top-level command-line definition and parsing.
 
 mod help;
-pub(crate) mod job;
 pub(crate) mod man_and_completions;
 #[cfg(test)]
 #[cfg(feature = "research")]
 mod reference;
 
-use std::any::TypeId;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use plurix::net::Address;
 
-use crate::client::args::{ConnectArgs, QueryArgs};
-use crate::client::observer::InspectArgs;
+use crate::client::args::accept_any_socket_path;
+use crate::cluster::{ClusterCommand, page_server, station};
 use crate::logging::LogArgs;
-use crate::{
-    EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore,
-    shutdown, station, status, tasks, test_team, top,
-};
+use crate::run::command_line;
+use crate::{EXIT_USAGE, drain, output, restore, test_team};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,7 +50,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a program with checkpoints, on this machine or on several hosts.
-    Run(Box<job::Job>),
+    Run(Box<command_line::Job>),
     #[command(flatten)]
     Job(crate::control::Command),
     /// Restore a job's directory or a page server's from a backup.
@@ -91,64 +85,9 @@ pub(crate) enum Command {
     Station(station::Options),
 }
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
-    /// Run a page server, which orders commits, serves pages and stores the heap.
-    PageServer(Box<page_server::Options>),
-    /// Run a station, a compute process that executes tasks and jobs.
-    Station(station::Options),
-    /// Create and inspect the TLS certificates of a cluster.
-    Keys(keys::Options),
-    /// List, add or remove page servers.
-    Members(members::Options),
-    /// Take and inspect checkpoints of a heap.
-    Checkpoint(checkpoint::Options),
-    /// Shut down a page server and its stations gracefully.
-    #[command(after_help = shutdown::EXAMPLES)]
-    Shutdown(ConnectArgs),
-    /// Submit an executable as a job and print the job number.
-    Submit(jobs::SubmitOptions),
-    /// List jobs and their states.
-    #[command(after_help = jobs::LIST_EXAMPLES)]
-    Jobs(QueryArgs),
-    /// Print the output of a job.
-    Logs(jobs::LogsOptions),
-    /// Cancel a running job.
-    Cancel(jobs::CancelOptions),
-    /// Show the status of a page server and its stations.
-    #[command(after_help = status::EXAMPLES)]
-    Status(InspectArgs),
-    /// Show live statistics of stations and teams.
-    Top(top::Options),
-    /// List pending, running and failed tasks.
-    Tasks(tasks::Options),
-    /// Show the roots, pages and transaction conflicts of a heap.
-    #[command(subcommand)]
-    Inspect(inspect::Command),
-}
-
 /// Returns the clap definition of the `plurix` command.
 pub(crate) fn definition() -> clap::Command {
     help::group_commands(accept_any_socket_path(Arguments::command()))
-}
-
-/// Lets all address options take a socket path that is not UTF-8, in its percent-encoded form.
-fn accept_any_socket_path(command: clap::Command) -> clap::Command {
-    let parse = |raw: OsString| {
-        let chunks = raw.as_encoded_bytes().utf8_chunks();
-        let parts = chunks.flat_map(|chunk| {
-            let escapes = chunk.invalid().iter().map(|byte| format!("%{byte:02X}"));
-            std::iter::once(chunk.valid().to_owned()).chain(escapes)
-        });
-        parts.collect::<String>().parse::<Address>()
-    };
-    let command = command.mut_args(|option| {
-        if option.get_value_parser().type_id() == TypeId::of::<Address>() {
-            return option.value_parser(OsStringValueParser::new().try_map(parse));
-        }
-        option
-    });
-    command.mut_subcommands(accept_any_socket_path)
 }
 
 /// Parses the command line. Also returns the matches of the innermost subcommand. On `Err`, the
@@ -192,7 +131,7 @@ fn explain_run_error(error: &clap::Error, arguments: &[OsString]) -> Option<Stri
             "{option} must follow the name of a built-in team, as in 'plurix demo jacobi {option}'"
         ));
     }
-    job::explain_rejected(&option).filter(|_| command == "run")
+    command_line::explain_rejected(&option).filter(|_| command == "run")
 }
 
 #[cfg(test)]
@@ -230,7 +169,7 @@ mod tests {
         cli.debug_assert();
     }
 
-    fn parse_job(line: &str) -> job::Job {
+    fn parse_job(line: &str) -> command_line::Job {
         match parse_line(line).0 {
             Command::Run(job) => *job,
             other => panic!("{other:?}"),
@@ -250,6 +189,19 @@ mod tests {
         }
         let short = run.render_help().to_string();
         assert!(short.lines().count() <= 40, "{short}");
+    }
+
+    #[test]
+    fn run_is_described_without_the_terms_of_a_cluster() {
+        let mut cli = definition();
+        cli.build();
+        let run = cli.find_subcommand_mut("run").unwrap();
+        let help = run.render_long_help().to_string();
+        let (start, _) = help.split_once("Parallel programs:").unwrap();
+        for word in ["station", "heap", "team"] {
+            assert!(!start.contains(word), "{word}: {start}");
+        }
+        assert!(!help.contains("[default: 2]"), "{help}");
     }
 
     #[test]

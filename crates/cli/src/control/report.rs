@@ -5,9 +5,9 @@ use std::io::{BufRead as _, BufReader};
 use clap::Args;
 use serde_json::json;
 
-use super::directory::{Directory, EVENTS};
-use super::record::{Event, State};
 use super::status::Summary;
+use crate::control_directory::record::{Event, State};
+use crate::control_directory::{Directory, EVENTS};
 use crate::timeline::{Kind, Lane, Timeline, TimelineFile};
 use crate::timestamp::Timestamp;
 use crate::units::format_span;
@@ -23,6 +23,7 @@ pub(crate) struct Options {
     output: TimelineFile,
 }
 
+/// Reads the job's history, and writes it as a timeline.
 pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
     let directory = &options.job;
     let summary = Summary::new(directory, directory.record()?);
@@ -31,16 +32,19 @@ pub(super) fn run(options: &Options) -> anyhow::Result<Exit> {
     // A crash can leave an incomplete line.
     let mut events: Vec<(u64, Event)> = lines.flat_map(|it| serde_json::from_slice(&it)).collect();
     // Some events are appended only when their consequences are known.
-    events.sort_by_key(|it| it.0);
+    events.sort_by_key(|(at, _)| *at);
     options.output.write(&draw(&summary, events))?;
     output::print_line(format_args!("wrote {}", options.output.path.display()));
     Ok(Exit::Done)
 }
 
+/// Draws the job's `events`, which are sorted by their times, and lists the important ones as text.
 fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
-    let (time, record) = (Timestamp::from_millis, &summary.record);
-    let begin = events.first().map_or(record.updated_unix_ms, |it| it.0);
-    let (mut timeline, mut history) = (Timeline::new(time(begin)), Vec::new());
+    let time = Timestamp::from_millis;
+    let record = &summary.record;
+    let begin = events.first().map_or(record.updated_unix_ms, |(at, _)| *at);
+    let mut timeline = Timeline::new(time(begin));
+    let mut history = Vec::new();
     // Show these lanes even if they stay empty.
     for lane in [Lane::Job, Lane::Checkpoints, Lane::Repeated] {
         timeline.track(lane);
@@ -81,7 +85,8 @@ fn draw(summary: &Summary, events: Vec<(u64, Event)>) -> Timeline {
                 failed_unix_ms,
                 lost_ms,
             } => {
-                let (lost, failed) = (format_span(lost_ms), time(failed_unix_ms));
+                let lost = format_span(lost_ms);
+                let failed = time(failed_unix_ms);
                 let track = timeline.track(Lane::Job);
                 track.mark(Kind::Kill, "failure", failed, json!({}));
                 let track = timeline.track(Lane::Repeated);

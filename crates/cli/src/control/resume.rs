@@ -1,4 +1,4 @@
-//! `plurix resume` and `plurix clean`, which run the job's recorded command again.
+//! `plurix resume`, which runs the job's recorded command again.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -7,15 +7,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use plurix_launcher::lease::CONTROL_DIRECTORY;
 
-use super::directory::{Directory, Invocation};
-use super::quote;
-use super::record::State;
 use super::status::describe_state;
-use crate::arguments::job::Job;
+use crate::control_directory::{Directory, Invocation};
 use crate::executable::{ConflictAction, Intent};
-use crate::{Exit, output, run};
+use crate::run::command_line::Job;
+use crate::{Exit, run};
 
 #[derive(Debug, Args)]
 pub(crate) struct ResumeOptions {
@@ -33,15 +30,7 @@ pub(crate) struct ResumeOptions {
     on_conflict: Option<ConflictAction>,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct CleanOptions {
-    #[command(flatten)]
-    job: Directory,
-    /// Delete an unfinished job, with all of its work. The program's files stay as they are.
-    #[arg(long, short)]
-    force: bool,
-}
-
+/// Runs the job's recorded command again, in its working directory and with its standard input.
 pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
     let directory = &options.job;
     let record = directory.record()?;
@@ -51,7 +40,8 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
         "the job is already {}",
         describe_state(&record)
     );
-    let (invocation, dir) = (directory.invocation()?, directory.dir.canonicalize()?);
+    let invocation = directory.invocation()?;
+    let dir = directory.dir.canonicalize()?;
     // The files of a copy must not be confused with those of the original.
     ensure!(
         invocation.dir == dir,
@@ -77,45 +67,12 @@ pub(super) fn resume(options: &ResumeOptions) -> anyhow::Result<Exit> {
     run::run(job.program, job.cluster, &job.matches)
 }
 
-pub(super) fn clean(options: &CleanOptions) -> anyhow::Result<Exit> {
-    let (directory, dir) = (&options.job, quote(options.job.dir.as_os_str()));
-    let (record, path) = (directory.record()?, directory.dir.canonicalize()?);
-    ensure!(
-        !record.state.is_active(),
-        "the job is {}; stop it first with 'plurix stop {dir}'",
-        describe_state(&record)
-    );
-    ensure!(
-        options.force || record.state == State::Finished,
-        "the job has not finished; continue it with 'plurix resume {dir}', or delete its \
-             work with --force"
-    );
-    // The backups that a copy names belong to the original.
-    let is_copy =
-        |it: &Invocation| it.dir != path && Path::new(&it.dir).join(CONTROL_DIRECTORY).exists();
-    let invocation = (record.state != State::Finished).then(|| directory.invocation());
-    if let Some(invocation) = invocation.transpose()?.filter(|it| !is_copy(it)) {
-        // The working directory may have been moved or deleted too.
-        let _ = std::env::set_current_dir(&invocation.working_directory);
-        // Only the job's own data names the backups of its files.
-        let mut job = prepare(invocation, &path, None)?;
-        job.program.intent = Intent::Discard;
-        job.cluster.silence();
-        let exit = run::run(job.program, job.cluster, &job.matches)?;
-        ensure!(exit == Exit::Done, "the job was not deleted");
-    }
-    plurix_launcher::lease::remove_job(&path, output::eprint_line)?;
-    if !record.hosts.is_empty() {
-        output::eprint_line(format_args!(
-            "if {dir} is not on a shared file system, delete it on {} too",
-            record.hosts.join(", ")
-        ));
-    }
-    Ok(Exit::Done)
-}
-
 /// Returns the command of the job in `dir` with one `extra` option, and opens its standard input.
-fn prepare(invocation: Invocation, dir: &Path, extra: Option<&str>) -> anyhow::Result<Job> {
+pub(super) fn prepare(
+    invocation: Invocation,
+    dir: &Path,
+    extra: Option<&str>,
+) -> anyhow::Result<Job> {
     // If the file is missing, the run reports that its input differs.
     if let Some((path, offset)) = invocation.input
         && let Ok(mut file) = File::open(path)
@@ -123,8 +80,10 @@ fn prepare(invocation: Invocation, dir: &Path, extra: Option<&str>) -> anyhow::R
         file.seek(SeekFrom::Start(offset))?;
         rustix::stdio::dup2_stdin(file)?;
     }
-    let line = [OsString::from("--dir"), dir.into()].into_iter();
-    let line = line.chain(invocation.options).chain(extra.map(Into::into));
-    let line = line.chain(["--".into()]).chain(invocation.command);
+    let mut line = vec![OsString::from("--dir"), dir.into()];
+    line.extend(invocation.options);
+    line.extend(extra.map(OsString::from));
+    line.push("--".into());
+    line.extend(invocation.command);
     Ok(Job::parse(line)?)
 }

@@ -189,10 +189,12 @@ impl ChaosSchedule {
         Some(fault)
     }
 
+    /// Draws the fault of the next interval. Returns `None` if that interval would end too late.
     fn generate(&mut self) -> Option<Fault> {
         let begin = self.next_start;
         self.next_start = Some(begin + self.interval).filter(|end| *end <= self.duration)?;
         let at = begin + self.random_below(self.interval);
+        // The width of each range is the percentage of that kind.
         let kind = match self.rng.next_below(100) {
             0..12 => FaultKind::Two,
             12..20 => FaultKind::All,
@@ -242,6 +244,7 @@ impl ChaosSchedule {
 struct SplitMix64(u64);
 
 impl SplitMix64 {
+    /// Returns the next number, scaled to the range from 0 to `bound`, exclusive.
     fn next_below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -13,11 +13,11 @@ use plurix_launcher::{Level, SERVERS_MAX};
 use super::chaos::ChaosOptions;
 use super::kill_spec::KillSpec;
 use crate::backup::BackupArgs;
+use crate::checkpoint_options::{TeamCheckpointArgs, parse_schedule};
 use crate::client::args::SecurityArgs;
 use crate::logging::LogArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
-use crate::team_checkpoints::{TeamCheckpointArgs, parse_schedule};
 use crate::timeline::TimelineFile;
 use crate::units::{parse_bytes, parse_duration};
 
@@ -131,7 +131,9 @@ pub(crate) enum OnFailure {
 impl Options {
     /// Makes the run print nothing but warnings.
     pub(crate) fn silence(&mut self) {
-        (self.quiet, self.verbose, self.json) = (true, false, false);
+        self.quiet = true;
+        self.verbose = false;
+        self.json = false;
     }
 
     pub(super) fn verbosity(&self) -> Level {
@@ -163,6 +165,7 @@ pub(crate) struct ForwardedArgs {
 }
 
 impl ForwardedArgs {
+    /// Collects the options that the user has set, grouped by the processes that need them.
     pub(crate) fn from_matches(matches: &ArgMatches) -> Self {
         let is_given = |id| matches.value_source(id) != Some(ValueSource::DefaultValue);
         Self {

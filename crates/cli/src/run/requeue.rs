@@ -1,11 +1,11 @@
 //! `--requeue`: continues a Slurm batch job in further allocations until it is done.
 
-use std::process::Command;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use plurix_launcher::EXIT_PREEMPTED;
+use plurix_launcher::hosts::slurm::scontrol;
 use signal_hook::consts::SIGTERM;
 
 use super::options::Options;
@@ -20,8 +20,6 @@ const EXTRA_MARGIN_MAX: Duration = Duration::from_secs(300);
 const COST_FACTOR: u32 = 3;
 /// Time for Slurm to end a job that has been requeued.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for `scontrol` to answer, which includes its own retries while the controller is busy.
-const SCONTROL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The Slurm allocation of this process.
 #[derive(Debug)]
@@ -48,7 +46,9 @@ pub(super) fn prepare(
     let id = task.or(variable("JOB_ID"));
     let usage = || UsageError::new("--requeue applies only to a program in a script of sbatch");
     let id = id.filter(|_| is_executable).ok_or_else(usage)?;
-    let (queried_at, job) = (Instant::now(), scontrol(&["show", "job", &id])?);
+
+    let queried_at = Instant::now();
+    let job = scontrol(&["show", "job", &id])?;
     ensure!(field(&job, "BatchFlag") != Some("0"), usage());
     if field(&job, "Requeue") == Some("0") {
         scontrol(&["update", &format!("JobId={id}"), "Requeue=1"])
@@ -85,6 +85,7 @@ impl Allocation {
             bail!("job {id} is not requeued, because it has been canceled");
         }
         view.info(format_args!("plurix: requeueing job {id}"));
+        // Slurm ends a requeued job with SIGTERM, which must now terminate this process.
         signal_hook::flag::register_conditional_default(SIGTERM, Arc::new(true.into()))?;
         scontrol(&["requeue", id]).context("cannot requeue the job; submit it again")?;
         // The batch script must not continue as if the program had ended.
@@ -99,27 +100,16 @@ fn usable_time(remaining: Duration, cost: Duration) -> Duration {
     remaining.saturating_sub(margin).max(remaining / 4)
 }
 
-fn scontrol(arguments: &[&str]) -> anyhow::Result<String> {
-    let (mut command, (sender, receiver)) = (Command::new("scontrol"), mpsc::channel());
-    command.args(arguments);
-    // Slurm ends a process that remains together with the allocation.
-    std::thread::spawn(move || sender.send(command.output()));
-    let output = receiver.recv_timeout(SCONTROL_TIMEOUT).ok();
-    let output = output.context("scontrol does not answer; Slurm's controller may be down")?;
-    let output = output.context("cannot run scontrol, which --requeue needs")?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "scontrol: {}", errors.trim());
-    Ok(String::from_utf8_lossy(&output.stdout).into())
-}
-
 /// Returns a value in the output of `scontrol show job`.
 fn field<'t>(job: &'t str, name: &str) -> Option<&'t str> {
     let mut pairs = job.split_whitespace().filter_map(|it| it.split_once('='));
-    pairs.find(|it| it.0 == name).map(|it| it.1)
+    pairs.find_map(|(key, value)| (key == name).then_some(value))
 }
 
-/// Returns `Some(None)` for a job without a time limit.
+/// Returns the time until the limit in the output of `scontrol show job`: `Some(None)` without a
+/// limit, and `None` if the output is invalid.
 fn remaining_time(job: &str) -> Option<Option<Duration>> {
+    // The format is [DAYS-]HOURS:MINUTES:SECONDS.
     let parse = |text: &str| {
         let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
         let seconds = parts.map(|(count, unit)| Some(count.parse::<u64>().ok()? * unit));

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Each host has one *agent*, a thread that executes the decisions of the state machines in the
-//! `machine` module. The launcher has no persistent state, because the program's entire state is in
-//! the heap. Any process may crash, including this one. Calling [`run()`] again with the same
+//! `decisions` module. The launcher has no persistent state, because the program's entire state is
+//! in the heap. Any process may crash, including this one. Calling [`run()`] again with the same
 //! directory resumes the program.
 //!
 //! Members and daemons are subcommands of the current executable, which must be `plurix`.
@@ -22,6 +22,7 @@ pub mod cluster;
 mod config;
 mod coordinator;
 pub mod daemon;
+mod decisions;
 pub mod doctor;
 mod error;
 mod event;
@@ -30,14 +31,15 @@ mod job;
 pub mod join;
 pub mod lease;
 mod local;
-mod machine;
 mod member;
 mod pacer;
 mod protocol;
+mod remove_job;
 pub mod resume_gate;
 mod run;
 pub mod signals;
 mod stall;
+mod status_probe;
 pub mod threads;
 pub mod version;
 
@@ -47,7 +49,9 @@ pub use error::{Error, Result};
 pub use event::{Event, Injection, Level, Observer, UserRequest};
 pub use local::{SERVERS_MAX, create_network};
 pub use member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
+pub use remove_job::remove_job;
 pub use run::{EXIT_PREEMPTED, Outcome, run};
+pub use status_probe::FAST_PERIOD;
 
 /// Returns a random number that is not suitable for secrets.
 pub fn random() -> u64 {

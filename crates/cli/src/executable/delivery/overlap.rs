@@ -51,7 +51,8 @@ impl Overlap {
                  not printed again",
             );
         }
-        (self.is_confirmed, self.is_expected) = (true, false);
+        self.is_confirmed = true;
+        self.is_expected = false;
     }
 
     /// The offset in the file after the last recognized byte.
@@ -75,7 +76,8 @@ impl Overlap {
             if line.start > start && entry.is_diagnostic {
                 self.file.seek(SeekFrom::Start(start))?;
             } else {
-                (self.range.start, self.is_confirmed) = (line.end, true);
+                self.range.start = line.end;
+                self.is_confirmed = true;
             }
             return Ok((line.end - line.start) as usize);
         }
@@ -83,6 +85,7 @@ impl Overlap {
             self.misses_left = 0;
             return Ok(0);
         }
+        // The file lacks the line, unless another writer has interrupted it.
         let has_more = self.is_confirmed && start < end;
         if has_more && let count @ 1.. = self.skip_interrupted(expected)? {
             return Ok(count);
@@ -105,8 +108,9 @@ impl Overlap {
     fn skip_interrupted(&mut self, expected: &[u8]) -> io::Result<usize> {
         self.file.seek(SeekFrom::Start(self.range.start))?;
         let pairs = (&mut self.file).bytes().zip(expected);
-        let common = pairs.take_while(|(a, b)| a.as_ref().ok() == Some(b));
+        let common = pairs.take_while(|(found, expected)| found.as_ref().ok() == Some(expected));
         let counts = 1..expected.len().min(common.count() + 1);
+        // The last bytes that match may already belong to the other writer's line.
         for count in counts.rev().take(COINCIDENCE_BYTES_MAX + 1) {
             self.file.seek(SeekFrom::Start(self.range.start))?;
             if let Some(rest) = self.find(&expected[count..])? {
@@ -117,17 +121,21 @@ impl Overlap {
         Ok(0)
     }
 
-    /// Reads from the start of the range through the first line that matches `expected`.
+    /// Reads lines from the start of the range, and returns the offsets of the first that is a
+    /// prefix of `expected`. Gives up at a zero byte, or after [`FOREIGN_BYTES_MAX`].
     fn find(&mut self, expected: &[u8]) -> io::Result<Option<Range<u64>>> {
         let Range { start, end } = self.range;
-        let (mut offset, mut line) = (start, Vec::new());
+        let mut offset = start;
+        let mut line = Vec::new();
         while offset < end && offset - start <= FOREIGN_BYTES_MAX {
             line.clear();
-            let (at, length) = (offset, (end - offset).min(expected.len() as u64));
+            let at = offset;
+            let length = (end - offset).min(expected.len() as u64);
             offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;
             if expected.starts_with(&line) {
                 return Ok((offset > at).then_some(at..offset));
             }
+            // Skip the rest of another writer's line.
             if !line.ends_with(b"\n") {
                 let length = (end - offset).min(FOREIGN_BYTES_MAX);
                 offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::process::geteuid;
 
 use crate::error::{Context, Result, bail, ensure};
-use crate::hosts::link::OWN_EXECUTABLE;
+use crate::hosts::ssh::OWN_EXECUTABLE;
 use crate::protocol::Request;
 use crate::signals;
 use crate::threads::spawn;
@@ -78,6 +78,7 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<Unix
     let address = SocketAddr::from_abstract_name(&socket)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while Instant::now() < deadline {
+        // Binding succeeds only if no daemon runs.
         if let Ok(listener) = UnixListener::bind_addr(&address) {
             if let Some(daemon) = daemon {
                 bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);

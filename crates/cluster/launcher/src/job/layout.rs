@@ -45,6 +45,7 @@ impl Layout {
 }
 
 impl Job {
+    /// Returns the part of the job that can change while it runs.
     pub(crate) fn layout(&self) -> Layout {
         Layout {
             id: self.id,
@@ -61,9 +62,12 @@ impl Job {
     pub(crate) fn adopt(&mut self, layout: Layout) -> bool {
         let is_newer = layout.id == self.id && layout.revision > self.revision;
         if is_newer {
-            (self.revision, self.hosts) = (layout.revision, layout.hosts);
-            (self.states, self.homes) = (layout.states, layout.homes);
-            (self.servers, self.stores) = (layout.servers, layout.stores);
+            self.revision = layout.revision;
+            self.hosts = layout.hosts;
+            self.states = layout.states;
+            self.homes = layout.homes;
+            self.servers = layout.servers;
+            self.stores = layout.stores;
         }
         is_newer
     }
@@ -91,7 +95,10 @@ impl Job {
             }
             Ok((job, result))
         })?;
-        result.inspect(|_| *self = job)
+        if result.is_ok() {
+            *self = job;
+        }
+        result
     }
 }
 
@@ -101,6 +108,7 @@ pub(crate) fn read<'a>(tx: &'a Transaction<'_>) -> plurix::Result<&'a [u8]> {
     stored.map_or(Ok(&[]), |stored| tx.get(stored))
 }
 
+/// Replaces the layout in the heap, and makes the transaction durable.
 fn write(tx: &mut Transaction<'_>, layout: &Layout) -> plurix::Result<()> {
     // A rollback must not restore an earlier layout after agents have applied this one.
     tx.durable();

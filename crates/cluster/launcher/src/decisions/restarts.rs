@@ -1,0 +1,283 @@
+//! The members on one host and their successive processes: when a process is restarted, and when a
+//! process that is still alive must be killed.
+//!
+//! ```text
+//!            start             reports that it is ready
+//!   (empty) ───────► starting ──────────────────────────► member
+//!      ▲                │ exits                              │ exits, or is declared failed
+//!      └── back-off ────┴────────────────────────────────────┘
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use plurix::Status;
+use plurix_jobs::restart::{Cause, Restarts};
+
+use super::{Command, Context, Mutant};
+use crate::clock::format_duration;
+use crate::cluster::is_listed;
+use crate::member::{EXIT_FATAL, ExitCause, Failure, MemberId};
+use crate::protocol::Reply;
+
+/// For the restart policy, a member has made progress if its process has run for this long.
+const PROGRESS_AFTER: Duration = Duration::from_secs(2);
+/// Replaces [`PROGRESS_AFTER`] for failures that recur after a while: memory takes time to fill,
+/// and a page server may work until it receives the request that makes it fail.
+const STABLE_AFTER: Duration = Duration::from_secs(3600);
+/// Time that a live station has to rejoin after the cluster has dropped it.
+const REJOIN_GRACE: Duration = Duration::from_millis(200);
+/// Interval between checks for suspended processes.
+const TICK: Duration = Duration::from_millis(200);
+
+/// Why the supervisor ends a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StopReason {
+    Unresponsive,
+    /// A page server restarts with other arguments.
+    NewRole,
+    Handover,
+    Shutdown,
+}
+
+/// A process whose exit has not been reported yet.
+#[derive(Debug, Default)]
+pub(super) struct Process {
+    started_at: Duration,
+    pub(super) ready_at: Option<Duration>,
+    /// The addresses of the page servers that the process was given.
+    pub(super) seeds: Vec<String>,
+    /// Since when the cluster has not listed this station.
+    dropped_at: Option<Duration>,
+    suspended_at: Option<Duration>,
+    pub(super) stop: Option<StopReason>,
+    /// The end of the grace period, until the process is killed.
+    kill_at: Option<Duration>,
+}
+
+/// The state of one member across restarts.
+#[derive(Debug, Default)]
+struct Slot {
+    start_at: Duration,
+    restarts: Restarts,
+    /// The failures that [`STABLE_AFTER`] applies to.
+    recurring: Restarts,
+}
+
+/// The members that this host is responsible for.
+#[derive(Debug, Default)]
+pub(super) struct Slots {
+    slots: BTreeMap<MemberId, Slot>,
+    pub(super) processes: BTreeMap<MemberId, Process>,
+    tick_at: Duration,
+}
+
+impl Slots {
+    pub(super) fn running(&self) -> impl Iterator<Item = MemberId> {
+        self.processes.keys().copied()
+    }
+
+    /// Returns the stations that run or wait for their restart.
+    pub(super) fn stations(&self) -> Vec<MemberId> {
+        Vec::from_iter(self.slots.keys().copied().filter(|it| !it.is_server()))
+    }
+
+    pub(super) fn is_ready(&self, member: MemberId) -> bool {
+        let process = self.processes.get(&member);
+        process.is_some_and(|it| it.ready_at.is_some())
+    }
+
+    /// Whether `member` has no process, and its back-off has expired by the time `at`.
+    pub(super) fn is_due(&self, member: MemberId, at: Duration) -> bool {
+        let slot = self.slots.get(&member);
+        !self.processes.contains_key(&member) && slot.is_none_or(|it| it.start_at <= at)
+    }
+
+    pub(super) fn deadline(&self, now: Duration) -> Duration {
+        let starts = self.slots.values().map(|it| it.start_at);
+        let kills = self.processes.values().filter_map(|it| it.kill_at);
+        let pending = starts.filter(|at| *at > now).chain(kills);
+        pending.fold(self.tick_at, Duration::min)
+    }
+
+    pub(super) fn start_if_due(&mut self, member: MemberId, cx: &mut Context) {
+        if self.is_due(member, cx.now) {
+            let process = self.processes.entry(member).or_default();
+            process.started_at = cx.now;
+            process.seeds = cx.job.servers.iter().map(|it| it.address.clone()).collect();
+            self.slots.entry(member).or_default();
+            cx.commands.push(Command::Start(member));
+        }
+    }
+
+    /// Asks the process of `member` to exit, and kills it after `grace`, or immediately if that is
+    /// zero. Another call can only shorten the grace period.
+    pub(super) fn stop(
+        &mut self,
+        member: MemberId,
+        reason: StopReason,
+        grace: Duration,
+        cx: &mut Context,
+    ) {
+        let Some(process) = self.processes.get_mut(&member) else {
+            return;
+        };
+        let is_first = process.stop.replace(reason).is_none();
+        let kill_at = cx.now + grace;
+        if grace.is_zero() {
+            cx.commands.push(Command::Kill(member));
+        } else if is_first {
+            cx.commands.push(Command::ShutDown(member));
+            process.kill_at = (!cx.has(Mutant::WaitForever)).then_some(kill_at);
+        } else {
+            process.kill_at = process.kill_at.min(Some(kill_at));
+        }
+        if cx.has(Mutant::StartBeforeExit) && reason == StopReason::NewRole {
+            self.processes.remove(&member);
+        }
+    }
+
+    /// Gives up the responsibility for `member`.
+    pub(super) fn remove(&mut self, member: MemberId) {
+        self.slots.remove(&member);
+    }
+
+    pub(super) fn on_ready(&mut self, member: MemberId, now: Duration) {
+        if let Some(process) = self.processes.get_mut(&member) {
+            process.ready_at = Some(now);
+        }
+    }
+
+    pub(super) fn on_exit(&mut self, member: MemberId) -> Process {
+        let process = self.processes.remove(&member);
+        process.expect("each process exits once")
+    }
+
+    /// Applies the restart policy to a `process` that has failed. Fails if a restart cannot help.
+    pub(super) fn schedule_restart(
+        &mut self,
+        member: MemberId,
+        process: &Process,
+        exit: &ExitCause,
+        mut reason: String,
+        cx: &Context,
+    ) -> Result<(), Failure> {
+        if reason.is_empty() {
+            reason = exit.to_string();
+        }
+        let cause = classify_exit(member, process, exit, &reason, cx)?;
+        let slot = self.slots.entry(member).or_default();
+        let lifetime = cx.now - process.started_at;
+        // A station that is not ready may only have been waiting for the page servers.
+        let has_started = process.ready_at.is_some() || !member.is_server();
+        let has_progressed = has_started && lifetime >= PROGRESS_AFTER;
+        if has_progressed || *exit == ExitCause::Injected || cx.has(Mutant::ForgetFailures) {
+            slot.restarts = Restarts::default();
+        }
+        if has_started && lifetime >= STABLE_AFTER {
+            slot.recurring = Restarts::default();
+        }
+        let restarts = match cause {
+            Cause::OutOfMemory => &mut slot.recurring,
+            Cause::Error if member.is_server() && has_started => &mut slot.recurring,
+            _ => &mut slot.restarts,
+        };
+        let delay = restarts.fail(cause, lifetime);
+        let count = restarts.count();
+        let delay = delay.ok_or_else(|| match cause {
+            Cause::OutOfMemory => Failure::OutOfMemory(member, count, exit.clone()),
+            _ => Failure::CrashLoop(member, count, reason),
+        })?;
+        slot.start_at = cx.now + delay;
+        Ok(())
+    }
+
+    /// Kills the stations that the cluster has declared failed, and that have not rejoined. Returns
+    /// whether any station is missing from `status`.
+    pub(super) fn kill_dropped(
+        &mut self,
+        requested_at: Duration,
+        status: &Status,
+        cx: &mut Context,
+    ) -> bool {
+        for (member, process) in &mut self.processes {
+            // A status that was requested before a station joined cannot list it.
+            let has_joined = process.ready_at.is_some_and(|it| it <= requested_at)
+                || cx.has(Mutant::TrustStaleStatus);
+            if member.is_server() || !has_joined || is_listed(status, member.number()) {
+                process.dropped_at = None;
+                continue;
+            }
+            let dropped_at = *process.dropped_at.get_or_insert(requested_at);
+            if requested_at >= dropped_at + REJOIN_GRACE {
+                process.declare_failed(*member, "was declared failed by the cluster", cx);
+            }
+        }
+        self.processes.values().any(|it| it.dropped_at.is_some())
+    }
+
+    /// Kills the processes that have exceeded their grace period. Also kills those that stay
+    /// `suspended` and that the cluster's failure detector does not monitor: page servers, and
+    /// stations that have not joined yet.
+    pub(super) fn on_tick(&mut self, suspended: &BTreeSet<MemberId>, cx: &mut Context) {
+        self.tick_at = cx.now + TICK;
+        // A scheduler suspends all processes of a job, which is not a failure.
+        let is_job_suspended = suspended.len() > 1 && suspended.len() == self.processes.len();
+        let timeout = cx.job.settings.failure_timeout;
+        for (member, process) in &mut self.processes {
+            if process.kill_at.take_if(|at| *at <= cx.now).is_some() {
+                cx.commands.push(Command::Kill(*member));
+            }
+            let is_monitored = !member.is_server() && process.ready_at.is_some();
+            if is_job_suspended || is_monitored || !suspended.contains(member) {
+                process.suspended_at = None;
+                continue;
+            }
+            let suspended_at = *process.suspended_at.get_or_insert(cx.now);
+            if cx.now - suspended_at >= timeout {
+                let timeout = format_duration(timeout);
+                let problem = format!("has been stopped for more than {timeout}");
+                process.declare_failed(*member, &problem, cx);
+            }
+        }
+    }
+}
+
+/// Returns how the restart policy counts the `exit` of a process, whose last message is `reason`.
+/// Fails if the process would fail again in the same way.
+fn classify_exit(
+    member: MemberId,
+    process: &Process,
+    exit: &ExitCause,
+    reason: &str,
+    cx: &Context,
+) -> Result<Cause, Failure> {
+    Ok(match exit {
+        ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
+        // The error is about the user's options or data directory.
+        _ if cx.job.is_local && !cx.job.is_committed => {
+            return Err(Failure::Error(reason.to_owned()));
+        }
+        ExitCause::Code(code) if *code == i32::from(EXIT_FATAL) => {
+            return Err(Failure::Fatal(member, reason.to_owned()));
+        }
+        ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
+        ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
+        ExitCause::Code(1) => Cause::Error,
+        ExitCause::Code(1..) | ExitCause::Signal(_) if member.is_server() => Cause::Error,
+        _ if process.ready_at.is_none() => Cause::Error,
+        // A task may have crashed its station. Such a task is abandoned after a few attempts.
+        _ => Cause::Interrupted,
+    })
+}
+
+impl Process {
+    fn declare_failed(&mut self, member: MemberId, problem: &str, cx: &mut Context) {
+        if self.stop.is_none() {
+            self.stop = Some(StopReason::Unresponsive);
+            cx.commands.push(Command::Kill(member));
+            let text = format!("{member} {problem}; killing and replacing its process");
+            cx.reply(Reply::Notice(text));
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! An agent's reaction to a stop signal on its host.
+//!
+//! The agent reports the signal. A launcher that stops the whole job answers with `Hold`, and takes
+//! the final checkpoint. Otherwise the agent takes a checkpoint. If the agent itself was signaled,
+//! its host is probably shutting down, so it then exits and the other hosts continue the job.
+
+use std::time::Duration;
+
+use crate::checkpoint::START_TIMEOUT;
+
+/// Time for a signal to reach all processes of the host.
+const REPORT_AFTER: Duration = Duration::from_millis(500);
+/// Time after the signal until which the agent waits for a launcher's answer.
+const CHECKPOINT_AFTER: Duration = Duration::from_millis(1000);
+
+/// What the agent does next about a stop signal.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Reaction {
+    Report { is_leaving: bool },
+    Checkpoint,
+    Continue,
+    Exit,
+}
+
+/// A stop signal that the agent is handling.
+#[derive(Debug, Default)]
+pub(crate) struct StopSignal {
+    /// Whether the agent itself has received the signal.
+    pub(crate) is_leaving: bool,
+    /// Set once [`Reaction::Checkpoint`] has succeeded or failed.
+    pub(crate) is_finished: bool,
+    since: Option<Duration>,
+    /// The value of `is_leaving` in the latest report.
+    reported: Option<bool>,
+    is_requested: bool,
+}
+
+impl StopSignal {
+    /// Returns the reaction that is due. An agent that `is_held` by a launcher only reports.
+    pub(crate) fn poll(&mut self, now: Duration, has_job: bool, is_held: bool) -> Option<Reaction> {
+        let elapsed = now - *self.since.get_or_insert(now);
+        let is_leaving = self.is_leaving;
+        if (is_leaving || elapsed >= REPORT_AFTER) && self.reported != Some(is_leaving) {
+            self.reported = Some(is_leaving);
+            return Some(Reaction::Report { is_leaving });
+        }
+        if is_held || elapsed < CHECKPOINT_AFTER {
+            return None;
+        }
+        if self.is_finished || (!has_job && elapsed > START_TIMEOUT) {
+            return Some(if is_leaving {
+                Reaction::Exit
+            } else {
+                Reaction::Continue
+            });
+        }
+        if has_job && !self.is_requested {
+            self.is_requested = true;
+            return Some(Reaction::Checkpoint);
+        }
+        None
+    }
+}

@@ -1,0 +1,158 @@
+//! Runs small jobs on this host, with the same commands as a user.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use flate2::read::{GzDecoder, GzEncoder};
+#[cfg(target_arch = "x86_64")]
+use plurix_companion::TEST_PROGRAM;
+use rustix::fs::{Access, access};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use crate::EXIT_PREEMPTED;
+use crate::error::{Context, Result, bail};
+use crate::hosts::ssh::OWN_EXECUTABLE;
+
+#[cfg(not(target_arch = "x86_64"))]
+const TEST_PROGRAM: &[u8] = &[];
+const POLL_PERIOD: Duration = Duration::from_millis(10);
+/// Time allowed for one command.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout tolerates a busy host. A resumed job may wait that long for its previous worker.
+const RUN: &str = "run --quiet --failure-timeout 5s";
+
+/// A private directory. Commands run in its subdirectory `work`, which has the test program.
+struct Workspace(TempDir);
+
+impl Workspace {
+    fn new() -> Result<Self> {
+        // The temporary directory may be mounted with `noexec`.
+        Self::new_in(&std::env::temp_dir())
+            .or_else(|error| Self::new_in(&std::env::home_dir().ok_or(error)?))
+            .context("cannot store a test program; set TMPDIR to a directory that allows execution")
+    }
+
+    /// Creates a private directory with the test program. Fails if `parent` is mounted with
+    /// `noexec`.
+    fn new_in(parent: &Path) -> std::io::Result<Self> {
+        let private = fs::Permissions::from_mode(0o700);
+        let mut builder = tempfile::Builder::new();
+        builder.prefix("plurix-doctor-");
+        builder.permissions(private.clone());
+        let workspace = Self(builder.tempdir_in(parent)?);
+        let program = workspace.path("test-program");
+        fs::create_dir(workspace.path(""))?;
+        fs::write(&program, TEST_PROGRAM)?;
+        fs::set_permissions(&program, private)?;
+        access(&program, Access::EXEC_OK)?;
+        Ok(workspace)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join("work").join(name)
+    }
+
+    /// Runs `plurix`, and checks its exit `code`. If that is the code of a preempted job, the job
+    /// gets SIGTERM once the test program is ready.
+    fn run(&self, arguments: &str, code: u8) -> Result<()> {
+        let mut log = tempfile::tempfile_in(&self.0)?;
+        let mut command = Command::new(OWN_EXECUTABLE);
+        command.arg0("plurix").args(arguments.split(' '));
+        // Without Slurm's variables, the job stays on this host.
+        command.env_clear().env("TMPDIR", std::env::temp_dir());
+        command.current_dir(self.path("")).stdin(Stdio::null());
+        command.stdout(Stdio::null()).stderr(log.try_clone()?);
+        let mut child = command.spawn()?;
+        let start = Instant::now();
+        let mut should_stop = code == EXIT_PREEMPTED;
+        let outcome = loop {
+            match child.try_wait()? {
+                Some(status) if status.code() == Some(code.into()) => return Ok(()),
+                Some(status) => break status.to_string(),
+                None if start.elapsed() > TIMEOUT => {
+                    child.kill().and_then(|()| child.wait())?;
+                    break "timed out".to_owned();
+                }
+                None if should_stop && self.path("ready").exists() => {
+                    should_stop = false;
+                    kill_process(Pid::from_child(&child), Signal::TERM)
+                        .context("cannot stop a test job")?;
+                }
+                None => std::thread::sleep(POLL_PERIOD),
+            }
+        };
+        log.rewind()?;
+        let log = std::io::read_to_string(log)?;
+        let lines = Vec::from_iter(log.lines());
+        let last = lines[lines.len().saturating_sub(3)..].join("; ");
+        bail!(Hosts: "a test job has failed ({outcome}): {last}")
+    }
+}
+
+/// Runs a team whose stations exchange pages, and which verifies its result.
+pub(super) fn team() -> Result<()> {
+    Workspace::new()?.run("test-team", 0)
+}
+
+/// Runs the test program with its threads on two stations, and checkpoints and restores it.
+pub(super) fn distribute() -> Result<()> {
+    let line = format!("{RUN} --stations 2 --always-distribute --dir ../heap ./test-program");
+    let workspace = Workspace::new()?;
+    workspace.run(&line, EXIT_PREEMPTED)?;
+    File::create(workspace.path("resumed"))?;
+    workspace.run(&line, 0)
+}
+
+/// The objects of a backup: their paths relative to its location, and their contents.
+type Objects = Vec<(PathBuf, bytes::Bytes)>;
+
+/// Starts and preempts the test program. Returns a compressed backup of its checkpoint.
+pub(super) fn checkpoint() -> Result<Vec<u8>> {
+    let workspace = Workspace::new()?;
+    let backup = "--backup-to ../backup --server-option backup-keep=1";
+    let line = format!("{RUN} --dir ../heap {backup} ./test-program");
+    workspace.run(&line, EXIT_PREEMPTED)?;
+    let backup = workspace.path("../backup");
+    let mut objects = Objects::new();
+    let mut pending = vec![backup.clone()];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            for entry in fs::read_dir(path)? {
+                pending.push(entry?.path());
+            }
+        } else {
+            let name = path.strip_prefix(&backup).unwrap_or(&path);
+            objects.push((name.to_owned(), fs::read(&path)?.into()));
+        }
+    }
+    let packed = postcard::to_extend(&objects, Vec::new()).context("cannot pack a backup")?;
+    let mut bytes = Vec::new();
+    GzEncoder::new(&packed[..], flate2::Compression::fast()).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Resumes the test program from the result of [`checkpoint`], which may come from another host.
+pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
+    let workspace = Workspace::new()?;
+    let mut packed = Vec::new();
+    GzDecoder::new(checkpoint).read_to_end(&mut packed)?;
+    let mut folders = fs::DirBuilder::new();
+    folders.recursive(true).mode(0o700);
+    for (name, bytes) in postcard::from_bytes::<Objects>(&packed).context("invalid backup")? {
+        let path = workspace.path("../backup").join(name);
+        if let Some(parent) = path.parent() {
+            folders.create(parent)?;
+        }
+        fs::write(path, bytes)?;
+    }
+    workspace.run("restore --from ../backup --dir ../heap", 0)?;
+    File::create(workspace.path("ready"))?;
+    File::create(workspace.path("resumed"))?;
+    workspace.run(&format!("{RUN} --dir ../heap ./test-program"), 0)
+}

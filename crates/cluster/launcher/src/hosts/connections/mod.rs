@@ -1,0 +1,502 @@
+//! The launcher's view of its hosts: which are reachable, reconnecting to lost ones, and stopping
+//! them all. The job's recovery never depends on this view.
+//!
+//! ```text
+//!   Connecting ── Hello ──► Up ◄── any message ── Silent
+//!       ▲   │ closed        │ └──── no heartbeat ───► │
+//!       │   ▼               │ closed                  │ closed
+//!       └─ Closed ◄─────────┴─────────────────────────┘       any state ──► Excluded
+//! ```
+
+mod shutdown;
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+use super::Hosts;
+use super::ssh::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
+use crate::agent::Agent;
+use crate::agent::site::Site;
+use crate::clock::{ActiveClock, WAIT_MAX, format_duration};
+use crate::decisions::preemption::StopCause;
+use crate::error::{Context, Result, bail};
+use crate::event::{Event, Input, Level};
+use crate::job::{HostState, Job, Layout};
+use crate::member::Failure;
+use crate::protocol::{Reply, Request, StationList};
+use crate::random;
+use crate::threads::{Sink, sink};
+
+/// Lower bound for the time without a heartbeat after which a host is reported as lost.
+const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A remote shell that is silent for this long is killed.
+const LINK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before the first reconnection attempt. It doubles up to [`LINK_TIMEOUT`].
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of consecutive reconnection attempts, which allows for a reboot.
+const RECONNECTS_MAX: u32 = 25;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum State {
+    Connecting,
+    Up,
+    Silent,
+    #[default]
+    Closed,
+    /// Not used for the rest of this run.
+    Excluded,
+}
+
+/// One host. Times are on the [`Connections`]'s clock.
+#[derive(Default)]
+pub(crate) struct Host {
+    pub(crate) name: String,
+    pub(crate) state: State,
+    /// Why the host is not up.
+    pub(crate) problem: String,
+    /// The fully started job, if any, that the host's agent was running when the launcher
+    /// connected.
+    pub(crate) running_job: Option<Box<Job>>,
+    /// The answer to the latest request.
+    pub(crate) answer: Option<Reply>,
+    /// The agent's latest report of its stations.
+    pub(crate) stations: Option<StationList>,
+    /// Set once the agent has stopped its processes, after a drain or at the end of the run.
+    pub(crate) has_left: bool,
+    pub(crate) last_seen: Duration,
+    /// Set if the host cannot run stations.
+    is_retired: bool,
+    /// Set if the agent has announced that it will exit after a checkpoint.
+    is_leaving: bool,
+    link: Option<Link>,
+    /// Set until the link has delivered its last event.
+    is_linked: bool,
+    requests: Option<Sink<Request>>,
+    reconnects: u32,
+}
+
+impl Host {
+    fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            problem: "the remote shell does not respond".to_owned(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn send(&self, request: Request) {
+        // A link that has closed or does not drain is detected by its missing heartbeats.
+        if let Some(send) = &self.requests {
+            send(request);
+        }
+    }
+
+    /// Whether the host is up, and has not answered the latest request.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.state == State::Up && self.answer.is_none()
+    }
+
+    /// Stops using this host, and stops its agent if that is reachable.
+    pub(crate) fn exclude(&mut self, problem: String) {
+        self.send(Request::Stop);
+        self.state = State::Excluded;
+        self.problem = problem;
+    }
+}
+
+/// All hosts of a run.
+pub(crate) struct Connections {
+    pub(crate) config: Hosts,
+    /// The absolute path of the data directory on every host.
+    pub(crate) dir: Option<PathBuf>,
+    pub(crate) hosts: Vec<Host>,
+    /// The id in the names of the run's agents.
+    run: u64,
+    /// The identity of this executable.
+    identity: String,
+    /// The job, once its cluster has fully started or this launcher has attached to it.
+    pub(crate) job: Option<Job>,
+    /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
+    /// running.
+    pub(crate) is_owner: bool,
+    /// Whether another launcher has started the job.
+    pub(crate) has_attached: bool,
+    /// Set once this launcher is about to stop the job.
+    is_holding: bool,
+    /// What [`poll`](Self::poll) has left for its caller, with the times of arrival.
+    pub(crate) pending: Vec<(Instant, Input)>,
+    pub(crate) clock: ActiveClock,
+    heartbeat_timeout: Duration,
+    pub(crate) inputs: Sink<Input>,
+    inbox: Receiver<(Instant, Input)>,
+}
+
+fn notice(text: String) -> (Instant, Input) {
+    let message = Event::Message(Level::Failures, text);
+    (Instant::now(), Input::Event(message))
+}
+
+fn warning(text: String) -> (Instant, Input) {
+    let message = Event::Message(Level::Warnings, format!("warning: {text}"));
+    (Instant::now(), Input::Event(message))
+}
+
+impl Connections {
+    /// Returns the data directory if this process sees in it the leases of all hosts that are up.
+    /// The lease of a single host does not show that the directory is on a shared file system.
+    pub(crate) fn shared_directory(&self) -> Option<&Path> {
+        let up = self.hosts.iter().filter(|it| it.state == State::Up).count();
+        (self.dir.as_deref()).filter(|it| up > 1 && crate::lease::holders(it) >= up)
+    }
+
+    /// Creates the connections to the hosts of `config`, which are all closed.
+    pub(crate) fn new(
+        config: Hosts,
+        dir: Option<&Path>,
+        failure_timeout: Duration,
+    ) -> Result<Self> {
+        let dir = dir.map(std::path::absolute).transpose();
+        let dir = dir.context("cannot resolve --dir against the working directory")?;
+        let dir = dir.map(|it| PathBuf::from_iter(it.components()));
+        // A later launcher finds the same agents by this hash.
+        let hash = |dir: &PathBuf| crc32fast::hash(dir.as_os_str().as_bytes()).into();
+        let (sender, inbox) = channel();
+        Ok(Self {
+            hosts: config.names.iter().map(|it| Host::new(it)).collect(),
+            config,
+            run: dir.as_ref().map_or_else(random, hash),
+            dir,
+            identity: String::new(),
+            job: None,
+            is_owner: false,
+            has_attached: false,
+            is_holding: false,
+            pending: Vec::new(),
+            clock: ActiveClock::new(),
+            heartbeat_timeout: MIN_HEARTBEAT_TIMEOUT.max(2 * failure_timeout),
+            inputs: sink(&sender, |it| (Instant::now(), it)),
+            inbox,
+        })
+    }
+
+    /// Starts to connect to all listed hosts in parallel.
+    pub(crate) fn connect(&mut self) -> Result<()> {
+        if !self.is_local() {
+            self.identity = executable_identity().context("cannot read the plurix executable")?;
+            for index in 0..self.hosts.len() {
+                self.open(index);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the agent of a local run. It needs no heartbeats, because it cannot be lost.
+    pub(crate) fn start_local(&mut self, job: Job, site: Site) -> Result<()> {
+        let inputs = self.inputs.clone();
+        let replies = Arc::new(move |reply| inputs(Input::Link(0, LinkEvent::Reply(reply))));
+        let requests = Some(Agent::spawn(job.clone(), 0, site, replies)?.requests);
+        self.hosts.push(Host {
+            state: State::Up,
+            is_linked: true,
+            requests,
+            ..Host::new("localhost")
+        });
+        self.job = Some(job);
+        self.is_owner = true;
+        self.heartbeat_timeout = Duration::MAX;
+        Ok(())
+    }
+
+    fn is_local(&self) -> bool {
+        self.config.shell == Shell::None
+    }
+
+    /// Keeps the agents running until this launcher stops them.
+    pub(crate) fn hold(&mut self) {
+        self.is_holding = true;
+        for host in &self.hosts {
+            host.send(Request::Hold);
+        }
+    }
+
+    /// Decides whether a stop signal on one host stops the job, or only removes that host.
+    fn on_signaled(&mut self, index: usize, is_leaving: bool) {
+        self.hosts[index].is_leaving = is_leaving;
+        let remains = |name: &str| {
+            let mut hosts = self.hosts.iter();
+            hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
+        };
+        let name = self.hosts[index].name.clone();
+        let has_quorum = self.job.as_ref().is_some_and(|job| job.has_quorum(remains));
+        if is_leaving && !self.is_holding && has_quorum {
+            let text = format!("host {name} has received a stop signal");
+            self.pending.push(notice(text));
+            return;
+        }
+        if self.dir.is_some() && (self.is_owner || self.job.is_none()) {
+            self.hold();
+        }
+        let cause = StopCause::Reported(format!("host {name}"));
+        self.pending.push((Instant::now(), Input::Stop(cause)));
+    }
+
+    /// Starts a remote shell to a host, and closes any earlier one.
+    fn open(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        if let Some(link) = host.link.take() {
+            link.close();
+        }
+        host.last_seen = self.clock.now();
+        let is_slurm = self.config.is_slurm();
+        let in_step = if is_slurm { " --in-step" } else { "" };
+        let inputs = self.inputs.clone();
+        let hash = crc32fast::hash(host.name.as_bytes());
+        let arguments = format!("--name={:x}-{hash:x}{in_step}", self.run);
+        let events = move |event| inputs(Input::Link(index, event));
+        let open = |script| Link::open(&self.config.shell, &host.name, script, events);
+        match bootstrap_script(&self.identity, &arguments).and_then(open) {
+            Ok(link) => {
+                host.link = Some(link);
+                host.is_linked = true;
+                host.state = State::Connecting;
+            }
+            Err(error) => host.problem = format!("cannot start the remote shell: {error}"),
+        }
+    }
+
+    /// Handles the events that have arrived, after waiting up to `wait` for the first.
+    ///
+    /// # Errors
+    /// If the job cannot continue: it was stopped, or too many hosts have reported a failure.
+    pub(crate) fn poll(&mut self, wait: Duration) -> Result<()> {
+        let mut next = self.inbox.recv_timeout(wait.min(WAIT_MAX)).ok();
+        while let Some((at, input)) = next {
+            match input {
+                Input::Link(index, event) => self.handle(index, at, event)?,
+                input => self.pending.push((at, input)),
+            }
+            next = self.inbox.try_recv().ok();
+        }
+        for index in 0..self.hosts.len() {
+            self.apply_timeouts(index);
+        }
+        Ok(())
+    }
+
+    /// Handles an event of the link to host number `index`. Any event is a sign of life.
+    fn handle(&mut self, index: usize, at: Instant, event: LinkEvent) -> Result<()> {
+        let host = &mut self.hosts[index];
+        host.last_seen = self.clock.now();
+        match event {
+            LinkEvent::Closed(problem) => {
+                host.requests = None;
+                host.is_linked = false;
+                self.mark_lost(index, State::Closed, problem);
+                return Ok(());
+            }
+            LinkEvent::Opened(requests) => host.requests = Some(requests),
+            LinkEvent::Reply(Reply::Hello(_)) if host.state == State::Excluded => {
+                host.send(Request::Stop);
+            }
+            _ if host.state == State::Excluded => {}
+            LinkEvent::Heartbeat => {}
+            LinkEvent::Reply(reply) => self.handle_reply(index, at, reply)?,
+        }
+        let host = &mut self.hosts[index];
+        if host.state == State::Silent {
+            host.state = State::Up;
+            let text = format!("host {} responds again", host.name);
+            self.pending.push(notice(text));
+        }
+        Ok(())
+    }
+
+    /// Returns the observer's event for a reply that is only presented.
+    fn present(&self, index: usize, reply: &Reply) -> Option<Event> {
+        let host = (!self.is_local()).then(|| self.hosts[index].name.clone());
+        let prefix = host.as_ref().map(|name| format!("host {name}: "));
+        let prefix = prefix.unwrap_or_default();
+        Some(match reply {
+            Reply::Member(member, report) => Event::Member(*member, host, report.clone()),
+            Reply::Memory(member, bytes) => Event::Memory(*member, *bytes),
+            Reply::Notice(text) => Event::Message(Level::Failures, prefix + text),
+            Reply::Warning(text) => Event::Message(Level::Warnings, prefix + "warning: " + text),
+            _ => return None,
+        })
+    }
+
+    /// Handles a message of the agent on host number `index`. Fails if the job cannot continue.
+    fn handle_reply(&mut self, index: usize, at: Instant, reply: Reply) -> Result<()> {
+        if let Some(event) = self.present(index, &reply) {
+            self.pending.push((at, Input::Event(event)));
+            return Ok(());
+        }
+        let is_local = self.is_local();
+        let host = &mut self.hosts[index];
+        let events = &mut self.pending;
+        let name = host.name.clone();
+        match reply {
+            Reply::Hello(running_job) => {
+                host.state = State::Up;
+                host.running_job = running_job;
+                host.is_retired = false;
+                host.is_leaving = false;
+                host.has_left = false;
+                if host.reconnects > 0 {
+                    events.push(notice(format!("reconnected to host {name}")));
+                }
+                if let Some(layout) = host.running_job.as_ref().map(|it| it.layout()) {
+                    self.adopt(layout);
+                }
+                self.send_job(index);
+            }
+            Reply::Layout(layout) => self.adopt(*layout),
+            // Only an agent that runs the job sends this, so any reconnection has succeeded.
+            Reply::Stations(stations) => (host.stations, host.reconnects) = (Some(stations), 0),
+            Reply::Signaled { is_leaving } => self.on_signaled(index, is_leaving),
+            Reply::Stopped => (host.has_left, host.is_linked) = (true, !is_local),
+            Reply::Alert(member, alert) => events.push((at, Input::Alert(member, alert))),
+            Reply::BackupFailed(failure) => events.push(notice(format!("host {name}: {failure}"))),
+            Reply::Failed(failure) if is_local => return Err(failure.into()),
+            Reply::Failed(problem) => self.on_host_failed(index, &problem)?,
+            Reply::Retired(reason) => {
+                host.is_retired = true;
+                let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
+                if !self.hosts.iter().any(is_usable) {
+                    bail!(Hosts: "no host is left that can run stations; on host {name}, {reason}");
+                }
+                let text = format!("moving the stations of host {name} to other hosts: {reason}");
+                events.push(warning(text));
+            }
+            Reply::Stopping if self.job.is_none() && host.running_job.is_some() => {
+                bail!(Refused: "the job on host {name} has ended");
+            }
+            Reply::Stopping => {
+                bail!(Refused: "another plurix run with the same --dir has stopped the job")
+            }
+            answer => host.answer = Some(answer),
+        }
+        Ok(())
+    }
+
+    /// Excludes a host whose agent has failed. Fails if the other hosts have no quorum.
+    fn on_host_failed(&mut self, index: usize, problem: &Failure) -> Result<()> {
+        self.mark_lost(index, State::Excluded, problem.to_string());
+        let is_usable = |name: &str| {
+            let host = self.hosts.iter().find(|it| it.name == name);
+            host.is_some_and(|it| it.state != State::Excluded)
+        };
+        if let Some(job) = &self.job
+            && !job.has_quorum(is_usable)
+        {
+            let name = &self.hosts[index].name;
+            bail!(Hosts: "too few page servers are left after host {name} failed: {problem}");
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, layout: Layout) {
+        if self.job.as_mut().is_some_and(|job| job.adopt(layout)) {
+            self.follow_layout();
+        }
+    }
+
+    /// Stops using the hosts that have been drained, and connects to those that have been added.
+    pub(crate) fn follow_layout(&mut self) {
+        let Some(job) = &self.job else {
+            return;
+        };
+        for (name, state) in job.hosts.iter().zip(&job.states) {
+            let is_drained = *state == HostState::Drained;
+            let Some(host) = self.hosts.iter_mut().find(|it| it.name == *name) else {
+                if !is_drained {
+                    self.hosts.push(Host::new(name));
+                }
+                continue;
+            };
+            let is_excluded = host.state == State::Excluded;
+            if is_drained && !is_excluded {
+                // The agent exits automatically. Close the link in case it runs no job.
+                host.state = State::Excluded;
+                host.requests = None;
+                let text = format!("host {name} has been drained");
+                self.pending.push(notice(text));
+            } else if !is_drained && is_excluded {
+                host.reconnects = 0;
+                host.state = if host.is_linked {
+                    State::Connecting
+                } else {
+                    State::Closed
+                };
+            }
+        }
+    }
+
+    /// Sends the job, if its cluster has fully started, to a host so that the host starts its
+    /// members.
+    pub(crate) fn send_job(&mut self, index: usize) {
+        let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
+            return;
+        };
+        match (job.host_index(&host.name)).filter(|_| !job.is_drained(&host.name)) {
+            Some(position) => host.send(Request::Start {
+                job: Box::new(job.clone()),
+                host: position,
+            }),
+            None => host.exclude("it is not part of the running job".to_owned()),
+        }
+    }
+
+    /// Puts a host into `state` because of `problem`, and warns unless that is already known.
+    fn mark_lost(&mut self, index: usize, state: State, problem: String) {
+        let host = &mut self.hosts[index];
+        if host.state == State::Excluded {
+            return;
+        }
+        // Problems during start-up are reported when the host is excluded.
+        if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
+            let text = format!("lost host {}: {problem}", host.name);
+            self.pending.push(warning(text));
+        }
+        host.state = state;
+        host.problem = problem;
+    }
+
+    /// Applies the timeouts of one host.
+    fn apply_timeouts(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        let silent = self.clock.now() - host.last_seen;
+        let delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
+        match host.state {
+            State::Up if silent > self.heartbeat_timeout => {
+                let timeout = format_duration(self.heartbeat_timeout);
+                self.mark_lost(index, State::Silent, format!("no response for {timeout}"));
+            }
+            // Killing srun would cancel the step. Slurm ends the step itself if the node is down.
+            State::Connecting | State::Silent
+                if silent > LINK_TIMEOUT.max(self.heartbeat_timeout)
+                    && self.config.shell != Shell::Slurm =>
+            {
+                if let Some(link) = &host.link {
+                    link.kill();
+                }
+            }
+            State::Closed if self.job.is_some() && host.reconnects >= RECONNECTS_MAX => {
+                let name = &host.name;
+                let problem = &host.problem;
+                self.pending.push(warning(format!(
+                    "giving up on host {name} after {RECONNECTS_MAX} attempts: {problem}"
+                )));
+                host.state = State::Excluded;
+            }
+            State::Closed if self.job.is_some() && silent >= delay => {
+                host.reconnects += 1;
+                self.open(index);
+            }
+            _ => {}
+        }
+    }
+}

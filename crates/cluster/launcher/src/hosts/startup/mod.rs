@@ -1,0 +1,513 @@
+//! Brings up a job's cluster on the hosts, or attaches to the one that already runs there.
+//!
+//! ```text
+//!   connect ──► a committed job may have a quorum ──────────────────────────────► attach
+//!      └─► prepare ──► choose addresses ──► start ──► all have joined ──► commit
+//!             ▲                               │ a host is lost: exclude it
+//!             └───────────────────────────────┘
+//! ```
+//!
+//! A new cluster needs all its page servers, so losing a host before the commit starts over
+//! without that host. To resume from a data directory, the most recent replica seeds a new
+//! cluster. The hosts and their addresses may therefore differ from those of the earlier run.
+
+mod plan;
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use plurix::Status;
+
+use super::addresses::{Endpoint, choose, misses, reach};
+use super::connections::{Host, State};
+use super::default_page_servers;
+use crate::clock::format_duration;
+use crate::cluster::{Cluster, is_connected};
+use crate::error::{Result, bail, ensure};
+use crate::event::{Event, Level};
+use crate::job::{Job, Server, agent_number};
+use crate::lease::WAIT_MAX;
+use crate::protocol::{HostInfo, Reply, Request};
+use crate::random;
+use crate::run::Run;
+
+/// Once most hosts have answered, a remote shell that is silent for this long is left out.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Deadline for a host to connect while most hosts have not answered yet, and for an agent's answer
+/// to a request.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Deadline for a cluster to form, unless a heap of unknown size has to be copied.
+const FORM_TIMEOUT: Duration = Duration::from_secs(60);
+/// A cluster with a long failure timeout gets this many of them instead of [`FORM_TIMEOUT`].
+const FORM_FAILURE_TIMEOUTS: u32 = 10;
+/// Time after which the launcher prints which hosts have not answered yet.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+const STATUS_PERIOD: Duration = Duration::from_millis(25);
+
+/// A host that has answered [`Request::Prepare`].
+struct Prepared {
+    /// The index among the connections.
+    index: usize,
+    info: HostInfo,
+}
+
+/// The outcome of the connection tests. Hosts are indices into the list of [`Prepared`] hosts.
+struct Addresses {
+    /// The hosts of the voting page servers, each with an address that all hosts reach.
+    voters: Vec<(usize, IpAddr)>,
+    /// Every host, with the address that most hosts reach.
+    all: Vec<(usize, IpAddr)>,
+}
+
+/// The hosts that have failed a connection test, by their index among the connections, and why.
+type Problems = Vec<(usize, String)>;
+
+/// Starts or attaches to the job.
+pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
+    let lease = random();
+    let mut startup = Startup { run, lease };
+    startup.connect()?;
+    if let Some(job) = startup.running_job(|host| host.state != State::Up) {
+        return startup.attach(job);
+    }
+    if startup.has_majority() {
+        startup.reserve()?;
+    }
+    // Each unsuccessful attempt excludes a host, so this loop ends.
+    loop {
+        if let Some(connection) = startup.launch()? {
+            return Ok(connection);
+        }
+    }
+}
+
+struct Startup<'a, 'b> {
+    run: &'a mut Run<'b>,
+    /// The id of this run in its leases on the data directory.
+    lease: u64,
+}
+
+impl Startup<'_, '_> {
+    fn up(&self) -> Vec<usize> {
+        let hosts = &self.run.remote.hosts;
+        let is_up = |index: &usize| hosts[*index].state == State::Up;
+        (0..hosts.len()).filter(is_up).collect()
+    }
+
+    fn has_majority(&self) -> bool {
+        2 * self.up().len() > self.run.remote.hosts.len()
+    }
+
+    fn names(&self, indices: &[usize]) -> Vec<String> {
+        let name = |index: &usize| self.run.remote.hosts[*index].name.clone();
+        indices.iter().map(name).collect()
+    }
+
+    /// Waits until every host has answered or failed, or until a running job has been found.
+    fn connect(&mut self) -> Result<()> {
+        let mut is_reported = false;
+        loop {
+            let now = self.run.poll(Duration::MAX)?;
+            let timeout = if self.has_majority() {
+                STRAGGLER_TIMEOUT
+            } else {
+                ANSWER_TIMEOUT
+            };
+            let hosts = self.run.remote.hosts.iter();
+            let awaited = hosts.filter(|it| it.state == State::Connecting);
+            let awaited = awaited.filter(|it| now - it.last_seen < timeout);
+            let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
+            if awaited.is_empty() || self.running_job(|_| false).is_some() {
+                return Ok(());
+            }
+            if now > REPORT_AFTER && !is_reported {
+                is_reported = true;
+                let awaited = awaited.join(", ");
+                let text = format_args!("waiting for plurix to start on {awaited}");
+                self.run.view.print(Level::Failures, text);
+            }
+        }
+    }
+
+    /// Returns a running job whose page servers have a quorum. The quorum counts the hosts that
+    /// report the job, the hosts that this run does not list, and those that satisfy `may_run`.
+    fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
+        let hosts = &self.run.remote.hosts;
+        let may_have = |job: &Job, name: &str| {
+            let Some(host) = hosts.iter().find(|it| it.name == name) else {
+                return true;
+            };
+            host.running_job.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
+        };
+        let mut reported = hosts.iter().filter_map(|host| host.running_job.as_deref());
+        let job = reported.find(|job| job.has_quorum(|name| may_have(job, name)));
+        job.cloned()
+    }
+
+    /// Becomes the launcher of a running `job`, and waits until its cluster has a leader.
+    fn attach(&mut self, job: Job) -> Result<Cluster> {
+        let hosts = job.hosts.join(",");
+        let listed = &self.run.remote.config.names;
+        ensure!(
+            (job.hosts[..job.initial_hosts].iter())
+                .all(|it| listed.contains(it) || job.is_drained(it)),
+            Hosts: "a job with this --dir is running on {hosts}; list all these hosts to attach to \
+             it"
+        );
+        self.run.remote.has_attached = true;
+        let text = format_args!("attaching to the job that is running on {hosts}");
+        self.run.view.print(Level::Warnings, text);
+        let running = &job.settings;
+        let wanted = &self.run.config.settings;
+        if job.homes.len() != self.run.config.stations as usize
+            || running.server_arguments != wanted.server_arguments
+            || running.backup != wanted.backup
+        {
+            let text = "the running job keeps the options that it was started with";
+            self.run.view.warning(text);
+        }
+        let hosts = self.run.remote.hosts.iter();
+        for host in hosts.filter(|it| it.state == State::Closed) {
+            let text = format_args!("cannot reach host {}: {}", host.name, host.problem);
+            self.run.view.warning(text);
+        }
+
+        self.run.remote.job = Some(job.clone());
+        for index in self.up() {
+            self.run.remote.send_job(index);
+        }
+        self.run.remote.follow_layout();
+        let connection = self.await_cluster(&job, &[], |_| true)?;
+        Ok(connection.expect("no host is required"))
+    }
+
+    /// Reserves the data directory on all hosts that are up, and excludes the others. Each agent
+    /// acquires a [`Lease`](crate::lease::Lease), because the launcher may not see the directory.
+    fn reserve(&mut self) -> Result<()> {
+        let Some(dir) = self.run.remote.dir.clone() else {
+            return Ok(());
+        };
+        let dir = dir.into();
+        let run = self.lease;
+        let recipients = self.send_all(&Request::Reserve { dir, run });
+        let started_at = self.run.remote.clock.now();
+        let mut reported = BTreeSet::new();
+        let mut is_complete = false;
+        while !is_complete {
+            let waited = self.run.poll(Duration::MAX)? - started_at;
+            for index in &recipients {
+                let answer = &mut self.run.remote.hosts[*index].answer;
+                match answer.take_if(|it| !matches!(it, Reply::Reserved)) {
+                    Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
+                    Some(Reply::Waiting(text)) if reported.insert(text.clone()) => {
+                        self.run.view.print(Level::Warnings, text);
+                    }
+                    _ => {}
+                }
+            }
+            let is_awaited = |index: &usize| self.run.remote.hosts[*index].is_awaited();
+            // An agent that waits for another holder of the directory gets the time for that.
+            let timeout = if reported.is_empty() {
+                ANSWER_TIMEOUT
+            } else {
+                ANSWER_TIMEOUT + WAIT_MAX
+            };
+            is_complete = !recipients.iter().any(is_awaited) || waited > timeout;
+        }
+        self.exclude_awaited("its agent could not reserve --dir in time");
+        Ok(())
+    }
+
+    /// Tries to start a new cluster on the hosts that are up. Returns `None` if one was lost.
+    fn launch(&mut self) -> Result<Option<Cluster>> {
+        self.exclude_lost()?;
+        self.run.remote.is_owner = true;
+        let Some(prepared) = self.prepare()? else {
+            return Ok(None);
+        };
+        let up = self.up();
+        let Some(addresses) = self.choose_servers(&prepared)? else {
+            return Ok(None);
+        };
+        let job = self.plan(&up, &prepared, &addresses)?;
+        for (host, index) in up.iter().enumerate() {
+            let job = Box::new(job.clone());
+            self.run.remote.hosts[*index].send(Request::Start { job, host });
+        }
+        let cluster = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
+        match cluster {
+            Some(_) => self.commit(job, &up)?,
+            None => self.check_seed_remains(&job, &up)?,
+        }
+        Ok(cluster)
+    }
+
+    /// Has each host reserve a port and list its data. Returns `None` if one was lost.
+    fn prepare(&mut self) -> Result<Option<Vec<Prepared>>> {
+        let dir = self.run.remote.dir.clone().map(OsString::from);
+        let recipients = self.send_all(&Request::Prepare { dir });
+        let Some(answers) = self.collect(&recipients)? else {
+            return Ok(None);
+        };
+        let prepared = answers.into_iter().filter_map(|answer| match answer {
+            (index, Reply::Prepared(info)) => Some(Prepared { index, info }),
+            _ => None,
+        });
+        let mut prepared = Vec::from_iter(prepared);
+        // Hosts with recent replicas are the first candidates for page servers.
+        prepared.sort_by_key(|host| Reverse(host.info.replica.as_ref().map(|it| it.commit)));
+        Ok(Some(prepared))
+    }
+
+    /// Fails if the host with the replica to resume from was excluded. A retry without that replica
+    /// could silently discard the job's progress.
+    fn check_seed_remains(&self, job: &Job, up: &[usize]) -> Result<()> {
+        for seed in job.servers.iter().filter(|it| it.is_seed) {
+            let Host {
+                name,
+                problem,
+                state,
+                ..
+            } = &self.run.remote.hosts[up[seed.host]];
+            let has_failed = *state == State::Excluded;
+            ensure!(!has_failed, Directory: "cannot resume on host {name}: {problem}");
+        }
+        Ok(())
+    }
+
+    /// Marks `job` as fully started, and waits until the agents on the hosts `up` confirm that.
+    /// Work must not begin earlier, because a later launcher can attach only to such a job.
+    fn commit(&mut self, mut job: Job, up: &[usize]) -> Result<()> {
+        job.is_committed = true;
+        let servers = Vec::from_iter(job.servers.iter().map(|it| job.hosts[it.host].as_str()));
+        let text = format!(
+            "started {} stations on {}; page servers on {}",
+            job.homes.len(),
+            job.hosts.join(","),
+            servers.join(",")
+        );
+        self.run.remote.job = Some(job);
+        for &index in up {
+            self.run.remote.hosts[index].answer = None;
+            self.run.remote.send_job(index);
+        }
+        self.await_answers()?;
+        self.run.view.print(Level::Progress, text);
+        Ok(())
+    }
+
+    /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a majority
+    /// keeps a partitioned launcher from starting a second copy of a running job.
+    fn exclude_lost(&mut self) -> Result<()> {
+        let hosts = &self.run.remote.hosts;
+        let lost = hosts.iter().filter(|it| it.state != State::Up);
+        let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));
+        let lost: Vec<_> = lost.collect();
+        let up = self.up().len();
+        let all = hosts.len();
+        ensure!(
+            self.has_majority(),
+            Hosts: "only {up} of {all} hosts are usable, but more than half are needed: {}",
+            lost.join("; ")
+        );
+        for host in &mut self.run.remote.hosts {
+            if host.state != State::Up {
+                host.exclude(host.problem.clone());
+                let event = Event::HostExcluded(host.name.clone(), host.problem.clone());
+                self.run.view.emit(Instant::now(), event);
+            }
+        }
+        if self.run.config.may_run_standalone {
+            self.run.config.page_servers = default_page_servers(up);
+        }
+        let servers = self.run.config.page_servers as usize;
+        ensure!(
+            servers <= up,
+            Hosts: "--page-servers {servers} needs {servers} hosts, but only {up} are usable"
+        );
+        Ok(())
+    }
+
+    /// Sends a request to all hosts that are up, and returns those hosts.
+    fn send_all(&mut self, request: &Request) -> Vec<usize> {
+        let up = self.up();
+        for index in &up {
+            let host = &mut self.run.remote.hosts[*index];
+            host.answer = None;
+            host.send(request.clone());
+        }
+        up
+    }
+
+    /// Waits for the answers of `recipients`. Returns `None` if one of them was lost.
+    fn collect(&mut self, recipients: &[usize]) -> Result<Option<Vec<(usize, Reply)>>> {
+        self.await_answers()?;
+        let answer = |index: &usize| {
+            let host = &mut self.run.remote.hosts[*index];
+            let answer = host.answer.take().filter(|_| host.state == State::Up);
+            Some((*index, answer?))
+        };
+        Ok(recipients.iter().map(answer).collect())
+    }
+
+    /// Waits until each host that is up has answered, and excludes those that do not.
+    fn await_answers(&mut self) -> Result<()> {
+        let deadline = self.run.remote.clock.now() + ANSWER_TIMEOUT;
+        while self.run.remote.hosts.iter().any(Host::is_awaited) {
+            if self.run.poll(Duration::MAX)? > deadline {
+                let timeout = format_duration(ANSWER_TIMEOUT);
+                self.exclude_awaited(&format!("its agent did not answer within {timeout}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn exclude_awaited(&mut self, problem: &str) {
+        let hosts = self.run.remote.hosts.iter_mut();
+        for host in hosts.filter(|it| it.is_awaited()) {
+            host.exclude(problem.to_owned());
+        }
+    }
+
+    /// Tests the connections between the hosts, and chooses the voting page servers.
+    /// Returns `None` if a host was lost, or was excluded because a connection test failed.
+    fn choose_servers(&mut self, prepared: &[Prepared]) -> Result<Option<Addresses>> {
+        let endpoints = Vec::from_iter(prepared.iter().map(|it| it.info.endpoint.clone()));
+        let mut problems = Vec::new();
+        // The quick test may miss a slow address that all hosts reach.
+        for is_thorough in [false, true] {
+            let recipients = self.send_all(&Request::Reach {
+                endpoints: endpoints.clone(),
+                is_thorough,
+            });
+            let from_launcher = reach(&endpoints, is_thorough)?;
+            let Some(answers) = self.collect(&recipients)? else {
+                return Ok(None);
+            };
+            match self.evaluate_tests(prepared, &endpoints, &from_launcher, &answers) {
+                Ok(addresses) => return Ok(Some(addresses)),
+                Err(found) => problems = found,
+            }
+        }
+        for (index, problem) in problems {
+            self.run.remote.hosts[index].exclude(problem);
+        }
+        Ok(None)
+    }
+
+    /// Chooses an address for each of the `prepared` hosts, from the `endpoints` that the launcher
+    /// reaches and the hosts' `answers`. Fails unless everyone reaches the voting page servers.
+    fn evaluate_tests(
+        &self,
+        prepared: &[Prepared],
+        endpoints: &[Endpoint],
+        from_launcher: &[Vec<IpAddr>],
+        answers: &[(usize, Reply)],
+    ) -> Result<Addresses, Problems> {
+        let reached = answers.iter().filter_map(|answer| match answer {
+            (index, Reply::Reached(reached)) => Some((*index, reached.as_slice())),
+            _ => None,
+        });
+        let (testers, from_hosts): (Vec<_>, Vec<_>) = reached.unzip();
+        let count = self.run.config.page_servers as usize;
+        let voters = choose(endpoints, from_launcher, &from_hosts, count);
+        let describe = |target: &Prepared, addresses: &[IpAddr]| {
+            let name = &self.run.remote.hosts[target.index].name;
+            let port = target.info.endpoint.port;
+            format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
+        };
+
+        let mut problems = Vec::new();
+        if voters.len() < count {
+            for (host, reached) in prepared.iter().zip(from_launcher) {
+                if reached.is_empty() {
+                    let problem = describe(host, &host.info.endpoint.addresses);
+                    problems.push((host.index, format!("this machine {problem}")));
+                }
+            }
+            return Err(problems);
+        }
+        for (tester, reached) in testers.into_iter().zip(&from_hosts) {
+            let is_missed =
+                |(voter, address): &&(usize, IpAddr)| !reached[*voter].contains(address);
+            if let Some((voter, address)) = voters.iter().find(is_missed) {
+                problems.push((tester, describe(&prepared[*voter], &[*address])));
+            }
+        }
+        if !problems.is_empty() {
+            return Err(problems);
+        }
+
+        let best_address = |(host, endpoint): (usize, &Endpoint)| {
+            let addresses = endpoint.addresses.iter();
+            Some((
+                host,
+                *addresses.min_by_key(|it| misses(&from_hosts, host, it))?,
+            ))
+        };
+        let all = endpoints
+            .iter()
+            .enumerate()
+            .filter_map(best_address)
+            .collect();
+        Ok(Addresses { voters, all })
+    }
+
+    /// Waits until the cluster's status satisfies `is_ready`. Returns `None` if one of the
+    /// `required` hosts is lost.
+    fn await_cluster(
+        &mut self,
+        job: &Job,
+        required: &[usize],
+        is_ready: impl Fn(&Status) -> bool,
+    ) -> Result<Option<Cluster>> {
+        let cluster = job.cluster()?;
+        let started_at = self.run.remote.clock.now();
+        let probe = self.run.probe(&cluster)?;
+        probe.poll_every(STATUS_PERIOD);
+        self.run.stall.reset(started_at);
+        let timeout = FORM_TIMEOUT.max(job.settings.failure_timeout * FORM_FAILURE_TIMEOUTS);
+        // Copying a resumed heap to the other page servers has no deadline.
+        let is_copying = job.is_resumed && !job.is_committed;
+        let mut deadline = (!is_copying).then_some(started_at + timeout);
+        loop {
+            let now = self.run.poll(Duration::MAX)?;
+            let hosts = &self.run.remote.hosts;
+            let stall = &mut self.run.stall;
+            if required.iter().any(|it| hosts[*it].state != State::Up) {
+                return Ok(None);
+            }
+            let mut reason = "waiting for all page servers and agents".to_owned();
+            if let Some((_, status)) = &stall.status
+                && is_ready(status)
+            {
+                // A resumed team would consider the shards of a late store lost.
+                let is_missing = |it: &&Server| !job.is_committed && !it.stores_shards(status);
+                let Some(server) = job.all_servers().find(is_missing) else {
+                    stall.reset(now);
+                    return Ok(Some(cluster));
+                };
+                deadline.get_or_insert(now + timeout);
+                reason = format!("waiting for the shard store on {}", job.hosts[server.host]);
+            }
+            let reason = stall.fault(now).unwrap_or(reason);
+            if stall.check(now, 0).is_some() {
+                let text = format_args!("the cluster is not ready: {reason}");
+                self.run.view.warning(text);
+            }
+            if deadline.is_some_and(|it| now > it) {
+                let timeout = format_duration(timeout);
+                bail!(Timeout: "the cluster was not ready after {timeout}: {reason}");
+            }
+        }
+    }
+}
+
+/// Whether all page servers vote, and all agents and stations have joined.
+fn is_complete(job: &Job, status: &Status) -> bool {
+    let mut members = job.stations().chain((0..job.hosts.len()).map(agent_number));
+    job.servers.iter().all(|it| it.votes(status)) && members.all(|it| is_connected(status, it))
+}
