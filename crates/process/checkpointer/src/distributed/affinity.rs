@@ -32,17 +32,22 @@ impl Cpus {
 
     /// Returns the share of `nodes[node]`. It has all CPUs if there are fewer than nodes.
     pub(super) fn share(nodes: &[&Self], node: usize) -> Self {
-        let own = nodes[node];
-        let count = |nodes: &[&Self]| nodes.iter().filter(|it| **it == own).count();
-        let (rank, shares, cpus) = (count(&nodes[..node]), count(nodes), own.numbers.len());
-        let range = match shares <= cpus && !own.boot_id.is_empty() {
-            true => rank * cpus / shares..(rank + 1) * cpus / shares,
-            false => 0..cpus,
+        let machine = nodes[node];
+        let on_machine = |nodes: &[&Self]| nodes.iter().filter(|it| **it == machine).count();
+        let rank = on_machine(&nodes[..node]);
+        let shares = on_machine(nodes);
+        let cpus = machine.count();
+
+        // Without a boot id, nodes with the same CPU numbers may still be on different machines.
+        let range = if shares <= cpus && !machine.boot_id.is_empty() {
+            rank * cpus / shares..(rank + 1) * cpus / shares
+        } else {
+            0..cpus
         };
         Self {
-            boot_id: own.boot_id.clone(),
+            boot_id: machine.boot_id.clone(),
             exclusive: if shares <= cpus { range.len() } else { 0 },
-            numbers: own.numbers[range].to_vec(),
+            numbers: machine.numbers[range].to_vec(),
         }
     }
 

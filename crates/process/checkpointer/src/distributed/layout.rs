@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Error, Result};
 use crate::image::{STACK_GAP, is_system_file};
+use crate::procfs::Vma;
 use crate::sys::{self, Pid};
 use crate::tracer::RESERVED;
 use crate::{PAGE_BYTES, RangeSet, procfs};
@@ -36,35 +37,32 @@ impl Layout {
     /// # Errors
     /// [`Error::Unsupported`] if a mapping can change without a store by the program's threads.
     pub(super) fn read(pid: Pid, vdso: &Range<u64>) -> Result<Self> {
-        let (mut layout, mut previous_end) = (Self::default(), 0);
+        let mut layout = Self::default();
+        let mut previous_end = 0;
         for mut vma in procfs::maps(pid)? {
-            if vma.is_shared && (vma.protection != libc::PROT_READ || !is_system_file(&vma)) {
-                let name = match vma.is_named("/dev/zero") {
-                    true => "memory".to_owned(),
-                    false => vma.name.display().to_string(),
-                };
-                return Err(Error::Unsupported(format!("maps {name} with MAP_SHARED")));
-            }
+            check_sharing(&vma)?;
             if vma.is_named("[stack]") {
-                let limit = sys::prlimit(pid, libc::RLIMIT_STACK, None);
-                let size = limit.context("read the stack limit")?.soft & !(PAGE_BYTES - 1);
-                let lowest = vma.range.end.saturating_sub(size.min(STACK_BYTES_MAX));
-                vma.range.start = vma.range.start.min(lowest.max(previous_end + STACK_GAP));
+                vma.range = grown_stack(pid, &vma.range, previous_end)?;
                 layout.stack = vma.range.clone();
             }
             previous_end = vma.range.end;
+
+            // The prefix matches `[vdso]`, `[vvar]` and `[vsyscall]`.
             let is_kernel = vma.is_named("[v") || vma.is_named("[uprobes]");
-            if !is_kernel && !RESERVED.contains(&vma.range.start) {
-                let protection = Some(vma.protection);
-                let range = vma.range;
-                (layout.anonymous).extend((vma.inode == 0).then(|| range.clone()));
-                layout.regions.push(Region { range, protection });
+            if is_kernel || RESERVED.contains(&vma.range.start) {
+                continue;
             }
+            if vma.inode == 0 {
+                layout.anonymous.extend([vma.range.clone()]);
+            }
+            layout.regions.push(Region {
+                range: vma.range,
+                protection: Some(vma.protection),
+            });
         }
         // A restored vDSO is anonymous memory, and may have merged with its neighbors.
-        let range = vdso.clone();
         layout.apply(Region {
-            range,
+            range: vdso.clone(),
             protection: None,
         });
         Ok(layout)
@@ -80,11 +78,18 @@ impl Layout {
 
     /// Iterates over the mapped parts of `range`.
     pub(super) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-        let rest = &self.regions[self
+        let first = self
             .regions
-            .partition_point(|it| it.range.end <= range.start)..];
-        let overlapping = rest.iter().take_while(move |it| it.range.start < range.end);
+            .partition_point(|it| it.range.end <= range.start);
+        let overlapping = self.regions[first..]
+            .iter()
+            .take_while(move |it| it.range.start < range.end);
         overlapping.map(move |it| it.range.start.max(range.start)..it.range.end.min(range.end))
+    }
+
+    /// Returns the `PROT_*` flags at `address`, or `None` if it is not mapped.
+    pub(super) fn protection(&self, address: u64) -> Option<i32> {
+        self.find(address)?.protection
     }
 
     /// Replaces whatever is mapped in the range of `region`.
@@ -92,13 +97,19 @@ impl Layout {
         let Range { start, end } = region.range;
         let first = self.regions.partition_point(|it| it.range.end <= start);
         let last = self.regions.partition_point(|it| it.range.start < end);
-        let remainder = |address: Option<u64>, clip: &dyn Fn(&Range<u64>) -> Range<u64>| {
-            let old = self.find(address?)?;
-            let (range, protection) = (clip(&old.range), old.protection);
-            Some(Region { range, protection })
-        };
-        let before = remainder(Some(start), &|it| it.start..start);
-        let after = remainder(end.checked_sub(1), &|it| end..it.end);
+
+        // The regions at both ends keep their parts outside the range.
+        let before = self.find(start).map(|old| Region {
+            range: old.range.start..start,
+            protection: old.protection,
+        });
+        let after = end
+            .checked_sub(1)
+            .and_then(|it| self.find(it))
+            .map(|old| Region {
+                range: end..old.range.end,
+                protection: old.protection,
+            });
         let parts = [before, Some(region), after].into_iter().flatten();
         let parts = parts.filter(|it| it.protection.is_some() && !it.range.is_empty());
         self.regions.splice(first..last.max(first), parts);
@@ -110,13 +121,39 @@ impl Layout {
         let mut bounds = Vec::from_iter(regions.flat_map(|it| [it.range.start, it.range.end]));
         bounds.sort();
         bounds.dedup();
-        let changed = bounds.windows(2).filter_map(|pair| {
-            let [old, protection] = [self, new].map(|it| it.find(pair[0])?.protection);
-            let range = pair[0]..pair[1];
-            (old != protection).then_some(Region { range, protection })
-        });
-        changed.collect()
+
+        // Both layouts are uniform between two consecutive bounds.
+        let mut changes = Vec::new();
+        for range in bounds.windows(2).map(|pair| pair[0]..pair[1]) {
+            let protection = new.protection(range.start);
+            if protection != self.protection(range.start) {
+                changes.push(Region { range, protection });
+            }
+        }
+        changes
     }
+}
+
+/// Fails if `vma` is shared, unless it is a read-only file of the system.
+fn check_sharing(vma: &Vma) -> Result<()> {
+    if !vma.is_shared || (vma.protection == libc::PROT_READ && is_system_file(vma)) {
+        return Ok(());
+    }
+    let name = if vma.is_named("/dev/zero") {
+        "memory".to_owned()
+    } else {
+        vma.name.display().to_string()
+    };
+    Err(Error::Unsupported(format!("maps {name} with MAP_SHARED")))
+}
+
+/// Returns the addresses to which the main `stack` can grow. The mapping below it ends at
+/// `previous_end`.
+fn grown_stack(pid: Pid, stack: &Range<u64>, previous_end: u64) -> Result<Range<u64>> {
+    let limit = sys::prlimit(pid, libc::RLIMIT_STACK, None).context("read the stack limit")?;
+    let size = (limit.soft & !(PAGE_BYTES - 1)).min(STACK_BYTES_MAX);
+    let lowest = stack.end.saturating_sub(size).max(previous_end + STACK_GAP);
+    Ok(stack.start.min(lowest)..stack.end)
 }
 
 #[cfg(test)]

@@ -30,8 +30,11 @@ pub(super) struct Envelope {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Body {
     Pages(plurix_coherence::Message),
-    /// A parent adds the [description of the current region](super::team::REGION).
-    Barrier(Phase, Vec<u64>),
+    Barrier {
+        phase: Phase,
+        /// The [description of the current region](super::team::REGION), if a parent sends this.
+        region: Vec<u64>,
+    },
     Futex(FutexMessage),
 }
 
@@ -57,14 +60,23 @@ pub(super) enum ToNode {
     /// The node answers with [`ToHome::Cleared`].
     Clear(u64),
     Prepare(Box<Setup>),
-    /// Begins a round, which lasts until the threads stop. It has its number, the OpenMP team, and
-    /// the node of each thread of that team. A frozen node thaws.
-    Round(u64, Team, Vec<NodeId>),
+    /// Begins a round, which lasts until the threads stop. A frozen node thaws.
+    Round {
+        number: u64,
+        team: Team,
+        /// The node of each thread of the OpenMP team.
+        placement: Vec<NodeId>,
+    },
     /// Changes the permissions of address ranges. The node answers with [`ToHome::Mapped`].
     Map(Vec<Region>),
     /// Runs a thread. If its registers are [restarting](Registers::is_restarting) a system call,
-    /// the thread begins with that call. That may be a futex wait with this much time left.
-    Start(Pid, Box<Context>, Option<Micros>),
+    /// the thread begins with that call.
+    Start {
+        id: Pid,
+        context: Box<Context>,
+        /// The time that is left if that call is a futex wait with a timeout.
+        timeout: Option<Micros>,
+    },
     /// Completes a thread's system call with a result.
     Return(Pid, i64),
     /// Wakes the waiters of a futex that the node manages, because the kernel has changed its word.
@@ -108,14 +120,22 @@ pub(super) enum ToHome {
     /// A thread has changed the members of the OpenMP team, and waits for the next round.
     TeamChanged,
     SerialCost(SerialCost),
-    /// The node's threads, its team, and the futex waits that it has ended on any node.
-    Stopped(Vec<StoppedThread>, Team, Vec<(Waiter, Outcome)>),
+    Stopped {
+        threads: Vec<StoppedThread>,
+        team: Team,
+        /// The futex waits that the node has ended on any node.
+        ended_waits: Vec<(Waiter, Outcome)>,
+    },
     Owned(Ownership),
     /// Some pages of the snapshot with this number, or its end.
     Saved(u64, Option<Contents>),
-    /// A message from the node's [`Uploader`](super::Uploader), and whether it is its last one for
-    /// the snapshot with this number.
-    Uploaded(u64, Vec<u8>, bool),
+    /// A message from the node's [`Uploader`](super::Uploader).
+    Uploaded {
+        snapshot: u64,
+        report: Vec<u8>,
+        /// Whether this is the last report for the snapshot.
+        is_last: bool,
+    },
     Report(Box<Report>),
     /// The connection to another node has failed.
     Unreachable(String),
@@ -194,6 +214,7 @@ macro_rules! attach_contents {
     };
 }
 
+/// The pattern of an [`Envelope`] that supplies pages, which binds their contents.
 macro_rules! supply {
     ($contents:ident) => {
         Envelope {

@@ -28,32 +28,38 @@
 //! 3. A call that changes mappings returns only after every node has applied the change.
 
 mod affinity;
+mod handshake;
 mod home;
 mod layout;
-mod link;
+mod mesh;
 mod message;
 mod node;
 mod profile;
+mod remote;
 mod team;
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use plurix_coherence::Micros;
+use plurix_coherence::{Micros, NodeId};
 use plurix_net::{Connection, NetError};
 use plurix_wire::frame::Message;
 use rustix::event::{PollFd, poll};
 use serde::de::DeserializeOwned;
 
 use crate::error::{Context as _, Result};
+pub use handshake::{Link, Offer};
 pub use home::{Home, HomeOptions};
 pub(crate) use home::{RemotePages, Unloaded};
-pub use link::{Connect, Link, Offer, UploadEvent, UploadRequest, Uploader, check_host, serve};
+pub use mesh::Connect;
 pub use node::{RECORDING_VARIABLE, Record};
 pub use plurix_coherence::{Contents, Invalidation};
 pub use profile::{NodeProfile, PageProfile, Profile, Usage};
+pub use remote::{UploadEvent, UploadRequest, Uploader, check_host, serve};
 pub use team::preload_library;
 
+/// The node that runs in the home's companion.
+const HOME_NODE: NodeId = 0;
 /// Maximum time to poll for a reply instead of sleeping. Waking a sleeping core takes about as long
 /// as a round trip in a fast network.
 const SPIN: Micros = 1000;
@@ -67,7 +73,11 @@ const REPORT_PERIOD_MAX: Micros = 320_000;
 
 /// Returns how many bytes of pages may be queued on any of the `connections` now.
 fn credit<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usize {
-    CREDIT_BYTES * usize::from(connections.all(|it| it.queued_bytes() < CREDIT_BYTES))
+    if connections.all(|it| it.queued_bytes() < CREDIT_BYTES) {
+        CREDIT_BYTES
+    } else {
+        0
+    }
 }
 
 /// Returns the messages that have arrived on `connection`. Reads until there is a whole one.
@@ -95,11 +105,15 @@ fn earliest(one: Option<Micros>, other: Option<Micros>) -> Option<Micros> {
 /// Waits until one of `fds` is ready or the `deadline` has passed, and returns which are ready. If
 /// `may_poll` is set, polls for a while before it sleeps.
 fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, may_poll: bool) -> Result<Vec<bool>> {
-    let spin_end = earliest(deadline, Some(now() + SPIN)).filter(|_| may_poll);
+    let spin_end = if may_poll {
+        earliest(deadline, Some(now() + SPIN))
+    } else {
+        None
+    };
     loop {
-        let is_spinning = spin_end.is_some_and(|it| now() < it);
-        let timeout = if is_spinning { Some(0) } else { deadline };
-        let timeout = timeout.map(|it| Duration::from_micros(it.saturating_sub(now())));
+        let is_spinning = spin_end.is_some_and(|end| now() < end);
+        let sleep_end = if is_spinning { Some(0) } else { deadline };
+        let timeout = sleep_end.map(|end| Duration::from_micros(end.saturating_sub(now())));
         let timeout = timeout.and_then(|it| it.try_into().ok());
         let count = rustix::io::retry_on_intr(|| poll(fds, timeout.as_ref())).context("poll")?;
         if count > 0 || !is_spinning {

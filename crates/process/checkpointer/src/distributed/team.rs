@@ -25,14 +25,19 @@ use crate::sys::Pid;
 use crate::tracer::{RESERVED, Tracee};
 
 /// The addresses of the structure.
-pub(super) const RANGE: Range<u64> = RESERVED.end..RESERVED.end + 8 * WORDS as u64;
+pub(super) const RANGE: Range<u64> = RESERVED.end..address_of(WORDS);
 pub(super) const WORDS: usize = 8 << 10;
 
-/// Indices of words. `REPORTED` is the latest phase that the node knows its threads to be at.
+// The indices of the words.
+/// The latest phase that all threads have arrived at.
 pub(super) const RELEASED: usize = 0;
+/// Nonzero if a release must wake threads from a futex wait.
 const HAS_SLEEPERS: usize = 1;
+/// The latest phase that the node knows its threads to be at.
 pub(super) const REPORTED: usize = 2;
+/// Nonzero if each thread has a core, so that it may spin before it sleeps.
 pub(super) const MAY_SPIN: usize = 3;
+/// Number of threads.
 pub(super) const SIZE: usize = 4;
 /// Nonzero while the primary thread runs serial code. If the value is `ELSEWHERE`, the thread asks
 /// for a new round before it synchronizes.
@@ -41,8 +46,11 @@ const AT_HOME: u64 = 1;
 const ELSEWHERE: u64 = 2;
 /// The description of the current region, which the primary thread writes before a fork.
 pub(super) const REGION: Range<usize> = 8..24;
-/// Indices within a slot.
+
+// The indices within the slot of a thread.
+/// The phase that the thread has arrived at.
 pub(super) const PHASE: usize = 0;
+/// The call site of that barrier, or zero for a join.
 pub(super) const SITE: usize = 1;
 pub(super) const TID: usize = 2;
 pub(super) const IS_REMOTE: usize = 3;
@@ -50,6 +58,18 @@ const SLOT_WORDS: usize = 8;
 
 /// The library has the same descriptor in each companion, because restored processes remember it.
 const LIBRARY_DESCRIPTOR: i32 = 999;
+
+/// Returns the address of the word with this `index`.
+pub(super) const fn address_of(index: usize) -> u64 {
+    RESERVED.end + (index * size_of::<u64>()) as u64
+}
+
+/// Returns the index of the word that contains `address`, if the structure does.
+pub(super) fn index_of(address: u64) -> Option<usize> {
+    RANGE
+        .contains(&address)
+        .then(|| (address - RANGE.start) as usize / size_of::<u64>())
+}
 
 /// Returns the index of a `field` of the slot of thread number `id`.
 pub(super) fn slot(id: usize, field: usize) -> usize {
@@ -61,6 +81,7 @@ pub(super) fn slot(id: usize, field: usize) -> usize {
 pub(super) struct Team(Vec<u64>);
 
 impl Team {
+    /// Takes the words of a copy. Trailing zeros are not stored.
     pub(super) fn new(mut words: Vec<u64>) -> Self {
         words.truncate(words.iter().rposition(|it| *it != 0).map_or(0, |it| it + 1));
         Self(words)
@@ -112,24 +133,28 @@ impl Team {
     /// Merges the `copies` of stopped nodes into process `pid`, which has `cpus` cores. The primary
     /// thread has run on node `primary`.
     pub(super) fn merge(copies: &[Self], primary: NodeId, pid: Pid, cpus: usize) -> Result<()> {
-        let Some(first) = copies
+        // Only the primary thread writes the words outside the slots.
+        let Some(base) = copies
             .get(usize::from(primary))
             .filter(|it| !it.0.is_empty())
         else {
             return Ok(());
         };
-        let mut words = Vec::from_iter(first.words());
-        for id in 0..first.size() {
-            let latest = copies.iter().max_by_key(|it| it.get(slot(id, PHASE)));
-            for index in [PHASE, SITE].map(|it| slot(id, it)) {
-                words[index] = latest.unwrap_or(first).get(index);
+        let mut words = Vec::from_iter(base.words());
+        for id in 0..base.size() {
+            let latest = copies.iter().max_by_key(|copy| copy.get(slot(id, PHASE)));
+            for index in [slot(id, PHASE), slot(id, SITE)] {
+                words[index] = latest.unwrap_or(base).get(index);
             }
             words[slot(id, IS_REMOTE)] = 0;
         }
-        let lowest = (0..first.size()).map(|id| words[slot(id, PHASE)]).min();
-        words[RELEASED] = lowest.unwrap_or(first.released());
-        (words[HAS_SLEEPERS], words[REPORTED]) = (1, u64::MAX);
-        words[MAY_SPIN] = (first.size() <= cpus).into();
+
+        let lowest_phase = (0..base.size()).map(|id| words[slot(id, PHASE)]).min();
+        words[RELEASED] = lowest_phase.unwrap_or(base.released());
+        words[HAS_SLEEPERS] = 1;
+        // At home, there is no node to which the threads would report their arrival.
+        words[REPORTED] = u64::MAX;
+        words[MAY_SPIN] = (base.size() <= cpus).into();
         let written = Tracee::main(pid).write(RANGE.start, &words[..]);
         written.context("write the state of the OpenMP team")
     }
@@ -145,7 +170,9 @@ pub fn preload_library(environment: &mut Vec<OsString>) -> Result<()> {
     let mut file = File::from(file);
     file.write_all(LIBRARY).context(ACTION)?;
     let path = procfs::path_of(&file).display().to_string();
+    // The path is valid only while the descriptor is open.
     std::mem::forget(file);
+
     let is_preload = |it: &&mut OsString| it.as_encoded_bytes().starts_with(b"LD_PRELOAD=");
     match environment.iter_mut().find(is_preload) {
         Some(variable) => variable.push(format!(":{path}")),

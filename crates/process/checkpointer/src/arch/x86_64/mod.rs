@@ -7,9 +7,11 @@ mod cpuid;
 #[allow(unsafe_code)]
 pub(crate) mod handler;
 mod registers;
+pub(crate) mod signal_frame;
 pub(crate) mod spin_loop;
 #[allow(unsafe_code)]
 pub(crate) mod stub;
+pub(crate) mod thread_abi;
 pub(crate) mod xsave;
 
 pub(crate) use context::{Context, XSAVE_TILE_DATA};

@@ -7,13 +7,18 @@
 use std::collections::BTreeSet;
 
 use iced_x86::{
-    ConstantOffsets, Decoder, DecoderOptions, FlowControl, Instruction, InstructionInfoFactory,
-    Mnemonic, OpAccess, Register,
+    Decoder, DecoderOptions, FlowControl, Instruction, InstructionInfoFactory, Mnemonic, OpAccess,
+    Register,
 };
 
 /// Maximum distance of a loop's instructions from the one at which it is found, in bytes.
 pub(crate) const RADIUS: u64 = 256;
+/// The opcode and the length of `jmp rel32`.
+const JUMP: u8 = 0xe9;
 const JUMP_BYTES: usize = 5;
+const PAUSE: [u8; 2] = [0xf3, 0x90];
+/// Maximum distance of a spin loop's instructions from its `pause`, in bytes.
+const PAUSE_DISTANCE: usize = 24;
 /// Calls `sched_yield` below the red zone, and preserves all registers and flags.
 #[rustfmt::skip]
 const YIELD: &[&[u8]] = &[
@@ -30,9 +35,25 @@ pub(crate) type Code = [u8; 2 * RADIUS as usize];
 /// A loop that only another thread can end.
 #[derive(Debug)]
 pub(crate) struct SpinLoop {
-    /// An instruction that each iteration executes and that is long enough to be replaced,
-    /// with its bytes.
-    site: Option<(Instruction, ConstantOffsets, Vec<u8>)>,
+    /// An instruction that each iteration executes and that is long enough to be replaced.
+    site: Option<Site>,
+}
+
+/// The instruction that a trampoline takes over.
+#[derive(Debug)]
+struct Site {
+    instruction: Instruction,
+    bytes: Vec<u8>,
+    /// The offset of the memory operand's displacement in `bytes`.
+    displacement_offset: usize,
+}
+
+/// The code that makes a [`SpinLoop`] yield.
+#[derive(Debug)]
+pub(crate) struct Patch {
+    pub(crate) trampoline: Vec<u8>,
+    /// The jump to the trampoline, which is written to the loop's [site](SpinLoop::site).
+    pub(crate) jump: Vec<u8>,
 }
 
 impl SpinLoop {
@@ -40,94 +61,144 @@ impl SpinLoop {
     pub(crate) fn find(code: &Code, address: u64) -> Option<Self> {
         let start = address.checked_sub(RADIUS)?;
         let bytes_from = |at: u64| &code[(at - start) as usize..];
-        let decode = |at| {
-            let mut decoder = Decoder::with_ip(64, bytes_from(at), at, DecoderOptions::NONE);
-            std::iter::from_fn(move || {
-                let it = decoder.decode();
-                (!it.is_invalid()).then(|| (it, decoder.get_constant_offsets(&it)))
-            })
-        };
-        let is_backward = |it: &Instruction| (start..=address).contains(&it.near_branch_target());
-        let is_local = |it: &Instruction| !matches!(it.mnemonic(), Mnemonic::Call | Mnemonic::Ret);
-        let following = decode(address).map(|it| it.0).take_while(is_local);
-        following.filter(is_backward).find_map(|jump| {
-            let body = decode(jump.near_branch_target()).take_while(|it| it.0.ip() <= jump.ip());
+
+        // Each jump back to `address` or beyond, up to the next call or return, may end a loop.
+        let mut jumps = decode(bytes_from(address), address)
+            .take_while(|it| !matches!(it.mnemonic(), Mnemonic::Call | Mnemonic::Ret))
+            .filter(|it| (start..=address).contains(&it.near_branch_target()));
+        jumps.find_map(|jump| {
+            let head = jump.near_branch_target();
+            let body = decode(bytes_from(head), head).take_while(|it| it.ip() <= jump.ip());
             let body = Vec::from_iter(body);
-            let is_movable = |(it, _): &&(Instruction, _)| {
-                let skips = |(other, _): &(Instruction, _)| {
-                    other.ip() < it.ip()
-                        && (it.next_ip()..=jump.ip()).contains(&other.near_branch_target())
-                };
-                it.len() >= JUMP_BYTES
-                    && it.flow_control() == FlowControl::Next
-                    && !body.iter().any(skips)
-            };
-            let site = body
-                .iter()
-                .find(is_movable)
-                .map(|&(it, offsets)| (it, offsets, bytes_from(it.ip())[..it.len()].to_vec()));
-            let is_aligned = body.last().is_some_and(|it| it.0.ip() == jump.ip());
-            (is_aligned && only_polls(body.iter().map(|it| &it.0), &jump)).then_some(Self { site })
+            // Decoding from the head must arrive at the same instruction boundary.
+            let is_aligned = body.last().is_some_and(|it| it.ip() == jump.ip());
+            if !is_aligned || !only_polls(&body, &jump) {
+                return None;
+            }
+            let replaceable = body.iter().find(|it| is_replaceable(it, &body, &jump));
+            let site = replaceable.map(|it| Site::new(bytes_from(it.ip()), it.ip()));
+            Some(Self { site })
         })
     }
 
     /// Returns the address of the instruction to replace, if the loop has one.
     pub(crate) fn site(&self) -> Option<u64> {
-        self.site.as_ref().map(|it| it.0.ip())
+        self.site.as_ref().map(|it| it.instruction.ip())
     }
 
-    /// Returns the code of a trampoline at `address`, and the code that replaces the instruction.
-    /// Returns `None` if the trampoline is too far away.
-    pub(crate) fn trampoline(&self, address: u64) -> Option<[Vec<u8>; 2]> {
-        let (instruction, offsets, bytes) = self.site.as_ref()?;
-        let distance = |from: u64, to: u64| {
-            let distance = i32::try_from(to.wrapping_sub(from) as i64);
-            distance.ok().map(i32::to_le_bytes)
-        };
-        let mut code = YIELD.concat();
-        let displacement = code.len() + offsets.displacement_offset();
-        code.extend(bytes);
-        let end = address + code.len() as u64;
-        if instruction.is_ip_rel_memory_operand() {
-            let moved = distance(end, instruction.ip_rel_memory_address())?;
-            code[displacement..][..moved.len()].copy_from_slice(&moved);
+    /// Returns the code for a trampoline at `address`, or `None` if that is too far away.
+    pub(crate) fn patch(&self, address: u64) -> Option<Patch> {
+        let site = self.site.as_ref()?;
+        let mut trampoline = YIELD.concat();
+        let displacement = trampoline.len() + site.displacement_offset;
+        trampoline.extend(&site.bytes);
+        let end = address + trampoline.len() as u64;
+        if site.instruction.is_ip_rel_memory_operand() {
+            let relocated = distance(end, site.instruction.ip_rel_memory_address())?;
+            trampoline[displacement..][..relocated.len()].copy_from_slice(&relocated);
         }
-        let jump = |from: u64, to| Some([&[0xe9][..], &distance(from + 5, to)?].concat());
-        code.extend(jump(end, instruction.next_ip())?);
-        Some([code, jump(instruction.ip(), address)?])
+        trampoline.extend(encode_jump(end, site.instruction.next_ip())?);
+        let jump = encode_jump(site.instruction.ip(), address)?;
+        Some(Patch { trampoline, jump })
     }
+}
+
+impl Site {
+    /// Decodes the instruction at the start of `bytes`, which are at `address`.
+    fn new(bytes: &[u8], address: u64) -> Self {
+        let mut decoder = Decoder::with_ip(64, bytes, address, DecoderOptions::NONE);
+        let instruction = decoder.decode();
+        Self {
+            instruction,
+            bytes: bytes[..instruction.len()].to_vec(),
+            displacement_offset: decoder
+                .get_constant_offsets(&instruction)
+                .displacement_offset(),
+        }
+    }
+}
+
+/// Returns whether the middle of `code` is near the instruction that marks a spin loop for the CPU.
+pub(crate) fn has_spin_hint(code: &Code) -> bool {
+    let near = &code[RADIUS as usize - PAUSE_DISTANCE..][..2 * PAUSE_DISTANCE];
+    near.windows(PAUSE.len()).any(|it| it == PAUSE)
+}
+
+/// Iterates over the instructions in `bytes`, which are at `address`, up to the first invalid one.
+fn decode(bytes: &[u8], address: u64) -> impl Iterator<Item = Instruction> {
+    let mut decoder = Decoder::with_ip(64, bytes, address, DecoderOptions::NONE);
+    std::iter::repeat_with(move || decoder.decode()).take_while(|it| !it.is_invalid())
+}
+
+/// Encodes the distance between two addresses, if it fits into 32 bits.
+fn distance(from: u64, to: u64) -> Option<[u8; 4]> {
+    let distance = i32::try_from(to.wrapping_sub(from) as i64).ok()?;
+    Some(distance.to_le_bytes())
+}
+
+fn encode_jump(from: u64, to: u64) -> Option<Vec<u8>> {
+    let mut code = vec![JUMP];
+    code.extend(distance(from + JUMP_BYTES as u64, to)?);
+    Some(code)
+}
+
+/// Returns whether a jump can take the place of `instruction`, and no branch in the `body` of the
+/// loop that ends with `jump` skips it.
+fn is_replaceable(instruction: &Instruction, body: &[Instruction], jump: &Instruction) -> bool {
+    let rest_of_loop = instruction.next_ip()..=jump.ip();
+    let skips = |branch: &Instruction| {
+        branch.ip() < instruction.ip() && rest_of_loop.contains(&branch.near_branch_target())
+    };
+    instruction.len() >= JUMP_BYTES
+        && instruction.flow_control() == FlowControl::Next
+        && !body.iter().any(skips)
+}
+
+/// Returns whether `instruction` is GCC's memory fence, `lock or [rsp], 0`, or the same with `add`.
+fn is_fence(instruction: &Instruction) -> bool {
+    matches!(instruction.mnemonic(), Mnemonic::Or | Mnemonic::Add)
+        && instruction.memory_base() == Register::RSP
+        && instruction.try_immediate(1).is_ok_and(|it| it == 0)
 }
 
 /// Returns whether the `body` of a loop that ends with `jump` loads from memory, and leaves nothing
 /// behind that its next iteration reads.
-fn only_polls<'a>(body: impl Iterator<Item = &'a Instruction>, jump: &Instruction) -> bool {
-    let (mut factory, mut loads) = (InstructionInfoFactory::new(), false);
-    let (mut inputs, mut outputs) = (BTreeSet::new(), BTreeSet::new());
+fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
     let is_read = |access| matches!(access, OpAccess::Read | OpAccess::CondRead);
+    let mut factory = InstructionInfoFactory::new();
+    let mut loads = false;
+    // The registers that an iteration reads before it writes them, and those that it writes.
+    let mut inputs = BTreeSet::new();
+    let mut outputs = BTreeSet::new();
     for instruction in body {
-        let info = factory.info(instruction);
-        // GCC's memory fence is `lock or [rsp], 0`.
-        let is_fence = matches!(instruction.mnemonic(), Mnemonic::Or | Mnemonic::Add)
-            && instruction.memory_base() == Register::RSP
-            && instruction.try_immediate(1).is_ok_and(|it| it == 0);
-        let stays = match instruction.flow_control() {
+        let can_continue_loop = match instruction.flow_control() {
             FlowControl::Next | FlowControl::ConditionalBranch => true,
             FlowControl::UnconditionalBranch => {
                 (jump.near_branch_target()..=jump.ip()).contains(&instruction.near_branch_target())
             }
             _ => false,
         };
-        if !stays || !is_fence && !info.used_memory().iter().all(|it| is_read(it.access())) {
+        if !can_continue_loop {
             return false;
         }
-        loads |= !is_fence && !info.used_memory().is_empty();
-        let registers = info.used_registers().iter();
-        let read = registers
-            .clone()
-            .filter(|it| it.access() != OpAccess::Write);
-        let read = read.map(|it| it.register().full_register());
-        inputs.extend(read.filter(|it| !outputs.contains(it)));
-        let written = registers.filter(|it| !is_read(it.access()));
+
+        let info = factory.info(instruction);
+        if !is_fence(instruction) {
+            if !info.used_memory().iter().all(|it| is_read(it.access())) {
+                return false;
+            }
+            loads |= !info.used_memory().is_empty();
+        }
+        for used in info.used_registers() {
+            let register = used.register().full_register();
+            if used.access() != OpAccess::Write && !outputs.contains(&register) {
+                inputs.insert(register);
+            }
+        }
+        let written = info
+            .used_registers()
+            .iter()
+            .filter(|it| !is_read(it.access()));
         outputs.extend(written.map(|it| it.register().full_register()));
     }
     loads && inputs.is_disjoint(&outputs)

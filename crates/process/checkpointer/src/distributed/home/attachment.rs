@@ -1,6 +1,6 @@
 //! The methods through which a [`ProcessTree`] uses its [`Home`].
 
-use super::{Home, Peer, Phase};
+use super::{Home, Phase};
 use crate::distributed::{Link, Profile};
 use crate::error::{Error, Result};
 use crate::tracer::ProcessTree;
@@ -12,20 +12,11 @@ impl ProcessTree {
     }
 
     /// Adds a node. The threads are redistributed if they already are distributed.
-    pub fn attach(
-        &mut self,
-        Link {
-            connection,
-            name,
-            address,
-            cpus,
-        }: Link,
-    ) {
+    pub fn attach(&mut self, link: Link) {
         if let Some(home) = &mut self.home {
-            let peer = Peer::new(name, Some(connection), cpus);
-            home.joining.push(Peer { address, ..peer });
+            home.peers.join(link);
             if home.phase != Phase::Local && home.fits_at_home() {
-                home.gather(None);
+                home.request_gather(None);
             }
         }
     }
@@ -45,7 +36,7 @@ impl ProcessTree {
         profile.unwrap_or_default()
     }
 
-    /// Calls a method of the home, if there is one.
+    /// Calls a method of the home, if there is one. An error ends the distribution.
     pub(crate) fn with_home<T: Default>(
         &mut self,
         method: impl FnOnce(&mut Home, &mut Self) -> Result<T>,
@@ -74,9 +65,11 @@ impl Home {
         }
         // The process may have exited.
         let _ = crate::sys::kill(self.memory.pid, libc::SIGKILL);
-        if !matches!(result, Err(Error::Gone)) || self.clear(tree).is_err() {
-            tree.signal(libc::SIGKILL);
-            (self.phase, self.node) = (Phase::Ended, None);
+        if matches!(result, Err(Error::Gone)) && self.clear(tree).is_ok() {
+            return;
         }
+        tree.signal(libc::SIGKILL);
+        self.enter(Phase::Ended);
+        self.node = None;
     }
 }

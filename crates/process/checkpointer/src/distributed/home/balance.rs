@@ -43,10 +43,48 @@ pub(super) struct Totals {
     pub(super) pushed_pages: u64,
 }
 
+/// How one window compares with running at home.
+struct Estimate {
+    /// The time that distribution has saved, in microseconds. A loss is negative.
+    gain: f64,
+    is_thrashing: bool,
+}
+
+impl Totals {
+    fn since(self, earlier: Self) -> Self {
+        Self {
+            computing: self.computing - earlier.computing,
+            communicating: self.communicating - earlier.communicating,
+            cold_misses: self.cold_misses - earlier.cold_misses,
+            pushed_pages: self.pushed_pages - earlier.pushed_pages,
+        }
+    }
+
+    /// Compares a window with these times, which has lasted `elapsed`, with a home of `cpus` cores.
+    fn estimate(self, elapsed: Micros, cpus: f64) -> Estimate {
+        let elapsed = elapsed as f64;
+        let computing = self.computing as f64;
+        let communicating = self.communicating as f64;
+        // At home, the threads that communicate here would compute too.
+        let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
+        // A thread that waits at a barrier for pushed pages looks like an idle one.
+        let pushing = TRANSFER_COST * self.pushed_pages as f64;
+        // The rest of the window is idle time, which the home would have as well.
+        let gain = (computing / parallelism - elapsed).max(-communicating - pushing);
+        // The first distribution of the data is not typical of the rest of the run.
+        let gain = gain.max((gain + self.cold_misses as f64).min(0.0));
+        Estimate {
+            gain,
+            is_thrashing: THRASHING_SLOWDOWN * computing / parallelism < elapsed && gain < 0.0,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Balance {
     /// The start of the current window, and the totals by then.
-    window: (Micros, Totals),
+    start: Micros,
+    totals: Totals,
     /// The time that distribution has saved, in microseconds. A loss is negative.
     gain: f64,
     /// The highest value of `gain` in this distribution.
@@ -66,20 +104,25 @@ pub(super) struct Balance {
 impl Balance {
     /// Starts a window, so that the time before `now` does not count.
     pub(super) fn restart(&mut self, now: Micros, totals: Totals) {
-        self.window = (now, totals);
+        self.start = now;
+        self.totals = totals;
     }
 
     /// Returns when the current window has started.
     pub(super) fn start(&self) -> Micros {
-        self.window.0
+        self.start
     }
 
     /// Returns what it costs to gather the threads with `pages`, and to distribute them again, or
     /// what it may cost to learn their transfers if that is more.
     fn tolerance(&self, pages: u64) -> f64 {
-        let limit = self.computed.max(self.start() / LEARNING_ONE_IN);
+        let moving = PAGE_COST * pages as f64;
+        if !self.is_learning {
+            return LOSS_MIN + moving;
+        }
+        let limit = self.computed.max(self.start / LEARNING_ONE_IN);
         let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64));
-        LOSS_MIN + (PAGE_COST * pages as f64).max(f64::from(self.is_learning) * learning)
+        LOSS_MIN + moving.max(learning)
     }
 
     /// Returns how much more may be lost. Earlier gains replace the tolerance instead of adding to
@@ -104,25 +147,19 @@ impl Balance {
         cpus: f64,
         pages: u64,
     ) -> Option<Micros> {
-        let (start, before) = std::mem::replace(&mut self.window, (now, totals));
-        let elapsed = (now - start) as f64;
-        let computing = (totals.computing - before.computing) as f64;
-        self.computed += computing as Micros;
-        let communicating = (totals.communicating - before.communicating) as f64;
-        // At home, the threads that communicate here would compute too.
-        let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
-        // A thread that waits at a barrier for pushed pages looks like an idle one.
-        let pushing = TRANSFER_COST * (totals.pushed_pages - before.pushed_pages) as f64;
-        // The rest of the window is idle time, which the home would have as well.
-        let gain = (computing / parallelism - elapsed).max(-communicating - pushing);
+        let window = totals.since(self.totals);
+        let Estimate { gain, is_thrashing } = window.estimate(now - self.start, cpus);
+        self.restart(now, totals);
+        self.computed += window.computing;
         self.pages = self.pages.max(pages);
-        // The first distribution of the data is not typical of the rest of the run.
-        let cold_misses = (totals.cold_misses - before.cold_misses) as f64;
-        let gain = gain.max((gain + cold_misses).min(0.0));
         self.gain = (self.gain + gain).min(GAIN_MAX);
         self.peak = self.peak.max(self.gain);
-        let is_thrashing = THRASHING_SLOWDOWN * computing / parallelism < elapsed && gain < 0.0;
-        self.thrashing = f64::from(is_thrashing) * (self.thrashing - gain);
+        self.thrashing = if is_thrashing {
+            self.thrashing - gain
+        } else {
+            0.0
+        };
+
         let tolerance = self.tolerance(pages);
         if self.gain > tolerance {
             self.stay_factor = 0;
@@ -130,14 +167,22 @@ impl Balance {
         if self.margin(pages) > 0.0 && self.thrashing < THRASHING_MAX + PAGE_COST * pages as f64 {
             return None;
         }
-        (self.pages, self.computed) = (0, 0);
-        self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
+        Some(self.end_distribution(tolerance, pages))
+    }
+
+    /// Forgets a distribution that has not paid, and returns how long the threads stay at home.
+    fn end_distribution(&mut self, tolerance: f64, pages: u64) -> Micros {
         // A single long stall, as during a network outage, is not typical of the program.
         let loss = (self.peak - self.gain)
             .max(self.thrashing)
             .min(2.0 * tolerance);
-        (self.gain, self.peak, self.thrashing) = Default::default();
-        Some(self.stay_factor * (loss + TRANSFER_COST * pages as f64) as Micros)
+        self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
+        self.pages = 0;
+        self.computed = 0;
+        self.gain = 0.0;
+        self.peak = 0.0;
+        self.thrashing = 0.0;
+        self.stay_factor * (loss + TRANSFER_COST * pages as f64) as Micros
     }
 }
 

@@ -17,7 +17,9 @@ use crate::{PAGE_BYTES, RangeSet, procfs, sys};
 
 /// Number of evicted bytes that are freed together.
 const FREE_BYTES: u64 = 8 << 20;
+/// Maximum number of `madvise` calls in one batch.
 const FREE_CALLS_MAX: usize = 1024;
+const BLOCK_PAGES: usize = (BLOCK_BYTES / PAGE_BYTES) as usize;
 
 /// Returns whether the link to a `descriptor` in `/proc` refers to the memory of a process.
 pub(super) fn is_memory_file(descriptor: &Path) -> bool {
@@ -26,10 +28,10 @@ pub(super) fn is_memory_file(descriptor: &Path) -> bool {
 
 /// Fails if the program could access its memory through a descriptor, which bypasses the caches.
 pub(super) fn check_descriptors(pid: Pid) -> Result<()> {
-    match procfs::descriptors(pid).any(|it| is_memory_file(&it.path())) {
-        true => Err(Error::Unsupported("has /proc/self/mem open".to_owned())),
-        false => Ok(()),
+    if procfs::descriptors(pid).any(|it| is_memory_file(&it.path())) {
+        return Err(Error::Unsupported("has /proc/self/mem open".to_owned()));
     }
+    Ok(())
 }
 
 /// The frames of [`MEMORY`](plurix_coherence::MEMORY).
@@ -61,12 +63,14 @@ impl Memory {
 
     /// Returns the calls that free the evicted pages, unless `cache` has them again.
     pub(super) fn free(&mut self, cache: &Cache) -> Batch {
-        let (evicted, mut batch) = (std::mem::take(&mut self.evicted), Batch::default());
+        let evicted = std::mem::take(&mut self.evicted);
         let pages = evicted
             .iter()
-            .flat_map(|it| it.step_by(PAGE_BYTES as usize));
-        let absent = pages.filter(|it| !cache.permits(*it, Access::Read));
-        let absent = RangeSet::from_iter(absent.map(|it| it..it + PAGE_BYTES));
+            .flat_map(|range| range.step_by(PAGE_BYTES as usize));
+        let absent = pages.filter(|page| !cache.permits(*page, Access::Read));
+        let absent = RangeSet::from_iter(absent.map(|page| page..page + PAGE_BYTES));
+
+        let mut batch = Batch::default();
         for Range { start, end } in absent.iter().take(FREE_CALLS_MAX) {
             let advice = libc::MADV_DONTNEED as u64;
             batch.try_call(libc::SYS_madvise, &[start, end - start, advice]);
@@ -78,16 +82,27 @@ impl Memory {
 
     /// Returns the mask of the `pages` that are zero because they have never been accessed.
     fn untouched(&self, pages: Pages) -> u64 {
-        let (mut entries, all) = ([0_u64; 64], pages.with(!0));
         // Reading a page of the stack makes the kernel grow its mapping, which a checkpoint needs.
         let stack = Pages::within(pages.block, &self.layout.stack).mask;
-        let (candidates, offset) = (self.unneeded(pages) & !stack, all.start() / PAGE_BYTES * 8);
-        let pagemap = self.pagemap.as_ref().filter(|_| candidates != 0);
-        if pagemap.is_none_or(|it| it.read_exact_at(entries.as_mut_bytes(), offset).is_err()) {
+        let candidates = self.unneeded(pages) & !stack;
+        let Some(pagemap) = self.pagemap.as_ref().filter(|_| candidates != 0) else {
+            return 0;
+        };
+
+        // The file has one word of flags for each page of the address space.
+        let mut entries = [0_u64; BLOCK_PAGES];
+        let offset = pages.block * size_of_val(&entries) as u64;
+        if pagemap
+            .read_exact_at(entries.as_mut_bytes(), offset)
+            .is_err()
+        {
             return 0;
         }
         let exists = (MemoryPageFlags::PRESENT | MemoryPageFlags::SWAP).bits();
-        candidates & (entries.iter()).rfold(0, |all, it| all << 1 | u64::from(it & exists == 0))
+        let absent = entries
+            .iter()
+            .rfold(0, |mask, entry| mask << 1 | u64::from(entry & exists == 0));
+        candidates & absent
     }
 }
 
@@ -117,9 +132,9 @@ impl Frames for Memory {
     }
 
     /// Pages that are not mapped are zero. A node may prefetch them during an `munmap`.
-    fn read(&mut self, all: Pages) -> Result<Contents> {
-        let zero = self.untouched(all);
-        let pages = all.with(all.mask & !zero);
+    fn read(&mut self, requested: Pages) -> Result<Contents> {
+        let zero = self.untouched(requested);
+        let pages = requested.with(requested.mask & !zero);
         let mut bytes = vec![0; pages.bytes()];
         let ranges = Vec::from_iter(pages.ranges());
         let copied = sys::read_memory(self.pid, &ranges, &mut bytes).unwrap_or(0);
@@ -132,9 +147,10 @@ impl Frames for Memory {
                 let _ = memory.read_exact_at(page, address);
             }
         }
-        Ok(Contents::with_zeros(all, zero, bytes))
+        Ok(Contents::with_zeros(requested, zero, bytes))
     }
 
+    /// Only notes the pages, because freeing them takes a system call in a deputy.
     fn evict(&mut self, pages: Pages) -> Result<()> {
         // `ps` reads the command line and the environment from the top of the stack.
         let top = self.layout.stack.end.saturating_sub(BLOCK_BYTES)..self.layout.stack.end;
@@ -151,7 +167,10 @@ impl Frames for Memory {
     /// Pages of files stay, because freeing them gains nothing.
     fn unneeded(&self, pages: Pages) -> u64 {
         let block = pages.with(!0).ranges();
-        let anonymous = block.flat_map(|it| self.layout.anonymous.within(it));
-        pages.mask & anonymous.fold(0, |all, it| all | Pages::within(pages.block, &it).mask)
+        let anonymous = block.flat_map(|range| self.layout.anonymous.within(range));
+        pages.mask
+            & anonymous.fold(0, |mask, range| {
+                mask | Pages::within(pages.block, &range).mask
+            })
     }
 }

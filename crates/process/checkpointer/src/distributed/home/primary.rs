@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use plurix_coherence::{NodeId, Phase};
 
+use crate::distributed::HOME_NODE;
 use crate::distributed::message::SerialCost;
 
 /// Initial number of [reports](SerialCost) after which the thread leaves the home. Smaller
@@ -33,8 +34,10 @@ pub(super) struct Primary {
 impl Primary {
     /// Handles a report from the thread's node. Returns whether the thread has a new target.
     pub(super) fn on_cost(&mut self, cost: SerialCost) -> bool {
-        if std::mem::replace(&mut self.phase, cost.phase) != cost.phase {
-            (self.moves, self.reports) = Default::default();
+        if cost.phase != self.phase {
+            self.phase = cost.phase;
+            self.moves = 0;
+            self.reports.clear();
         }
         let reports = self.reports.entry(cost.node).or_default();
         *reports += 1;
@@ -46,11 +49,18 @@ impl Primary {
         if *reports < threshold || self.target.is_some() {
             return false;
         }
-        let has_failed = self.moves > 0 && cost.is_stalled;
-        self.failures += u32::from(has_failed);
-        self.moves = if has_failed { 0 } else { self.moves + 1 };
+
         self.reports.clear();
-        self.target = Some(if has_failed { 0 } else { cost.node }).filter(|it| *it != self.node);
+        // A thread that still stalls after a move needs the pages of several nodes.
+        let target = if self.moves > 0 && cost.is_stalled {
+            self.failures += 1;
+            self.moves = 0;
+            HOME_NODE
+        } else {
+            self.moves += 1;
+            cost.node
+        };
+        self.target = (target != self.node).then_some(target);
         self.target.is_some()
     }
 }

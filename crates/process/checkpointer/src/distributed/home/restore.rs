@@ -4,7 +4,6 @@ use plurix_coherence::{NodeId, Pages};
 
 use super::Home;
 use crate::RangeSet;
-use crate::distributed::message::ToNode;
 use crate::distributed::node::{RESERVE_BYTES, too_small};
 use crate::distributed::team::Team;
 use crate::error::{Error, Result};
@@ -31,38 +30,40 @@ impl Home {
         plurix_sys::cgroup::available_memory().saturating_sub(2 * RESERVE_BYTES)
     }
 
+    /// Loads the `unloaded` pages into the process in steps, passes each step on to the node with
+    /// the most room, and resumes the job.
     fn scatter(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         source: &mut dyn PageSource,
-        Unloaded { pid, base, pages }: Unloaded,
+        unloaded: Unloaded,
     ) -> Result<()> {
-        if !self.prepare_nodes(tree, host, pid)? {
+        if !self.prepare_nodes(tree, host, unloaded.pid)? {
             return Err(too_small());
         }
-        self.round += 1;
-        let round = self.round;
-        self.broadcast(|| ToNode::Round(round, Team::default(), Vec::new()))?;
-        self.run_until(tree, host, None, |home, _| {
-            Ok(home.peers.iter().all(|it| it.report.available > 0))
+        // The nodes accept pages, and report their memory, only during a round.
+        self.announce_round(&Team::default(), &[])?;
+        self.serve_until(tree, host, |home| {
+            home.peers.iter().all(|it| it.report.available > 0)
         })?;
-        let room = |it: &super::Peer| it.report.available.saturating_sub(RESERVE_BYTES);
-        let mut rooms = Vec::from_iter(self.peers.iter().map(room));
-        if rooms.iter().sum::<u64>() < pages.len() {
+        let available = self.peers.iter().map(|it| it.report.available);
+        let mut rooms = Vec::from_iter(available.map(|it| it.saturating_sub(RESERVE_BYTES)));
+        if rooms.iter().sum::<u64>() < unloaded.pages.len() {
             return Err(too_small());
         }
-        let (main, source) = (Tracee::main(pid), &mut Shifted(source, base));
-        for pages in pages.chunks(STEP_BYTES) {
-            memory::load(source, &pages, |range, bytes| {
-                main.write(range.start, bytes)
-            })?;
-            let largest = (0..).zip(&mut rooms).max_by_key(|it| *it.1);
+
+        let main = Tracee::main(unloaded.pid);
+        let source = &mut Shifted(source, unloaded.base);
+        for step in unloaded.pages.chunks(STEP_BYTES) {
+            memory::load(source, &step, |range, bytes| main.write(range.start, bytes))?;
+            let largest = (0..).zip(&mut rooms).max_by_key(|(_, room)| **room);
             let (node, room): (NodeId, _) = largest.ok_or_else(too_small)?;
-            *room = room.saturating_sub(pages.len());
-            let blocks = pages.iter().flat_map(Pages::covering);
-            blocks.for_each(|it| self.cache.give(it, node));
-            self.run_until(tree, host, None, |home, _| Ok(home.cache.is_idle()))?;
+            *room = room.saturating_sub(step.len());
+            for pages in step.iter().flat_map(Pages::covering) {
+                self.cache.give(pages, node);
+            }
+            self.serve_until(tree, host, |home| home.cache.is_idle())?;
             tree.events.run(main, &mut self.memory.free(&self.cache))?;
         }
         self.resume(tree)
@@ -89,7 +90,7 @@ impl ProcessTree {
         let Some(unloaded) = self.unloaded.take() else {
             return Ok(());
         };
-        match self.with_home(|home, process| home.scatter(process, host, source, unloaded)) {
+        match self.with_home(|home, tree| home.scatter(tree, host, source, unloaded)) {
             Err(Error::Unsupported(reason)) => Err(Error::Incompatible(format!(
                 "the program {reason}, so it needs all of its memory on one host; resume the job on \
                  a larger host"

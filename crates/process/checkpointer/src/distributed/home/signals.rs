@@ -4,13 +4,13 @@
 //! signal frame pinned, the kernel writes that frame, or reads it for `rt_sigreturn`. The deputy
 //! stops again before it executes an instruction of the program, and the thread moves back.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use libc::*;
 use plurix_coherence::{Claim, Micros, Pages};
 
 use super::Home;
-use crate::arch::{stub, xsave};
+use crate::arch::{Registers, signal_frame, stub, xsave};
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
@@ -19,8 +19,10 @@ use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Host, ProcessTree, RESERVED, Tracee};
 
-/// Maximum size of a signal frame, including the red zone.
-const FRAME_BYTES: u64 = 16 << 10;
+/// The signals that stop a process by default.
+pub(super) const STOP_SIGNALS: RangeInclusive<i32> = SIGSTOP..=SIGTTOU;
+/// Those signals and `SIGCONT`, which discard each other while they are pending.
+const JOB_CONTROL_SIGNALS: RangeInclusive<i32> = SIGCONT..=SIGTTOU;
 /// The threads are gathered if deliveries would take more than one part in this many of the time.
 const DELIVERY_ONE_IN: Micros = 10;
 const ACTION: &str = "deliver a signal";
@@ -35,35 +37,80 @@ pub(super) enum Disposition {
 }
 
 impl Disposition {
+    /// Returns what `signal` currently does to the process of thread `tid`.
     pub(super) fn of(tid: Pid, signal: i32) -> Result<Self> {
         let status = procfs::status(tid)?;
-        let is_in = |set: u64| set >> (signal - 1) & 1 == 1;
         Ok(match signal {
-            _ if is_in(status.sigcgt) => Self::Handled,
-            _ if is_in(status.sigign) => Self::Ignored,
+            _ if status.sigcgt & mask_of(signal) != 0 => Self::Handled,
+            _ if status.sigign & mask_of(signal) != 0 => Self::Ignored,
             SIGCHLD | SIGCONT | SIGURG | SIGWINCH => Self::Ignored,
-            SIGSTOP..=SIGTTOU => Self::Stops,
+            _ if STOP_SIGNALS.contains(&signal) => Self::Stops,
             _ => Self::Terminates,
         })
     }
 }
 
+/// Returns the signal set that contains only `signal`.
+fn mask_of(signal: i32) -> u64 {
+    1 << (signal - 1)
+}
+
+/// A signal that a paused thread is about to receive.
+#[derive(Debug, Clone, Copy)]
+struct Pending {
+    disposition: Disposition,
+    /// Whether the thread blocks it, apart from a call such as `sigsuspend` that has unblocked it.
+    is_blocked: bool,
+    /// Whether it follows the previous delivery closely.
+    is_frequent: bool,
+}
+
+/// What the home does about a [`Pending`] signal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    /// The kernel acts on the signal while the pages stay on the nodes.
+    InPlace,
+    Gather,
+    /// Gathering is not necessary, but faster.
+    GatherWhileFrequent,
+    /// The process could stop only at home, where it does not fit.
+    Discard,
+}
+
+impl Pending {
+    fn classify(self, fits_at_home: bool) -> Delivery {
+        match self.disposition {
+            Disposition::Handled if fits_at_home && self.is_frequent => {
+                Delivery::GatherWhileFrequent
+            }
+            _ if self.is_blocked => Delivery::Gather,
+            Disposition::Handled => Delivery::InPlace,
+            // A core dump needs all memory.
+            _ if fits_at_home => Delivery::Gather,
+            Disposition::Stops => Delivery::Discard,
+            Disposition::Ignored | Disposition::Terminates => Delivery::InPlace,
+        }
+    }
+}
+
 /// Makes `signals` pending for a stopped thread.
 pub(super) fn queue(tree: &mut ProcessTree, tracee: Tracee, signals: &[SignalInfo]) -> Result<()> {
-    let (Tracee { tid, pid }, mut batch) = (tracee, Batch::default());
+    let Tracee { tid, pid } = tracee;
+    let mut batch = Batch::default();
     for info in signals {
         let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(info)];
         batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
     }
     tree.events.run(tracee, &mut batch)?;
+
     // The SIGSTOP that ends the batch has discarded SIGCONT.
     let last = signals
         .iter()
-        .rfind(|it| (SIGCONT..=SIGTTOU).contains(&it.signal));
-    match last.is_some_and(|it| it.signal == SIGCONT) {
-        true => sys::kill(pid, SIGCONT).context(ACTION),
-        false => Ok(()),
+        .rfind(|it| JOB_CONTROL_SIGNALS.contains(&it.signal));
+    if last.is_some_and(|it| it.signal == SIGCONT) {
+        sys::kill(pid, SIGCONT).context(ACTION)?;
     }
+    Ok(())
 }
 
 impl Home {
@@ -75,48 +122,72 @@ impl Home {
         host: &mut dyn Host,
         paused_at: Micros,
     ) -> Result<bool> {
-        let (pid, fits) = (self.memory.pid, self.fits_at_home());
+        let fits_at_home = self.fits_at_home();
         for tid in Vec::from_iter(self.threads.keys().copied()) {
-            let (tracee, registers) =
-                (Tracee { tid, pid }, ptrace::registers(tid).context(ACTION)?);
+            let tracee = self.deputy(tid);
+            let registers = ptrace::registers(tid).context(ACTION)?;
             let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
             // A thread that is gathered repeats its instruction, which gives the exact signal.
-            if thread.fault.is_some() && fits || tree.tasks.get(tid).is_in_vdso_signal() {
+            if (thread.fault.is_some() && fits_at_home) || tree.tasks.get(tid).is_in_vdso_signal() {
                 return Ok(false);
             }
-            thread.signals.splice(..0, thread.fault.take());
-            if let Some(&info) = thread.signals.first() {
-                let disposition = Disposition::of(tid, info.signal)?;
-                // A core dump needs all memory, and calls such as `sigsuspend` unblock a signal.
-                let is_frequent = paused_at < self.next_delivery_at;
-                let mask = ptrace::signal_mask(tid).context(ACTION)?;
-                if fits && is_frequent && disposition == Disposition::Handled {
-                    let text = "the program's threads return to one station while it handles frequent signals";
-                    self.warn(host, text.to_owned());
+            if let Some(fault) = thread.fault.take() {
+                thread.signals.insert(0, fault);
+            }
+
+            if let Some(info) = thread.signals.first() {
+                let pending = Pending {
+                    disposition: Disposition::of(tid, info.signal)?,
+                    is_blocked: ptrace::signal_mask(tid).context(ACTION)? & mask_of(info.signal)
+                        != 0,
+                    is_frequent: paused_at < self.next_delivery_at,
+                };
+                if !self.deliver_first_signal(tree, host, tid, pending.classify(fits_at_home))? {
                     return Ok(false);
                 }
-                if fits && disposition != Disposition::Handled || mask >> (info.signal - 1) & 1 == 1
-                {
-                    return Ok(false);
-                }
-                let mut signals = std::mem::take(&mut thread.signals);
-                (thread.timed_wait, tree.tasks.get(tid).timed_wait) = (None, None);
-                if disposition == Disposition::Stops {
-                    let text = "the program ignores signals that would stop it, because its \
-                                memory does not fit on one host";
-                    self.warn(host, text.to_owned());
-                } else {
-                    signals.extend(self.enter_handler(tree, host, tracee, info)?);
-                }
-                // The parked deputy receives these again.
-                queue(tree, tracee, &signals[1..])?;
             } else if registers.is_restarting() && registers.syscall_number() == SYS_rt_sigreturn {
-                let frame = registers.stack_pointer() - 8..registers.stack_pointer() + FRAME_BYTES;
-                let leave = |tree: &mut ProcessTree| leave_handler(tree, tracee);
-                self.with_pinned(tree, host, &[frame], leave)?;
+                let frame = signal_frame::read_by_sigreturn(&registers);
+                self.with_pinned(tree, host, &[frame], |tree| leave_handler(tree, tracee))?;
             }
         }
         self.next_delivery_at = now() + DELIVERY_ONE_IN * (now() - paused_at);
+        Ok(true)
+    }
+
+    /// Performs the `delivery` of a thread's first signal. Returns `false` if that means gathering.
+    fn deliver_first_signal(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        tid: Pid,
+        delivery: Delivery,
+    ) -> Result<bool> {
+        match delivery {
+            Delivery::Gather => return Ok(false),
+            Delivery::GatherWhileFrequent => {
+                let text = "the program's threads return to one station while it handles frequent \
+                            signals";
+                self.warn(host, text.to_owned());
+                return Ok(false);
+            }
+            Delivery::InPlace | Delivery::Discard => {}
+        }
+
+        let tracee = self.deputy(tid);
+        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+        let mut signals = std::mem::take(&mut thread.signals);
+        let first = signals.remove(0);
+        thread.timed_wait = None;
+        tree.tasks.get(tid).timed_wait = None;
+        if delivery == Delivery::Discard {
+            let text = "the program ignores signals that would stop it, because its memory does \
+                        not fit on one host";
+            self.warn(host, text.to_owned());
+        } else {
+            signals.extend(self.enter_handler(tree, host, tracee, first)?);
+        }
+        // The parked deputy receives these again.
+        queue(tree, tracee, &signals)?;
         Ok(true)
     }
 
@@ -128,42 +199,20 @@ impl Home {
         tracee: Tracee,
         info: SignalInfo,
     ) -> Result<Vec<SignalInfo>> {
-        let (tid, mut batch) = (tracee.tid, Batch::default());
-        let stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
+        let mut batch = Batch::default();
+        let alternate_stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
         tree.events.run(tracee, &mut batch)?;
-        let [base, _, size]: [u64; 3] = batch.get(stack);
-        let registers = ptrace::registers(tid).context(ACTION)?;
-        let tops = [registers.stack_pointer(), base + size];
-        let frames = tops.map(|it| it.saturating_sub(FRAME_BYTES)..it);
+        let [base, _flags, size]: [u64; 3] = batch.get(alternate_stack);
+
+        // The kernel writes the frame to the current stack or to the alternate one.
+        let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        let frames = [registers.stack_pointer(), base + size].map(signal_frame::written_below);
         self.with_pinned(tree, host, &frames, |tree| {
-            // SIGCONT and stop signals discard each other while they are pending, and each batch
-            // ends with SIGSTOP. Another signal therefore takes their place until the thread stops.
-            let mut pending = info;
-            if (SIGCONT..=SIGTTOU).contains(&info.signal) {
-                pending.signal = SIGRTMAX();
-            }
-            queue(tree, tracee, &[pending])?;
-            let (mask, mut others) = (ptrace::signal_mask(tid).context(ACTION)?, Vec::new());
-            // The deputy lacks the program's memory, so it must never run the program's code.
-            let mut parked = registers;
-            parked.jump_to(RESERVED.start + stub::END);
-            ptrace::set_registers(tid, parked).context(ACTION)?;
-            ptrace::set_signal_mask(tid, !(1 << (pending.signal - 1))).context(ACTION)?;
-            loop {
-                ptrace::resume(tid, 0, false).context(ACTION)?;
-                match tree.events.wait_for(tid)? {
-                    Stop::Signal(signal) if signal == pending.signal => break,
-                    Stop::Signal(_) => others.push(ptrace::signal_info(tid).context(ACTION)?),
-                    _ => {}
-                }
-            }
-            ptrace::set_registers(tid, registers).context(ACTION)?;
-            ptrace::set_signal_mask(tid, mask).context(ACTION)?;
-            ptrace::set_signal_info(tid, info).context(ACTION)?;
-            stop_after(tree, tid, info.signal).map(|()| others)
+            inject(tree, tracee, registers, info)
         })
     }
 
+    /// Runs `action` while the mapped parts of `ranges` are pinned for writing.
     fn with_pinned<T>(
         &mut self,
         tree: &mut ProcessTree,
@@ -171,19 +220,62 @@ impl Home {
         ranges: &[Range<u64>],
         action: impl FnOnce(&mut ProcessTree) -> Result<T>,
     ) -> Result<T> {
-        let mapped = (ranges.iter()).flat_map(|it| self.memory.layout.within(it.clone()));
+        let mapped = ranges
+            .iter()
+            .flat_map(|it| self.memory.layout.within(it.clone()));
         let pages = mapped.flat_map(Pages::covering);
         let pin = self.cache.pin(pages.map(|it| (it, Claim::Write)));
-        self.run_until(tree, host, None, |home, _| Ok(home.cache.is_pinned(pin)))?;
+        self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
         let result = action(tree);
         self.cache.unpin(pin);
         result
     }
 }
 
+/// Makes the kernel deliver a signal to a stopped deputy with these `registers`, without running
+/// the program's code. Returns the other signals that have arrived meanwhile.
+fn inject(
+    tree: &mut ProcessTree,
+    tracee: Tracee,
+    registers: Registers,
+    info: SignalInfo,
+) -> Result<Vec<SignalInfo>> {
+    let tid = tracee.tid;
+    // A tracer can inject a signal only at the stop for one. That carrier must not be a job control
+    // signal, which the SIGSTOP at the end of each batch could discard.
+    let mut carrier = info;
+    if JOB_CONTROL_SIGNALS.contains(&info.signal) {
+        carrier.signal = SIGRTMAX();
+    }
+    queue(tree, tracee, &[carrier])?;
+
+    // The deputy lacks the program's memory, so it waits for the carrier in the stub.
+    let mask = ptrace::signal_mask(tid).context(ACTION)?;
+    let mut parked = registers;
+    parked.jump_to(RESERVED.start + stub::END);
+    ptrace::set_registers(tid, parked).context(ACTION)?;
+    ptrace::set_signal_mask(tid, !mask_of(carrier.signal)).context(ACTION)?;
+    let mut others = Vec::new();
+    loop {
+        ptrace::resume(tid, 0, false).context(ACTION)?;
+        match tree.events.wait_for(tid)? {
+            Stop::Signal(signal) if signal == carrier.signal => break,
+            Stop::Signal(_) => others.push(ptrace::signal_info(tid).context(ACTION)?),
+            _ => {}
+        }
+    }
+
+    ptrace::set_registers(tid, registers).context(ACTION)?;
+    ptrace::set_signal_mask(tid, mask).context(ACTION)?;
+    ptrace::set_signal_info(tid, info).context(ACTION)?;
+    stop_after(tree, tid, info.signal)?;
+    Ok(others)
+}
+
 /// Executes the `rt_sigreturn` call that a paused thread is restarting.
 fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
-    let (tid, mut registers) = (tracee.tid, ptrace::registers(tracee.tid).context(ACTION)?);
+    let tid = tracee.tid;
+    let mut registers = ptrace::registers(tid).context(ACTION)?;
     registers.jump_to_syscall(RESERVED.start + stub::CALL, SYS_rt_sigreturn);
     ptrace::set_registers(tid, registers).context(ACTION)?;
     // The call restores the mask from the frame.
@@ -191,6 +283,7 @@ fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
     loop {
         ptrace::resume(tid, 0, true).context(ACTION)?;
         if tree.events.wait_for(tid)? == Stop::Seccomp {
+            // The frame may have been written on another CPU model.
             let layouts = tree.target(tracee.pid).state.executable.xsave.clone();
             xsave::return_from_handler(&mut tree.events, tracee, &layouts)?;
         }
@@ -205,4 +298,35 @@ fn stop_after(tree: &mut ProcessTree, tid: Pid, signal: i32) -> Result<()> {
     ptrace::interrupt(tid).context(ACTION)?;
     ptrace::resume(tid, signal, false).context(ACTION)?;
     tree.events.wait_for(tid).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Delivery::*;
+    use super::Disposition::*;
+    use super::Pending;
+
+    #[test]
+    fn only_occasional_handlers_run_in_place_while_the_process_fits_at_home() {
+        // Disposition, is blocked, is frequent, and the delivery with and without room at home.
+        let cases = [
+            (Handled, false, false, InPlace, InPlace),
+            (Handled, false, true, GatherWhileFrequent, InPlace),
+            (Handled, true, false, Gather, Gather),
+            (Handled, true, true, GatherWhileFrequent, Gather),
+            (Terminates, false, true, Gather, InPlace),
+            (Ignored, false, false, Gather, InPlace),
+            (Stops, false, false, Gather, Discard),
+            (Stops, true, false, Gather, Gather),
+        ];
+        for (disposition, is_blocked, is_frequent, with_room, without_room) in cases {
+            let pending = Pending {
+                disposition,
+                is_blocked,
+                is_frequent,
+            };
+            assert_eq!(pending.classify(true), with_room, "{pending:?}");
+            assert_eq!(pending.classify(false), without_room, "{pending:?}");
+        }
+    }
 }

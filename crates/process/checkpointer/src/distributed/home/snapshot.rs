@@ -13,7 +13,7 @@ use plurix_coherence::{Contents, Micros, NodeId, Ownership, Pages};
 use super::{Home, Phase};
 use crate::RangeSet;
 use crate::distributed::message::ToNode;
-use crate::distributed::{credit, now};
+use crate::distributed::{HOME_NODE, credit, now};
 use crate::error::Result;
 use crate::sys::Pid;
 use crate::tracer::{Host, ProcessTree};
@@ -49,6 +49,14 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
+    /// Starts a snapshot of this many `nodes`, of which all but node 0 upload their pages.
+    fn begin(&mut self, nodes: usize) {
+        self.number += 1;
+        self.unanswered = WINDOW;
+        self.has_more = nodes > 0;
+        self.uploaders = nodes.saturating_sub(1);
+    }
+
     pub(super) fn is_active(&self) -> bool {
         self.has_more || self.uploaders > 0
     }
@@ -59,7 +67,8 @@ impl Snapshot {
 
     pub(super) fn on_saved(&mut self, number: u64, pages: Option<Contents>) {
         if number == self.number {
-            (self.has_more, self.unanswered) = (pages.is_some(), self.unanswered + 1);
+            self.has_more = pages.is_some();
+            self.unanswered += 1;
             self.pages.extend(pages);
         }
     }
@@ -75,15 +84,21 @@ impl Snapshot {
 impl Home {
     /// Finds the owner of each page. The threads must be stopped.
     pub(super) fn freeze(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
+        assert_eq!(
+            self.phase,
+            Phase::Paused,
+            "running threads would move their pages"
+        );
+        // Pages that were in transit arrive meanwhile, and appear in the next answers.
         loop {
             self.cache.freeze();
             self.snapshot.owners.clear();
             self.broadcast(|| ToNode::Freeze)?;
-            self.run_until(tree, host, None, |home, _| {
-                Ok(home.snapshot.owners.len() == home.peers.len())
+            self.serve_until(tree, host, |home| {
+                home.snapshot.owners.len() == home.peers.len()
             })?;
-            let counts = self.snapshot.owners.values().map(|it| it.in_transit);
-            if counts.sum::<i64>() + self.cache.freeze().in_transit == 0 {
+            let of_nodes: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
+            if of_nodes + self.cache.freeze().in_transit == 0 {
                 return Ok(());
             }
         }
@@ -93,8 +108,12 @@ impl Home {
     /// room in the node's buffer while the home waits for that thread.
     pub(super) fn request_saved(&mut self) -> Result<()> {
         let count = std::mem::take(&mut self.snapshot.unanswered);
-        let count = count * usize::from(self.snapshot.has_more);
-        (0..count).try_for_each(|_| self.send(0, ToNode::SendSaved))
+        if self.snapshot.has_more {
+            for _ in 0..count {
+                self.send(HOME_NODE, ToNode::SendSaved)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns when a paused job must check again whether its wait for reports is over.
@@ -106,7 +125,7 @@ impl Home {
     /// threads' messages.
     pub(super) fn send_orders(&mut self) -> Result<()> {
         while self.snapshot.has_orders()
-            && credit(self.connections()) > 0
+            && credit(self.peers.connections()) > 0
             && let Some((node, order)) = self.snapshot.orders.pop_front()
         {
             self.send(node, ToNode::Upload(self.snapshot.number, order))?;
@@ -114,30 +133,41 @@ impl Home {
         Ok(())
     }
 
+    /// Discards the rest of the snapshot, here and on the nodes.
     pub(super) fn end_snapshot(&mut self) -> Result<()> {
-        let next = Snapshot {
+        let was_active = self.snapshot.is_active();
+        self.snapshot = Snapshot {
             owners: std::mem::take(&mut self.snapshot.owners),
             number: self.snapshot.number + 1,
             ..Snapshot::default()
         };
-        match std::mem::replace(&mut self.snapshot, next).is_active() {
-            true => self.broadcast(|| ToNode::EndSnapshot),
-            false => Ok(()),
+        if was_active {
+            self.broadcast(|| ToNode::EndSnapshot)?;
         }
+        Ok(())
     }
 }
 
 impl ProcessTree {
+    /// Returns the home while the distributed threads are paused.
+    fn paused_home(&self) -> Option<&Home> {
+        self.home
+            .as_deref()
+            .filter(|home| home.phase == Phase::Paused)
+    }
+
     /// Returns the pages that process `pid` lacks. The job must be paused.
     pub(crate) fn remote_pages(&self, pid: Pid) -> RemotePages {
-        let home = self.home.iter().filter(|it| it.phase == Phase::Paused);
-        let owners = home.filter(|it| it.memory.pid == pid);
-        let owners = owners.flat_map(|it| it.snapshot.owners.values());
-        let mut pages = Vec::from_iter(owners.flat_map(|it| &it.pages));
-        pages.sort_by_key(|it| it.0.block);
-        let modified = pages.iter().flat_map(|it| it.0.with(it.1).ranges());
+        let Some(home) = self.paused_home().filter(|home| home.memory.pid == pid) else {
+            return RemotePages::default();
+        };
+        let mut owned = Vec::from_iter(home.snapshot.owners.values().flat_map(|it| &it.pages));
+        owned.sort_by_key(|(pages, _)| pages.block);
+        let modified = owned
+            .iter()
+            .flat_map(|(pages, modified)| pages.with(*modified).ranges());
         RemotePages {
-            all: pages.iter().flat_map(|it| it.0.ranges()).collect(),
+            all: owned.iter().flat_map(|(pages, _)| pages.ranges()).collect(),
             modified: modified.collect(),
         }
     }
@@ -153,10 +183,17 @@ impl ProcessTree {
     /// them. The list is empty if the threads are at home.
     #[must_use]
     pub fn pages_by_node(&self) -> Vec<RangeSet> {
-        let home = self.home.iter().filter(|it| it.phase == Phase::Paused);
-        let owners = home.flat_map(|it| it.snapshot.owners.values());
-        let ranges = |it: &Ownership| it.pages.iter().flat_map(|it| it.0.ranges()).collect();
-        owners.map(ranges).collect()
+        let Some(home) = self.paused_home() else {
+            return Vec::new();
+        };
+        let ranges = |owned: &Ownership| {
+            owned
+                .pages
+                .iter()
+                .flat_map(|(pages, _)| pages.ranges())
+                .collect()
+        };
+        home.snapshot.owners.values().map(ranges).collect()
     }
 
     /// Takes a snapshot of some of the [remote pages](crate::Tracker::remote) of the paused job.
@@ -167,13 +204,13 @@ impl ProcessTree {
     /// pages must be [read](Self::read_remote_snapshot).
     pub fn begin_remote_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
         self.with_home(|home, _| {
-            let it = &mut home.snapshot;
-            (it.number, it.unanswered) = (it.number + 1, WINDOW);
-            (it.has_more, it.uploaders) = (!shares.is_empty(), shares.len().saturating_sub(1));
+            home.snapshot.begin(shares.len());
             for (node, (pages, orders)) in (0..).zip(shares) {
                 let pages = pages.iter().flat_map(Pages::covering).collect();
                 home.send(node, ToNode::Save(home.snapshot.number, pages))?;
-                (home.snapshot.orders).extend(orders.into_iter().map(|it| (node, it)));
+                home.snapshot
+                    .orders
+                    .extend(orders.into_iter().map(|order| (node, order)));
             }
             home.request_saved()
         })
@@ -181,10 +218,10 @@ impl ProcessTree {
 
     /// Waits for more of the snapshot's pages on node 0. Returns none at their end.
     pub fn read_remote_snapshot(&mut self, host: &mut dyn Host) -> Result<Vec<Contents>> {
-        self.with_home(|home, process| {
+        self.with_home(|home, tree| {
             if home.snapshot.has_more {
-                home.run_until(process, host, None, |home, _| {
-                    Ok(!home.snapshot.pages.is_empty() || !home.snapshot.has_more)
+                home.serve_until(tree, host, |home| {
+                    !home.snapshot.pages.is_empty() || !home.snapshot.has_more
                 })?;
             }
             home.request_saved()?;
@@ -195,11 +232,11 @@ impl ProcessTree {
     /// Returns the new reports of the uploaders, and whether more will follow. If the job is
     /// paused, serves the nodes briefly.
     pub fn read_upload_reports(&mut self, host: &mut dyn Host) -> Result<(Vec<Vec<u8>>, bool)> {
-        self.with_home(|home, process| {
+        self.with_home(|home, tree| {
             if home.phase == Phase::Paused {
                 let deadline = now() + REPORT_WAIT;
-                home.run_until(process, host, None, |home, _| {
-                    Ok(!home.snapshot.is_active() || now() >= deadline)
+                home.serve_until(tree, host, |home| {
+                    !home.snapshot.is_active() || now() >= deadline
                 })?;
             }
             let reports = std::mem::take(&mut home.snapshot.reports);

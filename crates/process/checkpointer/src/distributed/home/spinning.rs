@@ -5,7 +5,6 @@ use std::os::unix::fs::FileExt as _;
 
 use plurix_coherence::Micros;
 
-use super::Home;
 use crate::arch::spin_loop::{RADIUS, SpinLoop};
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
@@ -17,70 +16,115 @@ use crate::{PAGE_BYTES, procfs};
 /// Bounds of the interval between two searches, which doubles whenever a search finds nothing.
 const SEARCH_PERIOD_MIN: Micros = 20_000;
 const SEARCH_PERIOD_MAX: Micros = 640_000;
+/// A search stops every thread. If a program has so many that a search takes longer than this, the
+/// next one waits [`SEARCH_PAUSE_FACTOR`] times the excess.
+const SEARCH_TIME_MAX: Micros = 20_000;
+const SEARCH_PAUSE_FACTOR: Micros = 20;
 const ACTION: &str = "make a spin loop yield";
 
-impl Home {
-    /// Searches for spin loops if that is due, and process `pid` has more busy threads than cores.
-    pub(super) fn search_spin_loops(
+/// The schedule of the searches for spin loops.
+#[derive(Debug, Default)]
+pub(super) struct SpinSearch {
+    due: Micros,
+    period: Micros,
+}
+
+impl SpinSearch {
+    /// Searches process `pid`, which has `cpus` cores, if that is due. Returns when the next search
+    /// is due.
+    pub(super) fn run(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         pid: Pid,
-    ) -> Result<()> {
-        let (due, period) = self.spin_search;
-        if now() < due {
-            return Ok(());
+        cpus: usize,
+    ) -> Result<Micros> {
+        let start = now();
+        if start >= self.due {
+            self.period = (2 * self.period).clamp(SEARCH_PERIOD_MIN, SEARCH_PERIOD_MAX);
+            self.due = start + self.period;
+            if search(tree, host, pid, cpus)? {
+                *self = Self::default();
+            }
         }
-        let period = (2 * period).clamp(SEARCH_PERIOD_MIN, SEARCH_PERIOD_MAX);
-        self.spin_search = (now() + period, period);
-        let mut busy = tree.tasks.threads(pid);
-        busy.retain(|it| procfs::stat(*it).is_ok_and(|it| it.state == 'R'));
-        if busy.len() <= self.peers[0].cpus.count() {
-            return Ok(());
-        }
-        let mut search = || {
-            tree.check_obstacles()?;
-            tree.check_running(pid)?;
-            tree.pause_locally(host)?;
-            // The program may have installed a seccomp filter meanwhile.
-            tree.check_obstacles()?;
-            let mut threads = busy.iter().map(|&tid| Tracee { tid, pid });
-            threads.try_fold(false, |any, it| Ok(any | patch(tree, it)?))
-        };
-        match search() {
-            Ok(true) => self.spin_search = (0, 0),
-            // A program that cannot be changed is only slower.
-            Ok(false) | Err(Error::Unsupported(_) | Error::Gone | Error::System { .. }) => {}
-            Err(error) => return Err(error),
-        }
-        tree.resume()
+        let excess = (now() - start).saturating_sub(SEARCH_TIME_MAX);
+        self.due = self.due.max(now() + SEARCH_PAUSE_FACTOR * excess);
+        Ok(self.due)
     }
+}
+
+/// Patches the spin loops of process `pid` if it has more busy threads than `cpus`. Returns whether
+/// it has found one.
+fn search(tree: &mut ProcessTree, host: &mut dyn Host, pid: Pid, cpus: usize) -> Result<bool> {
+    let mut busy = tree.tasks.threads(pid);
+    busy.retain(|tid| procfs::stat(*tid).is_ok_and(|stat| stat.state == 'R'));
+    if busy.len() <= cpus {
+        return Ok(false);
+    }
+    let has_patched = match pause_and_patch(tree, host, pid, &busy) {
+        Ok(has_patched) => has_patched,
+        // A program that cannot be changed is only slower.
+        Err(Error::Unsupported(_) | Error::Gone | Error::System { .. }) => false,
+        Err(error) => return Err(error),
+    };
+    tree.resume()?;
+    Ok(has_patched)
+}
+
+/// Pauses the job, and patches the loops in which `threads` spin. Returns whether there is one.
+fn pause_and_patch(
+    tree: &mut ProcessTree,
+    host: &mut dyn Host,
+    pid: Pid,
+    threads: &[Pid],
+) -> Result<bool> {
+    tree.check_obstacles()?;
+    tree.check_running(pid)?;
+    tree.pause_locally(host)?;
+    // The program may have installed a seccomp filter meanwhile.
+    tree.check_obstacles()?;
+
+    let mut has_patched = false;
+    for &tid in threads {
+        if patch(tree, Tracee { tid, pid })? {
+            has_patched = true;
+        }
+    }
+    Ok(has_patched)
 }
 
 /// Changes the loop in which a thread of a paused process spins. Returns whether there is one.
 fn patch(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
-    let address = ptrace::registers(tracee.tid)
-        .context(ACTION)?
-        .instruction_pointer();
+    let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    let address = registers.instruction_pointer();
     let code = tracee.read(address.wrapping_sub(RADIUS)).ok();
-    let found = code.and_then(|it| SpinLoop::find(&it, address));
-    let Some((site, found)) = found.and_then(|it| Some((it.site()?, it))) else {
+    let Some(spin_loop) = code.and_then(|code| SpinLoop::find(&code, address)) else {
         return Ok(false);
     };
+    let Some(site) = spin_loop.site() else {
+        return Ok(false);
+    };
+
     // A program may read or move the code that it has generated.
     let maps = procfs::maps(tracee.pid)?;
     let mapping = maps.iter().find(|it| it.range.contains(&site));
-    let page = mapping.filter(|it| it.inode != 0 && !it.is_shared);
-    let page = page.and_then(|_| free_page(&maps, site));
-    let Some((page, [trampoline, jump])) = page.and_then(|it| Some((it, found.trampoline(it)?)))
-    else {
+    if mapping.is_none_or(|it| it.inode == 0 || it.is_shared) {
+        return Ok(false);
+    }
+    let Some(page) = free_page(&maps, site) else {
         return Ok(false);
     };
+    let Some(patch) = spin_loop.patch(page) else {
+        return Ok(false);
+    };
+
     let mut batch = Batch::default();
     batch.map(ACTION, page..page + PAGE_BYTES, libc::PROT_EXEC);
     tree.events.run(tracee, &mut batch)?;
     let memory = tracee.open_memory().context(ACTION)?;
-    memory.write_all_at(&trampoline, page).context(ACTION)?;
-    memory.write_all_at(&jump, site).context(ACTION)?;
+    memory
+        .write_all_at(&patch.trampoline, page)
+        .context(ACTION)?;
+    memory.write_all_at(&patch.jump, site).context(ACTION)?;
     Ok(true)
 }

@@ -1,4 +1,6 @@
 //! The memory that each system call accesses. A deputy executes only the calls that are listed.
+//!
+//! The arguments of a call are named `a` to `e`, in the order of its manual page.
 
 use std::ops::Range;
 
@@ -7,16 +9,28 @@ use plurix_coherence::Claim;
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::PAGE_BYTES;
+use crate::arch::thread_abi::{CLONE_TID_ARGUMENTS, SIGACTION_BYTES};
 use crate::memory::whole_pages;
 use crate::tracer::Tracee;
 
+// The sizes of buffers in bytes.
 const PATH: u64 = PATH_MAX as u64;
+const INT: u64 = size_of::<c_int>() as u64;
+const IOVEC: u64 = size_of::<iovec>() as u64;
+const POLLFD: u64 = size_of::<pollfd>() as u64;
+const EPOLL_EVENT: u64 = size_of::<epoll_event>() as u64;
+const RLIMIT: u64 = size_of::<rlimit>() as u64;
+const SIGINFO: u64 = size_of::<siginfo_t>() as u64;
+const SIGNAL_STACK: u64 = size_of::<stack_t>() as u64;
+/// The kernel's signal set, which is smaller than that of the C library.
+const SIGSET: u64 = 8;
+const THREAD_NAME: u64 = 16;
 const TIMESPEC: u64 = size_of::<timespec>() as u64;
+/// This also suffices for `struct statfs`.
 const STAT: u64 = size_of::<stat>() as u64;
 const RUSAGE: u64 = size_of::<rusage>() as u64;
+
 const IOVECS_MAX: u64 = 1024;
-/// Offset of `flags`, `child_tid` and `parent_tid`, in words, in `struct clone_args`.
-const CLONE_FIELDS: [usize; 3] = [0, 2, 3];
 /// The flags with which `clone` creates an ordinary thread, and those that it may have as well.
 const THREAD: c_int = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD;
 const THREAD_OPTIONS: c_int =
@@ -35,11 +49,31 @@ pub(super) struct Plan {
     pub(super) result: Option<i64>,
 }
 
-fn reads(address: u64, length: u64) -> (Range<u64>, Claim) {
+impl Plan {
+    /// Returns the plan for a call that may change the mappings.
+    fn remapping(buffers: Buffers, replaced: Range<u64>) -> Self {
+        Self {
+            buffers,
+            changes_layout: true,
+            replaced,
+            result: None,
+        }
+    }
+
+    /// Returns the plan for a call that ends with `result` without being executed.
+    fn returning(result: c_int) -> Self {
+        Self {
+            result: Some(result.into()),
+            ..Self::default()
+        }
+    }
+}
+
+pub(super) fn reads(address: u64, length: u64) -> (Range<u64>, Claim) {
     (address..address.saturating_add(length), Claim::Read)
 }
 
-fn writes(address: u64, length: u64) -> (Range<u64>, Claim) {
+pub(super) fn writes(address: u64, length: u64) -> (Range<u64>, Claim) {
     (address..address.saturating_add(length), Claim::Write)
 }
 
@@ -48,36 +82,43 @@ fn writes(address: u64, length: u64) -> (Range<u64>, Claim) {
 /// Some calls have pointers in their buffers. Those are followed only if `memory` is given, which
 /// requires that the buffers of the plan without it are pinned.
 pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> Option<Plan> {
-    let [a, b, c, d, ..] = arguments;
-    let layout = |buffers, replaced| Plan {
+    if matches!(
+        number,
+        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk | SYS_mremap | SYS_madvise
+    ) {
+        return mapping_plan(number, arguments);
+    }
+    let buffers = file_buffers(number, arguments, memory)
+        .or_else(|| thread_buffers(number, arguments, memory))?;
+    Some(Plan {
         buffers,
-        changes_layout: true,
-        replaced,
-        result: None,
-    };
-    let result = |result: c_int| Plan {
-        result: Some(result.into()),
         ..Plan::default()
-    };
-    let pages = whole_pages(a..a.saturating_add(b));
-    Some(match (number, c as c_int) {
-        (SYS_mmap, _) if d as c_int & (MAP_SHARED | MAP_GROWSDOWN) != 0 => return None,
-        (SYS_mmap, _) if d as c_int & MAP_FIXED != 0 => layout(vec![], pages),
-        (SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk, _) => layout(vec![], 0..0),
-        (SYS_mremap, _) if d as c_int & !MREMAP_MAYMOVE == 0 => layout(vec![writes(a, b)], 0..0),
-        (SYS_madvise, MADV_DONTNEED) => layout(vec![], pages),
-        // The kernel is free to keep the contents.
-        (SYS_madvise, MADV_FREE) => result(0),
-        (SYS_madvise, MADV_NORMAL..=MADV_WILLNEED | MADV_DONTFORK..=MADV_KEEPONFORK) => {
-            Plan::default()
+    })
+}
+
+/// Returns the plan for a call that concerns mappings.
+fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
+    let [address, length, advice, flags, ..] = arguments;
+    let flags = flags as c_int;
+    let pages = whole_pages(address..address.saturating_add(length));
+    Some(match number {
+        SYS_mmap if flags & (MAP_SHARED | MAP_GROWSDOWN) != 0 => return None,
+        SYS_mmap if flags & MAP_FIXED != 0 => Plan::remapping(vec![], pages),
+        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk => Plan::remapping(vec![], 0..0),
+        // The kernel may move the pages, so it needs their contents.
+        SYS_mremap if flags & !MREMAP_MAYMOVE == 0 => {
+            Plan::remapping(vec![writes(address, length)], 0..0)
         }
-        // Newer advice, such as guard pages, is refused as by an older kernel.
-        (SYS_madvise, MADV_COLD..) => result(-EINVAL),
-        _ => Plan {
-            buffers: file_buffers(number, arguments, memory)
-                .or_else(|| thread_buffers(number, arguments, memory))?,
-            ..Plan::default()
+        SYS_madvise => match advice as c_int {
+            MADV_DONTNEED => Plan::remapping(vec![], pages),
+            // The kernel is free to keep the contents.
+            MADV_FREE => Plan::returning(0),
+            MADV_NORMAL..=MADV_WILLNEED | MADV_DONTFORK..=MADV_KEEPONFORK => Plan::default(),
+            // Newer advice, such as guard pages, is refused as by an older kernel.
+            MADV_COLD.. => Plan::returning(-EINVAL),
+            _ => return None,
         },
+        _ => return None,
     })
 }
 
@@ -91,13 +132,16 @@ type Buffers = Vec<(Range<u64>, Claim)>;
 /// Returns the buffers of a call that concerns files or descriptors.
 fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> Option<Buffers> {
     let [a, b, c, d, e, _] = arguments;
+    // An array of `c` entries at `b`, and the buffers that they point to.
     let vector = |access: fn(u64, u64) -> (Range<u64>, Claim)| {
-        let entries = (0..c.min(IOVECS_MAX)).filter_map(|it| read(memory, b.wrapping_add(16 * it)));
+        let entries =
+            (0..c.min(IOVECS_MAX)).filter_map(|index| read(memory, b.wrapping_add(IOVEC * index)));
         let buffers = entries.map(|[address, length]: [u64; 2]| access(address, length));
-        std::iter::once(reads(b, c.saturating_mul(16)))
+        std::iter::once(reads(b, c.saturating_mul(IOVEC)))
             .chain(buffers)
             .collect()
     };
+    // A bitmap of `a` descriptors, in whole words.
     let descriptor_set = |address| writes(address, u64::from(a as u32).div_ceil(64) * 8);
     Some(match number {
         SYS_close | SYS_close_range | SYS_lseek | SYS_dup | SYS_dup2 | SYS_dup3 | SYS_fsync
@@ -124,7 +168,7 @@ fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> 
         SYS_readlink => vec![reads(a, PATH), writes(b, c)],
         SYS_readlinkat => vec![reads(b, PATH), writes(c, d)],
         SYS_getcwd => vec![writes(a, b)],
-        SYS_pipe | SYS_pipe2 => vec![writes(a, 8)],
+        SYS_pipe | SYS_pipe2 => vec![writes(a, 2 * INT)],
         SYS_fcntl => match b as c_int {
             F_DUPFD..=F_SETFL | F_DUPFD_CLOEXEC => vec![],
             F_GETLK..=F_SETLKW | F_OFD_GETLK..=F_OFD_SETLKW => {
@@ -135,11 +179,11 @@ fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> 
         SYS_ioctl if matches!(b, TCGETS | TCGETS2 | TIOCGWINSZ | FIONREAD) => {
             vec![writes(c, size_of::<termios>() as u64)]
         }
-        SYS_poll => vec![writes(a, b.saturating_mul(8))],
+        SYS_poll => vec![writes(a, b.saturating_mul(POLLFD))],
         SYS_ppoll => vec![
-            writes(a, b.saturating_mul(8)),
+            writes(a, b.saturating_mul(POLLFD)),
             writes(c, TIMESPEC),
-            reads(d, 8),
+            reads(d, SIGSET),
         ],
         SYS_select | SYS_pselect6 if number == SYS_select || arguments[5] == 0 => {
             vec![
@@ -149,8 +193,8 @@ fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> 
                 writes(e, TIMESPEC),
             ]
         }
-        SYS_epoll_ctl => vec![reads(d, 12)],
-        SYS_epoll_wait => vec![writes(b, c.saturating_mul(12))],
+        SYS_epoll_ctl => vec![reads(d, EPOLL_EVENT)],
+        SYS_epoll_wait => vec![writes(b, c.saturating_mul(EPOLL_EVENT))],
         _ => return None,
     })
 }
@@ -183,36 +227,42 @@ fn thread_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -
         | SYS_pause
         | SYS_mlock
         | SYS_munlock => vec![],
-        SYS_clone if is_thread(a) => vec![writes(c, 4), writes(d, 4)],
-        SYS_clone3 => match read::<[u64; 4]>(memory, a).map(|it| CLONE_FIELDS.map(|at| it[at])) {
+        SYS_clone if is_thread(a) => CLONE_TID_ARGUMENTS
+            .map(|index| writes(arguments[index], INT))
+            .into(),
+        // These are the first fields of `struct clone_args`.
+        SYS_clone3 => match read::<[u64; 4]>(memory, a) {
             None => vec![reads(a, b.min(PAGE_BYTES))],
-            Some([flags, child, parent]) if is_thread(flags) => {
+            Some([flags, _pidfd, child_tid, parent_tid]) if is_thread(flags) => {
                 vec![
                     reads(a, b.min(PAGE_BYTES)),
-                    writes(child, 4),
-                    writes(parent, 4),
+                    writes(child_tid, INT),
+                    writes(parent_tid, INT),
                 ]
             }
             Some(_) => return None,
         },
-        SYS_prctl if matches!(a as c_int, PR_SET_NAME | PR_GET_NAME) => vec![writes(b, 16)],
-        SYS_rt_sigprocmask => vec![reads(b, 8), writes(c, 8)],
-        SYS_rt_sigaction => vec![reads(b, 32), writes(c, 32)],
-        SYS_sigaltstack => vec![reads(a, 24), writes(b, 24)],
-        SYS_rt_sigsuspend => vec![reads(a, 8)],
-        SYS_rt_sigtimedwait => vec![reads(a, 8), writes(b, 128), reads(c, TIMESPEC)],
+        SYS_prctl if matches!(a as c_int, PR_SET_NAME | PR_GET_NAME) => {
+            vec![writes(b, THREAD_NAME)]
+        }
+        SYS_rt_sigprocmask => vec![reads(b, SIGSET), writes(c, SIGSET)],
+        SYS_rt_sigaction => vec![reads(b, SIGACTION_BYTES), writes(c, SIGACTION_BYTES)],
+        SYS_sigaltstack => vec![reads(a, SIGNAL_STACK), writes(b, SIGNAL_STACK)],
+        SYS_rt_sigsuspend => vec![reads(a, SIGSET)],
+        SYS_rt_sigtimedwait => vec![reads(a, SIGSET), writes(b, SIGINFO), reads(c, TIMESPEC)],
         SYS_nanosleep => vec![reads(a, TIMESPEC), writes(b, TIMESPEC)],
         SYS_clock_nanosleep => vec![reads(c, TIMESPEC), writes(d, TIMESPEC)],
         SYS_clock_gettime | SYS_clock_getres => vec![writes(b, TIMESPEC)],
-        SYS_gettimeofday | SYS_time | SYS_getcpu => vec![writes(a, TIMESPEC), writes(b, 8)],
-        SYS_wait4 => vec![writes(b, 4), writes(d, RUSAGE)],
+        // The sizes are those of `gettimeofday`, whose buffers are the largest.
+        SYS_gettimeofday | SYS_time | SYS_getcpu => vec![writes(a, TIMESPEC), writes(b, 2 * INT)],
+        SYS_wait4 => vec![writes(b, INT), writes(d, RUSAGE)],
         SYS_getrusage => vec![writes(b, RUSAGE)],
         SYS_times => vec![writes(a, size_of::<tms>() as u64)],
-        SYS_getrlimit => vec![writes(b, 16)],
-        SYS_prlimit64 if c == 0 => vec![writes(d, 16)],
+        SYS_getrlimit => vec![writes(b, RLIMIT)],
+        SYS_prlimit64 if c == 0 => vec![writes(d, RLIMIT)],
         SYS_sched_getaffinity => vec![writes(c, b)],
         SYS_sched_setaffinity => vec![reads(c, b)],
-        SYS_sched_getparam => vec![writes(b, 4)],
+        SYS_sched_getparam => vec![writes(b, INT)],
         SYS_getrandom => vec![writes(a, b)],
         SYS_uname => vec![writes(a, size_of::<utsname>() as u64)],
         SYS_sysinfo => vec![writes(a, size_of::<sysinfo>() as u64)],

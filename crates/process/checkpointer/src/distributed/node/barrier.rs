@@ -4,7 +4,9 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use plurix_coherence::{Barrier, Micros, NodeId, Phase};
 
-use super::{ACTION, Node, State};
+use super::thread::State;
+use super::{ACTION, Node};
+use crate::distributed::HOME_NODE;
 use crate::distributed::message::Body;
 use crate::distributed::team::{self, Team};
 use crate::error::{Context as _, Result};
@@ -20,38 +22,44 @@ pub(super) struct Member {
     barrier: Barrier,
     /// The numbers of the node's threads in the team.
     threads: Vec<usize>,
+    /// The latest phases that the cache knows the node to have arrived at, and to be released.
     arrived: Phase,
     released: Phase,
 }
 
 impl Node {
-    /// Replaces the node's copy. `nodes` has the node of each thread of the team.
-    pub(super) fn set_team(&mut self, team: &Team, nodes: &[NodeId]) -> Result<()> {
+    /// Replaces the node's copy. `placement` has the node of each thread of the team.
+    pub(super) fn set_team(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
         let words = &self.shadow.team;
-        (words.iter().zip(team.words())).for_each(|(word, value)| word.store(value, SeqCst));
-        let mut members = Vec::new();
-        for (id, node) in nodes.iter().enumerate() {
+        for (word, value) in words.iter().zip(team.words()) {
+            word.store(value, SeqCst);
+        }
+        let mut nodes = Vec::new();
+        for (id, node) in placement.iter().enumerate() {
             words[team::slot(id, team::IS_REMOTE)].store((*node != self.id).into(), SeqCst);
-            members.extend((!members.contains(node)).then_some(*node));
+            if !nodes.contains(node) {
+                nodes.push(*node);
+            }
         }
-        let threads = Vec::from_iter((0..nodes.len()).filter(|it| nodes[*it] == self.id));
-        let (index, phase) = (
-            members.iter().position(|it| *it == self.id),
-            team.released(),
-        );
-        let index = index.filter(|_| members.len() > 1);
-        if let Some(index) = index {
-            words[team::MAY_SPIN].store((threads.len() <= self.cpus).into(), SeqCst);
-            words[team::REPORTED].store(phase, SeqCst);
-            self.cache.on_release(&mut self.shadow, phase)?;
-            self.member = Some(Member {
-                barrier: Barrier::new(&members, index, phase),
-                threads,
-                arrived: phase,
-                released: phase,
-            });
-        }
-        self.cache.set_arrived(index.map(|_| phase));
+
+        // The node needs a barrier only if it shares the team with another one.
+        let index = nodes.iter().position(|node| *node == self.id);
+        let Some(index) = index.filter(|_| nodes.len() > 1) else {
+            self.cache.set_arrived(None);
+            return Ok(());
+        };
+        let threads = Vec::from_iter((0..placement.len()).filter(|id| placement[*id] == self.id));
+        let phase = team.released();
+        words[team::MAY_SPIN].store((threads.len() <= self.cpus).into(), SeqCst);
+        words[team::REPORTED].store(phase, SeqCst);
+        self.cache.on_release(&mut self.shadow, phase)?;
+        self.member = Some(Member {
+            barrier: Barrier::new(&nodes, index, phase),
+            threads,
+            arrived: phase,
+            released: phase,
+        });
+        self.cache.set_arrived(Some(phase));
         Ok(())
     }
 
@@ -63,8 +71,9 @@ impl Node {
 
     pub(super) fn on_barrier_message(&mut self, sender: NodeId, phase: Phase, region: &[u64]) {
         if let Some(member) = &mut self.member {
-            let words = self.shadow.team[team::REGION].iter().zip(region);
-            words.for_each(|(word, value)| word.store(*value, SeqCst));
+            for (word, value) in self.shadow.team[team::REGION].iter().zip(region) {
+                word.store(*value, SeqCst);
+            }
             member.barrier.receive(sender, phase);
         }
     }
@@ -75,12 +84,13 @@ impl Node {
         let [address, operation, value, ..] = call.arguments;
         let is_wait = call.is_64_bit()
             && call.number == libc::SYS_futex
-            && address == team::RANGE.start + 8 * team::RELEASED as u64
+            && address == team::address_of(team::RELEASED)
             && operation as i32 == libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG;
-        let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_wait) else {
+        let Some(thread) = self.threads.by_tid.get_mut(&tid).filter(|_| is_wait) else {
             return false;
         };
-        (thread.state, thread.is_spinning) = (State::Synchronizing(value as u32), false);
+        thread.state = State::Synchronizing(value as u32);
+        thread.is_spinning = false;
         thread.stopped_at = self.accounted_at;
         true
     }
@@ -88,20 +98,27 @@ impl Node {
     /// Tells the cache about arrivals and releases, so that it pushes the pages that are due.
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
         // The node has not finished its phase while it runs serial code for another one.
-        let has_guest = self.id != 0 && self.runs_serial_code();
-        let (Some(member), words) = (
-            self.member.as_mut().filter(|_| !has_guest),
-            &self.shadow.team,
-        ) else {
+        if self.id != HOME_NODE && self.runs_serial_code() {
+            return Ok(());
+        }
+        let Some(member) = &mut self.member else {
             return Ok(());
         };
-        let phases = member.threads.iter();
-        let phases = phases.map(|id| (words[team::slot(*id, team::PHASE)].load(SeqCst), *id));
-        if let Some((phase, id)) = phases.min().filter(|it| it.0 > member.arrived) {
-            let site = words[team::slot(id, team::SITE)].load(SeqCst);
+
+        // The node is in the phase of its slowest thread.
+        let words = &self.shadow.team;
+        let phases = member
+            .threads
+            .iter()
+            .map(|id| (words[team::slot(*id, team::PHASE)].load(SeqCst), *id));
+        if let Some((phase, slowest)) = phases.min()
+            && phase > member.arrived
+        {
+            let site = words[team::slot(slowest, team::SITE)].load(SeqCst);
+            let is_join = site == 0;
             words[team::REPORTED].store(phase, SeqCst);
             member.arrived = phase;
-            member.barrier.arrive(phase, site == 0);
+            member.barrier.arrive(phase, is_join);
             self.cache.on_arrival(phase, site);
         }
         if member.barrier.released() > member.released {
@@ -116,15 +133,23 @@ impl Node {
         while let Some(member) = &mut self.member
             && let Some((node, phase)) = member.barrier.poll()
         {
-            let is_child = member.barrier.parent() != Some(node);
-            let region = self.shadow.team[team::REGION].iter().filter(|_| is_child);
-            let region = region.map(|it| it.load(SeqCst)).collect();
-            self.send_to_peer(node, Body::Barrier(phase, region));
+            let region = if member.barrier.parent() == Some(node) {
+                Vec::new()
+            } else {
+                self.shadow.team[team::REGION]
+                    .iter()
+                    .map(|word| word.load(SeqCst))
+                    .collect()
+            };
+            self.send_to_peer(node, Body::Barrier { phase, region });
         }
-        let released = self.member.as_ref().map_or(0, |it| it.released);
-        let released = released.max(self.shadow.team[team::RELEASED].fetch_max(released, SeqCst));
-        for (tid, thread) in &mut self.threads {
-            if matches!(thread.state, State::Synchronizing(it) if it != released as u32) {
+
+        // The threads of a team that is on one node release their phases themselves.
+        let by_barrier = self.member.as_ref().map_or(0, |it| it.released);
+        let previous = self.shadow.team[team::RELEASED].fetch_max(by_barrier, SeqCst);
+        let released = by_barrier.max(previous);
+        for (tid, thread) in &mut self.threads.by_tid {
+            if matches!(thread.state, State::Synchronizing(seen) if seen != released as u32) {
                 let waited = self.accounted_at.saturating_sub(thread.stopped_at);
                 self.usage.wake_latency += waited.min(LATENCY_MAX);
                 thread.state = State::Running;
@@ -139,6 +164,9 @@ impl Node {
         if !self.released.is_empty() {
             self.update_recorded_phase()?;
         }
-        (self.released.drain(..)).try_for_each(|it| ptrace::resume_emulating(it).context(ACTION))
+        for tid in self.released.drain(..) {
+            ptrace::resume_emulating(tid).context(ACTION)?;
+        }
+        Ok(())
     }
 }

@@ -1,9 +1,8 @@
 //! Keeps a node within the memory of its host, by moving pages to the nodes that have room.
 
-use plurix_coherence::{Micros, NodeId};
+use plurix_coherence::{Cache, Micros, NodeId};
 use plurix_sys::cgroup::available_memory;
 
-use super::Node;
 use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN};
 use crate::error::{Error, Result};
 
@@ -26,10 +25,13 @@ pub(super) struct Capacity {
     /// The available memory of this host, as last measured, and that of each node's host.
     pub(super) available: u64,
     pub(super) of_nodes: Vec<u64>,
-    /// When the next measurement is due, and the node's received bytes by then.
-    due: (Micros, u64),
+    /// The next measurement is due at this time, or once the node has installed this many bytes.
+    due_at: Micros,
+    due_bytes: u64,
     /// The resident bytes at which the current eviction ends, and its deadline.
-    eviction: (u64, Micros),
+    eviction_goal: u64,
+    eviction_deadline: Micros,
+    /// Since when less than half of the reserve is left.
     exhausted_at: Option<Micros>,
 }
 
@@ -38,44 +40,64 @@ impl Capacity {
     pub(super) fn is_exhausted(&self) -> bool {
         self.exhausted_at.is_some()
     }
-}
 
-impl Node {
-    /// Evicts pages if necessary, and returns when to call this again.
-    pub(super) fn check_capacity(&mut self, now: Micros) -> Result<Micros> {
-        let it = &mut self.capacity;
-        if now < it.due.0 && self.shadow.installed < it.due.1 {
-            return Ok(it.due.0);
+    /// Measures the memory if that is due, and evicts pages from the `cache` of node `id` if it is
+    /// short. The node has `installed` this many bytes so far. Returns when to call this again.
+    pub(super) fn check(
+        &mut self,
+        cache: &mut Cache,
+        id: NodeId,
+        installed: u64,
+        now: Micros,
+    ) -> Result<Micros> {
+        if now < self.due_at && installed < self.due_bytes {
+            return Ok(self.due_at);
         }
-        it.available = available_memory();
-        let deficit = RESERVE_BYTES.saturating_sub(it.available);
-        let step = STEP_BYTES.max(it.available / 16);
-        let period = [measurement_period(it.available), SHORT_PERIOD][usize::from(deficit > 0)];
-        it.due = (now + period, self.shadow.installed + step);
-        it.exhausted_at = (deficit > RESERVE_BYTES / 2).then(|| it.exhausted_at.unwrap_or(now));
-        if it
-            .exhausted_at
-            .is_some_and(|it| now > it + EXHAUSTION_TIMEOUT)
-        {
+        self.available = available_memory();
+        let deficit = RESERVE_BYTES.saturating_sub(self.available);
+        let period = if deficit > 0 {
+            SHORT_PERIOD
+        } else {
+            measurement_period(self.available)
+        };
+        self.due_at = now + period;
+        self.due_bytes = installed + STEP_BYTES.max(self.available / 16);
+
+        if deficit <= RESERVE_BYTES / 2 {
+            self.exhausted_at = None;
+        } else if now > *self.exhausted_at.get_or_insert(now) + EXHAUSTION_TIMEOUT {
             return Err(too_small());
         }
-        let resident = (deficit > 0).then(|| self.cache.resident_bytes());
-        if let Some(resident) =
-            resident.filter(|bytes| *bytes <= it.eviction.0 || now > it.eviction.1)
-        {
-            let bytes = deficit + STEP_BYTES;
-            let others = (0..).zip(&mut it.of_nodes).filter(|it| it.0 != self.id);
-            let target: Option<(NodeId, _)> = others.max_by_key(|it| *it.1);
-            let target = target.filter(|it| *it.1 > RESERVE_BYTES + STEP_BYTES);
-            let target = target.map(|(node, available)| {
-                *available = available.saturating_sub(bytes);
-                node
-            });
-            let shed = self.cache.shed(bytes as usize, target) as u64;
-            // The threads allocate meanwhile, so half of the pages suffice.
-            it.eviction = (resident.saturating_sub(shed / 2), now + EVICTION_TIMEOUT);
+        if deficit > 0 {
+            self.evict(cache, id, deficit + STEP_BYTES, now);
         }
-        Ok(it.due.0)
+        Ok(self.due_at)
+    }
+
+    /// Starts to evict `bytes` from the `cache` of node `id`, unless an eviction is in progress.
+    fn evict(&mut self, cache: &mut Cache, id: NodeId, bytes: u64, now: Micros) {
+        let resident = cache.resident_bytes();
+        if resident > self.eviction_goal && now <= self.eviction_deadline {
+            return;
+        }
+        let target = self.reserve_elsewhere(id, bytes);
+        let shed = cache.shed(bytes as usize, target) as u64;
+        // The threads allocate meanwhile, so half of the pages suffice.
+        self.eviction_goal = resident.saturating_sub(shed / 2);
+        self.eviction_deadline = now + EVICTION_TIMEOUT;
+    }
+
+    /// Returns the node other than `id` that has the most room, and deducts `bytes` from that room.
+    fn reserve_elsewhere(&mut self, id: NodeId, bytes: u64) -> Option<NodeId> {
+        let others = (0..)
+            .zip(&mut self.of_nodes)
+            .filter(|(node, _)| *node != id);
+        let (node, available) = others.max_by_key(|(_, available)| **available)?;
+        if *available <= RESERVE_BYTES + STEP_BYTES {
+            return None;
+        }
+        *available = available.saturating_sub(bytes);
+        Some(node)
     }
 }
 

@@ -4,8 +4,9 @@ use libc::*;
 use plurix_coherence::{Access, Claim, Fault, FutexCommand, Micros, Outcome, Pages};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{Node, State};
-use crate::distributed::message::{Body, ToHome};
+use super::Node;
+use super::thread::State;
+use crate::distributed::message::{Body, Call};
 use crate::distributed::{now, team};
 use crate::error::{Error, Result};
 use crate::sys::Pid;
@@ -16,12 +17,14 @@ const FUTEX_BARRIER: i32 = 64;
 /// This much of a futex wait counts as communication. A thread that waits longer is idle.
 const LATENCY_MAX: Micros = 1000;
 
-/// What a futex call does on the node.
+/// What a system call does on the node.
 pub(super) enum Step {
+    /// The call ends immediately with this result.
     Return(i64),
     /// The call ends when the wait queues resume the thread.
     Wait,
-    Send(ToHome),
+    /// The thread's deputy executes the call.
+    Delegate(Box<Call>),
     /// The call must be evaluated again once this page is cached.
     Fetch(Fault),
     /// The call has succeeded, but the thread continues only in the next round.
@@ -30,9 +33,20 @@ pub(super) enum Step {
     Unsupported,
 }
 
+impl Step {
+    fn fail(error: i32) -> Self {
+        Self::Return(-i64::from(error))
+    }
+}
+
+/// Removes the flags from the `operation` argument of a futex call.
+pub(super) fn command_of(operation: u64) -> i32 {
+    operation as i32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME)
+}
+
 /// Explains an [unsupported](Step::Unsupported) `operation`, phrased to follow "the program".
 pub(super) fn describe(operation: u64) -> String {
-    match operation as i32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME) {
+    match command_of(operation) {
         FUTEX_LOCK_PI..=FUTEX_TRYLOCK_PI | FUTEX_WAIT_REQUEUE_PI.. => {
             "waits for a priority-inheritance mutex".to_owned()
         }
@@ -56,74 +70,99 @@ pub(in crate::distributed) fn result_of(outcome: Outcome) -> i64 {
 impl Node {
     /// Evaluates a futex call of the program's `thread`, which runs as `tid`.
     pub(super) fn futex(&mut self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
-        let [address, operation, value, timeout, _, bitset] = arguments;
-        let command = operation as i32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME);
+        let [address, operation, value, _, _, bitset] = arguments;
+        let command = command_of(operation);
         let bitset = match command {
             FUTEX_WAIT | FUTEX_WAKE => u32::MAX,
             FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset as u32,
             FUTEX_BARRIER => {
-                (self.futexes).arrive(thread, address, value as u32 as usize, now());
+                self.futexes
+                    .arrive(thread, address, value as u32 as usize, now());
                 return Ok(Step::Wait);
             }
             _ => return Ok(Step::Unsupported),
         };
-        if team::RANGE.contains(&address) {
-            return Ok(match (address - team::RANGE.start) as usize / 8 {
-                team::SIZE => Step::ChangeTeam,
-                // A wait that has begun at home is repeated.
-                _ => Step::Return(0),
-            });
+        match team::index_of(address) {
+            // This is how `preload.c` asks for a new round.
+            Some(team::SIZE) => return Ok(Step::ChangeTeam),
+            // A wait that has begun at home is repeated.
+            Some(_) => return Ok(Step::Return(0)),
+            None => {}
         }
-        if bitset == 0 || !address.is_multiple_of(4) {
-            return Ok(Step::Return(-i64::from(EINVAL)));
+        if bitset == 0 || !address.is_multiple_of(size_of::<u32>() as u64) {
+            return Ok(Step::fail(EINVAL));
         }
-        if matches!(command, FUTEX_WAKE | FUTEX_WAKE_BITSET) {
-            if value as i32 > 1 {
-                self.cache.on_barrier();
-                (self.shadow.recorder.iter()).try_for_each(|it| it.on_barrier())?;
+        if matches!(command, FUTEX_WAIT | FUTEX_WAIT_BITSET) {
+            return self.futex_wait(tid, thread, arguments, bitset);
+        }
+
+        let count = (value as i32).max(1) as usize;
+        // A thread that wakes several others has probably completed a barrier.
+        if count > 1 {
+            self.cache.on_barrier();
+            self.record_barrier()?;
+        }
+        self.futexes.wake(thread, (address, bitset), count);
+        Ok(Step::Wait)
+    }
+
+    /// Lets `thread` wait if the futex word has the expected value, with the kernel's checks.
+    fn futex_wait(
+        &mut self,
+        tid: Pid,
+        thread: Pid,
+        arguments: [u64; 6],
+        bitset: u32,
+    ) -> Result<Step> {
+        let [address, operation, expected, timespec, ..] = arguments;
+        // The `timespec` may span two pages.
+        let accessed: &[u64] = match timespec {
+            0 => &[address],
+            _ => &[
+                timespec,
+                timespec.wrapping_add(size_of::<timespec>() as u64 - 1),
+                address,
+            ],
+        };
+        if let Some(step) = accessed.iter().find_map(|it| self.check_readable(tid, *it)) {
+            return Ok(step);
+        }
+
+        let mut time = None;
+        if timespec != 0 {
+            let [seconds, nanoseconds] = self.shadow.peek::<[i64; 2]>(timespec)?.map(i128::from);
+            if seconds < 0 || !(0..SECOND).contains(&nanoseconds) {
+                return Ok(Step::fail(EINVAL));
             }
-            (self.futexes).wake(thread, (address, bitset), (value as i32).max(1) as usize);
-            return Ok(Step::Wait);
+            time = Some(seconds * SECOND + nanoseconds);
         }
-        let timespec = [timeout, timeout.wrapping_add(15)]
-            .into_iter()
-            .filter(|_| timeout != 0);
-        for address in timespec.chain([address]) {
-            let protection = self
-                .shadow
-                .layout
-                .find(address)
-                .and_then(|it| it.protection);
-            if protection.unwrap_or(0) == PROT_NONE {
-                return Ok(Step::Return(-i64::from(EFAULT)));
-            }
-            if !self.cache.permits(address, Access::Read) {
-                let (thread, access) = (tid, Access::Read);
-                return Ok(Step::Fetch(Fault {
-                    thread,
-                    address,
-                    access,
-                }));
-            }
+        if self.shadow.peek::<u32>(address)? != expected as u32 {
+            return Ok(Step::fail(EAGAIN));
         }
-        let timespec = (timeout != 0).then(|| self.shadow.peek::<[i64; 2]>(timeout));
-        let timespec = timespec.transpose()?.map(|it| it.map(i128::from));
-        if timespec.is_some_and(|[seconds, rest]| seconds < 0 || !(0..SECOND).contains(&rest)) {
-            return Ok(Step::Return(-i64::from(EINVAL)));
-        }
-        if self.shadow.peek::<u32>(address)? != value as u32 {
-            return Ok(Step::Return(-i64::from(EAGAIN)));
-        }
-        let timeout = timespec.map(|[seconds, rest]| {
-            let remaining = seconds * SECOND + rest - self.timeout_origin(operation as i32);
-            u64::try_from((remaining.max(0) + 999) / 1000).unwrap_or(u64::MAX)
+
+        let timeout = time.map(|time| {
+            let nanoseconds = time - self.timeout_origin(operation as i32);
+            u64::try_from((nanoseconds.max(0) + 999) / 1000).unwrap_or(u64::MAX)
         });
         // A relative timeout must not start again after every checkpoint.
-        let deadline = &mut self.threads.get_mut(&tid).ok_or(Error::Gone)?.deadline;
-        *deadline = timeout.map(|it| deadline.unwrap_or(now().saturating_add(it)));
+        let deadline = &mut self.threads.get(tid)?.deadline;
+        *deadline = timeout.map(|timeout| deadline.unwrap_or(now().saturating_add(timeout)));
         let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
-        (self.futexes).wait(thread, (address, bitset), *deadline, pin);
+        self.futexes.wait(thread, (address, bitset), *deadline, pin);
         Ok(Step::Wait)
+    }
+
+    /// Returns what happens to a call of thread `tid` if the node cannot read `address` now.
+    fn check_readable(&self, tid: Pid, address: u64) -> Option<Step> {
+        if self.shadow.layout.protection(address).unwrap_or(PROT_NONE) == PROT_NONE {
+            return Some(Step::fail(EFAULT));
+        }
+        let fault = Fault {
+            thread: tid,
+            address,
+            access: Access::Read,
+        };
+        (!self.cache.permits(address, Access::Read)).then_some(Step::Fetch(fault))
     }
 
     /// Sends the messages of the wait queues, and resumes the threads whose calls have ended.
@@ -131,7 +170,7 @@ impl Node {
         while let Some(command) = self.futexes.poll() {
             match command {
                 FutexCommand::Send(node, message) => {
-                    self.send(None);
+                    self.send_cache_messages();
                     self.send_to_peer(node, Body::Futex(message));
                 }
                 FutexCommand::Unpin(pin) => self.cache.unpin(pin),
@@ -141,32 +180,44 @@ impl Node {
         Ok(())
     }
 
-    fn end_futex_call(&mut self, thread: Pid, outcome: Outcome) -> Result<()> {
-        let tid = self.find(thread).ok_or(Error::Gone)?;
-        let waited = (self.accounted_at).saturating_sub(self.threads[&tid].stopped_at);
+    /// Accounts for the wait of the program's thread `id`, and ends its call with `outcome`.
+    fn end_futex_call(&mut self, id: Pid, outcome: Outcome) -> Result<()> {
+        let tid = self.threads.find(id).ok_or(Error::Gone)?;
+        let waited = self
+            .accounted_at
+            .saturating_sub(self.threads.get(tid)?.stopped_at);
         match outcome {
             Outcome::Woken {
                 is_lock,
                 is_managed,
             } => {
-                self.usage.lock_waits += waited * Micros::from(is_lock);
-                self.usage.wake_latency += waited.min(LATENCY_MAX) * Micros::from(is_managed);
+                if is_lock {
+                    self.usage.lock_waits += waited;
+                }
+                if is_managed {
+                    self.usage.wake_latency += waited.min(LATENCY_MAX);
+                }
             }
             Outcome::Passed(is_serial) => {
                 self.usage.wake_latency += waited.min(LATENCY_MAX);
                 self.cache.on_barrier();
-                let mut recorder = self.shadow.recorder.iter().filter(|_| is_serial);
-                recorder.try_for_each(|it| it.on_barrier())?;
+                // Exactly one thread of all nodes is the serial one.
+                if is_serial {
+                    self.record_barrier()?;
+                }
             }
             _ => {}
         }
-        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-        if thread.has_signal {
-            thread.registers.finish_syscall(result_of(outcome));
-            (thread.state, thread.deadline) = (State::Stopped, None);
-            return Ok(());
+
+        let thread = self.threads.get(tid)?;
+        if !thread.has_signal {
+            return self.finish_call(tid, result_of(outcome));
         }
-        self.finish(tid, result_of(outcome))
+        // The thread must enter its signal handler before it continues.
+        thread.registers.finish_syscall(result_of(outcome));
+        thread.state = State::Stopped;
+        thread.deadline = None;
+        Ok(())
     }
 
     /// Returns the present time on the scale of a wait's timeout, in nanoseconds.
@@ -174,6 +225,7 @@ impl Node {
         let (clock, shift) = match operation & !FUTEX_PRIVATE_FLAG {
             FUTEX_WAIT_BITSET => (ClockId::Monotonic, self.clock_shift),
             it if it == FUTEX_WAIT_BITSET | FUTEX_CLOCK_REALTIME => (ClockId::Realtime, 0),
+            // The timeout of `FUTEX_WAIT` is relative.
             _ => return 0,
         };
         let time = clock_gettime(clock);

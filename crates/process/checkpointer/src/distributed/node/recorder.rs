@@ -53,9 +53,11 @@ impl Record {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             result => result?,
         };
-        let kinds = [Self::Phase, Self::Read, Self::Write, Self::Compute];
-        let words = bytes.as_chunks().0.iter().map(|it| u64::from_ne_bytes(*it));
-        Ok(words.map(|it| kinds[it as usize & 3](it >> 2)).collect())
+        let (words, _) = bytes.as_chunks();
+        Ok(words
+            .iter()
+            .map(|word| Self::decode(u64::from_ne_bytes(*word)))
+            .collect())
     }
 
     /// Returns whether the threads have run on one node for a while, which `directory` then lacks.
@@ -65,11 +67,23 @@ impl Record {
 
     /// Notes for [`has_gap`](Self::has_gap) that the recording, if any, is interrupted.
     pub(crate) fn mark_gap() -> Result<()> {
-        let mark = |directory| std::fs::write(Path::new(&directory).join(GAP_FILE), "");
-        let directory = std::env::var_os(RECORDING_VARIABLE);
-        directory.map_or(Ok(()), mark).context(ACTION)
+        let Some(directory) = std::env::var_os(RECORDING_VARIABLE) else {
+            return Ok(());
+        };
+        std::fs::write(Path::new(&directory).join(GAP_FILE), "").context(ACTION)
     }
 
+    fn decode(word: u64) -> Self {
+        let value = word >> 2;
+        match word & 0b11 {
+            0 => Self::Phase(value),
+            1 => Self::Read(value),
+            2 => Self::Write(value),
+            _ => Self::Compute(value),
+        }
+    }
+
+    /// Returns a word whose two lowest bits are the variant, and whose other bits are the value.
     fn encode(self) -> u64 {
         match self {
             Self::Phase(value) => value << 2,
@@ -125,11 +139,6 @@ impl Recorder {
         written.context(ACTION)
     }
 
-    /// Starts a new phase on all nodes.
-    pub(super) fn on_barrier(&self) -> Result<()> {
-        (&self.barriers).write_all(&[0]).context(ACTION)
-    }
-
     pub(super) fn on_fault(&mut self, shadow: &Shadow, fault: Fault) -> Result<()> {
         self.pending.retain(|it| it.thread != fault.thread);
         self.pending.push(fault);
@@ -139,7 +148,9 @@ impl Recorder {
     /// Maps the pages that threads wait for, if the cache permits that.
     fn resolve_faults(&mut self, shadow: &Shadow) -> Result<()> {
         for fault in std::mem::take(&mut self.pending) {
-            let (page, access) = (fault.address & !(PAGE_BYTES - 1), fault.access);
+            let page = fault.address & !(PAGE_BYTES - 1);
+            let access = fault.access;
+            // No access is less than reading, which is less than writing.
             if self.permitted.get(&page) < Some(&access) {
                 self.pending.push(fault);
             } else if self.mapped.get(&page) < Some(&access) {
@@ -157,6 +168,7 @@ impl Recorder {
         Ok(())
     }
 
+    /// Takes pages from the cache. They stay hidden until a thread accesses them.
     pub(super) fn install(
         &mut self,
         shadow: &Shadow,
@@ -164,24 +176,30 @@ impl Recorder {
         bytes: &[u8],
         access: Access,
     ) -> Result<()> {
-        for (page, bytes) in (start..)
-            .step_by(PAGE_BYTES as usize)
-            .zip(bytes.as_chunks().0)
-        {
+        let (contents, _) = bytes.as_chunks();
+        for (page, bytes) in (start..).step_by(PAGE_BYTES as usize).zip(contents) {
             self.permitted.insert(page, access);
             self.hidden.insert(page, Box::new(*bytes));
         }
         self.resolve_faults(shadow)
     }
 
+    /// Changes the access that the cache permits. Mapped pages lose access immediately, but gain it
+    /// only through a fault.
     pub(super) fn protect(
         &mut self,
         shadow: &Shadow,
         range: Range<u64>,
         access: Access,
     ) -> Result<()> {
-        (self.permitted.range_mut(range.clone())).for_each(|(_, it)| *it = access);
-        for (page, mapped) in self.mapped.range_mut(range).filter(|it| *it.1 > access) {
+        for (_, permitted) in self.permitted.range_mut(range.clone()) {
+            *permitted = access;
+        }
+        for (page, mapped) in self
+            .mapped
+            .range_mut(range)
+            .filter(|(_, mapped)| **mapped > access)
+        {
             *mapped = access;
             shadow.set_access(*page..page + PAGE_BYTES, access)?;
         }
@@ -208,6 +226,7 @@ impl Recorder {
     /// Takes all pages out of the shadow process, whose threads may be running.
     fn begin_phase(&mut self, shadow: &Shadow, phase: u64) -> Result<()> {
         for (page, access) in std::mem::take(&mut self.mapped) {
+            // Stop the writers before the page is copied.
             if access == Access::Write {
                 shadow.set_access(page..page + PAGE_BYTES, Access::Read)?;
             }
@@ -220,6 +239,14 @@ impl Recorder {
 }
 
 impl Node {
+    /// Starts a new phase of the recording, if there is one, on all nodes.
+    pub(super) fn record_barrier(&self) -> Result<()> {
+        let Some(recorder) = &self.shadow.recorder else {
+            return Ok(());
+        };
+        (&recorder.barriers).write_all(&[0]).context(ACTION)
+    }
+
     /// Starts a new phase of the recording if the program has passed a barrier. Call this before
     /// resuming a thread.
     pub(super) fn update_recorded_phase(&mut self) -> Result<()> {
@@ -232,7 +259,9 @@ impl Node {
             return Ok(());
         }
         self.report();
-        let result = (self.shadow).with_recorder(|it, shadow| it.begin_phase(shadow, phase));
+        let result = self
+            .shadow
+            .with_recorder(|recorder, shadow| recorder.begin_phase(shadow, phase));
         result.unwrap_or(Ok(()))
     }
 }

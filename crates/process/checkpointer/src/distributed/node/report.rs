@@ -1,80 +1,121 @@
 //! Measures how a node's threads spend their time, and reports that to the home.
 
-use plurix_coherence::Micros;
+use plurix_coherence::{Cache, Micros};
 
-use super::{Node, RESERVE_BYTES, Record, State};
+use super::thread::{State, cpu_time};
+use super::{Node, RESERVE_BYTES, Record};
 use crate::distributed::message::{Report, ToHome};
 use crate::distributed::{REPORT_PERIOD_MIN, now};
-use crate::procfs;
-use crate::sys::Pid;
 
 /// Interval between two counts of the modified pages, which visit the whole cache.
 const COUNT_PERIOD: Micros = 500_000;
+
+/// The schedule of the [reports](ToHome::Report).
+#[derive(Debug)]
+pub(super) struct Reporter {
+    /// The interval that the home has asked for.
+    pub(super) period: Micros,
+    /// The time of the latest report, and the available memory in it.
+    reported_at: Micros,
+    available: u64,
+    /// The number of modified pages, and when they were counted.
+    modified_pages: u64,
+    counted_at: Micros,
+}
+
+impl Reporter {
+    pub(super) fn new() -> Self {
+        Self {
+            period: REPORT_PERIOD_MIN,
+            reported_at: 0,
+            available: 0,
+            modified_pages: 0,
+            counted_at: 0,
+        }
+    }
+
+    /// Returns the current interval. It is short if little memory is `available`, or an eighth less
+    /// than in the latest report.
+    fn current_period(&self, available: u64) -> Micros {
+        let is_urgent = available < 2 * RESERVE_BYTES || available < self.available / 8 * 7;
+        if is_urgent {
+            REPORT_PERIOD_MIN
+        } else {
+            self.period
+        }
+    }
+
+    /// Returns a recent count of the modified pages in `cache`.
+    fn modified_pages(&mut self, cache: &Cache) -> u64 {
+        if now() >= self.counted_at + COUNT_PERIOD {
+            self.modified_pages = cache.modified_pages();
+            self.counted_at = now();
+        }
+        self.modified_pages
+    }
+}
 
 impl Node {
     /// Adds the time since the last call to the usage, and returns the present time.
     pub(super) fn account(&mut self) -> Micros {
         let now = now();
-        let elapsed = now - std::mem::replace(&mut self.accounted_at, now);
-        for (tid, thread) in &self.threads {
+        let elapsed = now - self.accounted_at;
+        self.accounted_at = now;
+        let usage = &mut self.usage;
+        for (tid, thread) in &self.threads.by_tid {
             let total = match thread.state {
-                _ if self.cache.is_waiting(*tid) => &mut self.usage.faulting,
-                State::Running => &mut self.usage.running,
-                State::Synchronizing(_) => &mut self.usage.synchronizing,
-                _ if thread.is_waking_one() => &mut self.usage.locking,
+                _ if self.cache.is_waiting(*tid) => &mut usage.faulting,
+                State::Running => &mut usage.running,
+                State::Synchronizing(_) => &mut usage.synchronizing,
+                _ if thread.wake_count() == Some(1) => &mut usage.locking,
                 _ if thread.registers.syscall_number() == libc::SYS_futex => {
-                    &mut self.usage.synchronizing
+                    &mut usage.synchronizing
                 }
-                _ => &mut self.usage.calling,
+                _ => &mut usage.calling,
             };
             *total += elapsed;
-            self.usage.cold_misses += elapsed * Micros::from(self.cache.has_cold_miss(*tid));
+            if self.cache.has_cold_miss(*tid) {
+                usage.cold_misses += elapsed;
+            }
         }
         now
     }
 
-    /// Returns when the next report is due.
+    /// Sends a report if one is due, and returns when the next one is.
     pub(super) fn report_if_due(&mut self, now: Micros) -> Micros {
-        let available = self.capacity.available;
-        let is_urgent = available < 2 * RESERVE_BYTES || available < self.reported.1 / 8 * 7;
-        let period = [self.report_period, REPORT_PERIOD_MIN][usize::from(is_urgent)];
-        if now >= self.reported.0 + period {
+        let period = self.reporter.current_period(self.capacity.available);
+        if now >= self.reporter.reported_at + period {
             self.report();
         }
-        self.reported.0 + period
+        self.reporter.reported_at + period
     }
 
+    /// Sends the usage, the threads' new CPU time and the state of the memory to the home.
     pub(super) fn report(&mut self) {
-        let times = self.threads.iter_mut().map(|(tid, thread)| {
-            let before = std::mem::replace(&mut thread.cpu_time, cpu_time(*tid));
-            (thread.id, thread.cpu_time.saturating_sub(before))
-        });
-        let times = Vec::from_iter(times);
-        if now() >= self.modified_pages.1 + COUNT_PERIOD {
-            self.modified_pages = (self.cache.modified_pages(), now());
+        let mut times = Vec::new();
+        for (tid, thread) in &mut self.threads.by_tid {
+            let total = cpu_time(*tid);
+            times.push((thread.id, total.saturating_sub(thread.cpu_time)));
+            thread.cpu_time = total;
         }
-        let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
-        self.usage.pushed_pages += self.cache.take_pushed_pages();
-        let computing = self.sampler.without_spin_loops(total);
+        let nanoseconds: u64 = times.iter().map(|(_, time)| time).sum();
+        let computing = self.sampler.without_spin_loops(nanoseconds / 1000);
         self.usage.computing += computing;
-        // If the disk is full, the next access fails to be recorded too, and reports that.
-        (self.shadow.recorder.iter()).for_each(|it| _ = it.log(Record::Compute(computing)));
-        self.send(Some(ToHome::Report(Box::new(Report {
+        self.usage.pushed_pages += self.cache.take_pushed_pages();
+        if let Some(recorder) = &self.shadow.recorder {
+            // If the disk is full, the next access fails to be recorded too, and reports that.
+            let _ = recorder.log(Record::Compute(computing));
+        }
+
+        let report = Report {
             usage: self.usage,
             times,
             available: self.capacity.available,
             resident: self.cache.resident_bytes(),
-            modified_pages: self.modified_pages.0,
-        }))));
-        self.reported = (now(), self.capacity.available);
+            modified_pages: self.reporter.modified_pages(&self.cache),
+        };
+        self.send(ToHome::Report(Box::new(report)));
+        self.reporter.reported_at = now();
+        self.reporter.available = self.capacity.available;
     }
-}
-
-/// Returns the CPU time of a thread in nanoseconds.
-pub(super) fn cpu_time(tid: Pid) -> u64 {
-    let text = procfs::read_text(tid, "schedstat").unwrap_or_default();
-    text.split(' ')
-        .next()
-        .and_then(|it| it.parse().ok())
-        .unwrap_or(0)
 }

@@ -9,7 +9,7 @@ use plurix_coherence::{MEMORY, NodeId, PAGE_BYTES, Pages, Phase};
 use super::Node;
 use crate::distributed::message::{SerialCost, ToHome};
 use crate::distributed::profile::Usage;
-use crate::distributed::team;
+use crate::distributed::{HOME_NODE, team};
 use crate::sys::Pid;
 
 /// The bytes whose transfer takes as long as passing a system call to the home.
@@ -26,46 +26,62 @@ pub(super) struct Serial {
     pub(super) usage: Usage,
 }
 
+impl Serial {
+    /// Adds a transfer of `bytes` from `node` in the serial section of `phase`. Returns a report
+    /// once the transfers from that node are large enough.
+    fn add(&mut self, phase: Phase, node: NodeId, bytes: u64, usage: &Usage) -> Option<SerialCost> {
+        if phase != self.phase {
+            self.phase = phase;
+            self.costs.clear();
+        }
+        let cost = self.costs.entry(node).or_default();
+        *cost += bytes;
+        if *cost < SerialCost::BYTES {
+            return None;
+        }
+        *cost = 0;
+
+        let waiting = usage.faulting + usage.calling - self.usage.faulting - self.usage.calling;
+        let is_stalled = waiting > usage.running - self.usage.running;
+        Some(SerialCost {
+            phase,
+            node,
+            is_stalled,
+        })
+    }
+}
+
 impl Node {
     /// Returns whether the primary thread is on this node, and between two regions.
     pub(super) fn runs_serial_code(&self) -> bool {
         let word = |index: usize| self.shadow.team[index].load(SeqCst);
-        word(team::SERIAL) != 0 && self.find(word(team::slot(0, team::TID)) as Pid).is_some()
+        word(team::SERIAL) != 0
+            && self
+                .threads
+                .find(word(team::slot(0, team::TID)) as Pid)
+                .is_some()
     }
 
     /// Accounts for `pages` that are about to be received from `sender`.
     pub(super) fn charge_supply(&mut self, sender: NodeId, pages: Pages) {
         let bytes = self.cache.requested(pages).bytes() as u64;
-        self.charge(if sender == MEMORY { 0 } else { sender }, bytes);
+        self.charge(if sender == MEMORY { HOME_NODE } else { sender }, bytes);
     }
 
     /// Accounts for a system call that the home executes.
     pub(super) fn charge_call(&mut self) {
-        self.charge(0, CALL_BYTES);
+        self.charge(HOME_NODE, CALL_BYTES);
     }
 
+    /// Accounts for a transfer that the primary thread would have avoided on `node`.
     fn charge(&mut self, node: NodeId, bytes: u64) {
         // A recording attributes accesses to nodes, so the thread must stay on its own.
         if node == self.id || !self.runs_serial_code() || self.shadow.recorder.is_some() {
             return;
         }
         let phase = self.shadow.team[team::RELEASED].load(SeqCst);
-        if std::mem::replace(&mut self.serial.phase, phase) != phase {
-            self.serial.costs.clear();
-        }
-        let cost = self.serial.costs.entry(node).or_default();
-        *cost += bytes;
-        if *cost >= SerialCost::BYTES {
-            *cost = 0;
-            let (now, before) = (self.usage, self.serial.usage);
-            let waiting = now.faulting + now.calling - before.faulting - before.calling;
-            let is_stalled = waiting > now.running - before.running;
-            let cost = SerialCost {
-                phase,
-                node,
-                is_stalled,
-            };
-            self.send(Some(ToHome::SerialCost(cost)));
+        if let Some(cost) = self.serial.add(phase, node, bytes, &self.usage) {
+            self.send(ToHome::SerialCost(cost));
         }
     }
 }

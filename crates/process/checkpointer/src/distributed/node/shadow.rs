@@ -40,10 +40,14 @@ const FEATURES: u32 = uapi::UFFD_FEATURE_MISSING_SHMEM
 const MODES: u32 = uapi::UFFDIO_REGISTER_MODE_MISSING | uapi::UFFDIO_REGISTER_MODE_WP;
 /// The id of the process. Its main thread only makes system calls for the companion.
 pub(super) const PID: Pid = FIRST_PID as Pid - 1;
+/// The descriptor of the in-memory file in that process.
+const MEMORY_DESCRIPTOR: i32 = 0;
 /// The addresses that a program can use.
 const ADDRESSES: [Range<u64>; 2] = [1 << 16..RESERVED.start, RESERVED.end..ADDRESS_END];
 /// Maximum number of evicted pages whose contents are kept for a profile.
 const EVICTED_MAX: usize = 16 << 10;
+/// Maximum number of those pages from one eviction.
+const EVICTED_TOGETHER_MAX: usize = 4;
 const ACTION: &str = "set up a process for the program's threads";
 
 #[derive(Debug)]
@@ -83,7 +87,11 @@ impl Shadow {
             limit.current = limit.maximum;
             setrlimit(resource, limit).context(ACTION)?;
         }
-        let descriptors = vec![(0, memory.try_clone().context(ACTION)?.into())];
+
+        let descriptors = vec![(
+            MEMORY_DESCRIPTOR,
+            memory.try_clone().context(ACTION)?.into(),
+        )];
         let main = events.start_idle(PID, descriptors, clock_shifts)?;
         Self::prepare(events, main, memory).inspect_err(|_| {
             // Reap the process, or its end would be mistaken for that of the program.
@@ -106,6 +114,7 @@ impl Shadow {
                         container that allows userfaultfd";
             Error::Incompatible(text.to_owned())
         })?;
+
         let limited = |error| {
             Error::Incompatible(format!(
                 "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
@@ -154,7 +163,8 @@ impl Shadow {
     pub(super) fn fill(&self, range: Range<u64>, bytes: &[u8], access: Access) -> Result<()> {
         let copy = |part: Range<u64>| {
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
-            (self.userfault).fill_all(part, Fill::Bytes(&bytes[offsets]), access == Access::Read)
+            self.userfault
+                .fill_all(part, Fill::Bytes(&bytes[offsets]), access == Access::Read)
         };
         apply(range.clone(), copy).context("install a page")
     }
@@ -170,16 +180,29 @@ impl Shadow {
     }
 
     fn read_at(&self, address: u64, bytes: &mut [u8]) -> Result<()> {
-        (self.memory.read_exact_at(bytes, address)).context("read a cached page")?;
-        self.recorder.iter().for_each(|it| it.read(address, bytes));
+        self.memory
+            .read_exact_at(bytes, address)
+            .context("read a cached page")?;
+        if let Some(recorder) = &self.recorder {
+            recorder.read(address, bytes);
+        }
         Ok(())
     }
 
+    /// Maps the file at all addresses without any access, so that they appear to be unmapped.
     fn unmap_all(&mut self, events: &mut Events) -> Result<()> {
         let mut batch = Batch::default();
         for Range { start, end } in ADDRESSES {
             let flags = (MAP_SHARED | MAP_FIXED | MAP_NORESERVE) as u64;
-            batch.call(ACTION, SYS_mmap, &[start, end - start, 0, flags, 0, start]);
+            let arguments = [
+                start,
+                end - start,
+                PROT_NONE as u64,
+                flags,
+                MEMORY_DESCRIPTOR as u64,
+                start,
+            ];
+            batch.call(ACTION, SYS_mmap, &arguments);
             // Huge pages would make absent pages accessible. The call fails if there are none.
             batch.try_call(SYS_madvise, &[start, end - start, MADV_NOHUGEPAGE as u64]);
         }
@@ -196,8 +219,11 @@ impl Shadow {
         if code.is_empty() {
             return Ok(());
         }
-        let (main, mut batch) = (Tracee::main(PID), Batch::default());
-        let (start, access) = (vdso.range.start, (PROT_READ | PROT_EXEC) as u64);
+
+        let main = Tracee::main(PID);
+        let mut batch = Batch::default();
+        let start = vdso.range.start;
+        let access = (PROT_READ | PROT_EXEC) as u64;
         let flags = (MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED) as u64;
         batch.call(
             ACTION,
@@ -213,8 +239,9 @@ impl Shadow {
     pub(super) fn map(&mut self, events: &mut Events, regions: Vec<Region>) -> Result<()> {
         let mut batch = Batch::default();
         for region in regions {
-            let (Range { start, end }, access) = (&region.range, region.protection.unwrap_or(0));
-            batch.call(ACTION, SYS_mprotect, &[*start, end - start, access as u64]);
+            let Range { start, end } = region.range;
+            let access = region.protection.unwrap_or(PROT_NONE);
+            batch.call(ACTION, SYS_mprotect, &[start, end - start, access as u64]);
             self.layout.apply(region);
         }
         events.run(Tracee::main(PID), &mut batch)
@@ -244,8 +271,24 @@ impl Shadow {
 
     /// Returns the instruction at which a thread is blocked, unless it is running.
     pub(super) fn instruction(&self, tid: Pid) -> Option<u64> {
+        // The line ends with the instruction pointer, or is the word "running".
         let text = procfs::read_text(tid, "syscall").ok()?;
-        u64::from_str_radix(text.trim_end().rsplit_once(" 0x")?.1, 16).ok()
+        let (_, address) = text.trim_end().rsplit_once(" 0x")?;
+        u64::from_str_radix(address, 16).ok()
+    }
+
+    /// Copies the first few `pages` before they are evicted, so that a profile can find out later
+    /// what has changed in them.
+    fn keep_for_profile(&mut self, pages: Pages) -> Result<()> {
+        for address in pages.addresses().take(EVICTED_TOGETHER_MAX) {
+            let page = Box::new(self.peek(address)?);
+            if let Some(copies) = &mut self.evicted
+                && copies.len() < EVICTED_MAX
+            {
+                copies.insert(address, page);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -284,27 +327,23 @@ impl Frames for Shadow {
 
     fn read(&mut self, pages: Pages) -> Result<Contents> {
         let mut bytes = vec![0; pages.bytes()];
-        let mut rest = &mut bytes[..];
+        let mut offset = 0;
         for range in pages.ranges() {
-            let part;
-            (part, rest) = rest.split_at_mut((range.end - range.start) as usize);
-            self.read_at(range.start, part)?;
+            let length = (range.end - range.start) as usize;
+            self.read_at(range.start, &mut bytes[offset..][..length])?;
+            offset += length;
         }
         Ok(Contents::new(pages, bytes))
     }
 
     fn evict(&mut self, pages: Pages) -> Result<()> {
-        for address in pages
-            .addresses()
-            .take(self.evicted.as_ref().map_or(0, |_| 4))
-        {
-            let page = Box::new(self.peek(address)?);
-            if let Some(copies) = self.evicted.as_mut().filter(|it| it.len() < EVICTED_MAX) {
-                copies.insert(address, page);
-            }
+        if self.evicted.is_some() {
+            self.keep_for_profile(pages)?;
         }
-        self.with_recorder(|it, _| pages.ranges().for_each(|range| it.evict(range)));
-        pages.ranges().try_for_each(|it| self.free(it))
+        if let Some(recorder) = &mut self.recorder {
+            pages.ranges().for_each(|range| recorder.evict(range));
+        }
+        pages.ranges().try_for_each(|range| self.free(range))
     }
 
     fn mapping(&self, address: u64) -> Range<u64> {

@@ -4,36 +4,45 @@
 
 use std::collections::BTreeSet;
 
-use plurix_coherence::{Micros, NodeState};
+use plurix_coherence::{Cache, Micros, NodeState};
 
-use super::{ACTION, Node, State, Thread, cpu_time};
+use super::shadow::Shadow;
+use super::thread::{State, Threads};
+use super::{ACTION, Node};
 use crate::arch::Registers;
-use crate::arch::spin_loop::{Code, RADIUS, SpinLoop};
+use crate::arch::spin_loop::{Code, RADIUS, SpinLoop, has_spin_hint};
+use crate::distributed::earliest;
 use crate::error::{Context as _, Result};
-use crate::sys::Pid;
-use crate::sys::ptrace;
+use crate::sys::{Pid, ptrace};
 
-/// Bounds of the interval between two samples, which grows while the threads compute.
+/// Bounds of the interval between two samples of a search, which grows while the threads compute.
 const INTERVAL_MIN: Micros = 20;
 const INTERVAL_MAX: Micros = 1000;
-/// Maximum distance of a spin loop's instructions from its `pause`, in bytes.
-const PAUSE_DISTANCE: usize = 24;
-const UNCHANGED_NANOSECONDS: u64 = 30_000;
-const PAUSE: [u8; 2] = [0xf3, 0x90];
-
 /// Number of samples for the node's usage in each report, from all threads together.
 const SAMPLES_PER_REPORT: Micros = 5;
 /// Interval between two samples of each thread for a profile.
 const PROFILE_PERIOD: Micros = 2000;
+/// The weight of a new sample in the moving average.
+const SAMPLE_WEIGHT: f64 = 0.25;
 
-/// Estimates the share of the CPU time that is spent in spin loops.
+/// Schedules the samples, and estimates the share of the CPU time that is spent in spin loops.
 #[derive(Debug, Default)]
 pub(super) struct Sampler {
+    /// Set while the cache delays something for threads that seem to compute.
+    search: Option<Search>,
+    /// When the next sample for the usage is due.
     due: Micros,
-    /// The threads that have been interrupted for a sample.
+    /// The threads that have been interrupted for that sample.
     interrupted: BTreeSet<Pid>,
-    /// The moving average of the samples, where a spin loop counts as one.
+    /// The moving average of those samples, where a spin loop counts as one.
     spinning: f64,
+}
+
+/// A series of frequent samples, which find out quickly whether the threads only spin.
+#[derive(Debug)]
+struct Search {
+    start: Micros,
+    due: Micros,
 }
 
 impl Sampler {
@@ -41,75 +50,53 @@ impl Sampler {
     pub(super) fn without_spin_loops(&self, cpu_time: Micros) -> Micros {
         (cpu_time as f64 * (1.0 - self.spinning)) as Micros
     }
-}
 
-impl Thread {
-    /// Returns whether the thread probably waits for another thread or for I/O.
-    fn is_idle(&self) -> bool {
-        let is_wake = self.registers.syscall_number() == libc::SYS_futex
-            && self.registers.argument(1) as i32 & 0x7f == libc::FUTEX_WAKE;
-        match self.state {
-            State::Running => self.is_spinning,
-            State::Calling => !is_wake,
-            State::Fetching | State::Synchronizing(_) | State::Stopped => true,
+    pub(super) fn restart_search(&mut self) {
+        self.search = None;
+    }
+
+    /// Interrupts the running threads if a search needs a sample. Returns when it needs the next.
+    fn search(&mut self, threads: &Threads, cache: &Cache, now: Micros) -> Result<Option<Micros>> {
+        if !cache.is_delaying() || threads.node_state(cache) != NodeState::Running {
+            self.search = None;
+            return Ok(None);
         }
+        let search = self.search.get_or_insert(Search {
+            start: now,
+            due: now + INTERVAL_MIN,
+        });
+        if now >= search.due {
+            search.due = now + (now - search.start).clamp(2 * INTERVAL_MIN, INTERVAL_MAX);
+            interrupt_runnable(threads, cache)?;
+        }
+        Ok(Some(search.due))
     }
 }
 
 impl Node {
-    /// Returns the numbers of threads that compute, and of those that wait for a page.
-    pub(super) fn busy_threads(&self) -> (usize, usize) {
-        let is_running = |it: &(&Pid, &Thread)| !it.1.is_idle() && !self.cache.is_waiting(*it.0);
-        let running = self.threads.iter().filter(is_running).count();
-        (running, self.cache.waiting_threads())
-    }
-
-    pub(super) fn node_state(&self) -> NodeState {
-        match self.busy_threads() {
-            (0, 0) => NodeState::Idle,
-            (running, waiting) if running > waiting => NodeState::Running,
-            _ => NodeState::Stalled,
-        }
-    }
-
     /// Interrupts the running threads if a sample is due, and returns when the next one is.
     pub(super) fn sample(&mut self, now: Micros) -> Result<Option<Micros>> {
-        if !self.cache.is_delaying() || self.node_state() != NodeState::Running {
-            self.sampling = None;
-            return Ok(None);
+        let search_due = self.sampler.search(&self.threads, &self.cache, now)?;
+        if !self
+            .threads
+            .by_tid
+            .values()
+            .any(|it| it.state == State::Running)
+        {
+            return Ok(search_due);
         }
-        let (start, due) = self.sampling.get_or_insert((now, now + INTERVAL_MIN));
-        if now >= *due {
-            *due = now + (now - *start).clamp(2 * INTERVAL_MIN, INTERVAL_MAX);
-            self.interrupt_running()?;
-        }
-        Ok(self.sampling.map(|it| it.1))
-    }
-
-    /// Like [`sample`](Self::sample), but at regular intervals, so that the samples are unbiased.
-    pub(super) fn sample_for_usage(&mut self, now: Micros) -> Result<Option<Micros>> {
-        if !self.threads.values().any(|it| it.state == State::Running) {
-            return Ok(None);
-        }
+        // The samples for the usage are taken at regular intervals, so that they are unbiased.
         if now >= self.sampler.due {
-            self.sampler.interrupted = self.interrupt_running()?;
+            self.sampler.interrupted = interrupt_runnable(&self.threads, &self.cache)?;
             let count = self.sampler.interrupted.len().max(1) as Micros;
-            let period = count * self.report_period / SAMPLES_PER_REPORT;
-            self.sampler.due = now + self.profiler.as_ref().map_or(period, |_| PROFILE_PERIOD);
+            let period = if self.profiler.is_some() {
+                PROFILE_PERIOD
+            } else {
+                count * self.reporter.period / SAMPLES_PER_REPORT
+            };
+            self.sampler.due = now + period;
         }
-        Ok(Some(self.sampler.due))
-    }
-
-    /// Interrupts and returns the threads that are neither stopped nor waiting for a page.
-    fn interrupt_running(&self) -> Result<BTreeSet<Pid>> {
-        let is_running =
-            |it: &(&Pid, &Thread)| it.1.state == State::Running && !self.cache.is_waiting(*it.0);
-        let interrupt = |(&tid, _)| ptrace::interrupt(tid).context(ACTION).map(|()| tid);
-        self.threads
-            .iter()
-            .filter(is_running)
-            .map(interrupt)
-            .collect()
+        Ok(earliest(search_due, Some(self.sampler.due)))
     }
 
     /// Returns whether a thread has been interrupted for the usage, and counts the sample. It may
@@ -118,21 +105,21 @@ impl Node {
         if !self.sampler.interrupted.remove(&tid) {
             return false;
         }
-        let is_spinning = spins_at.is_some();
         self.usage.samples += 1;
-        self.usage.stubborn_samples += u64::from(spins_at.is_some_and(|it| self.is_stubborn(it)));
-        self.usage.spinning_samples += u64::from(is_spinning);
-        self.sampler.spinning += (f64::from(is_spinning) - self.sampler.spinning) / 4.0;
+        if let Some(instruction) = spins_at {
+            self.usage.spinning_samples += 1;
+            self.usage.stubborn_samples += u64::from(is_stubborn(&self.shadow, instruction));
+        }
+        let sample = f64::from(spins_at.is_some());
+        self.sampler.spinning += SAMPLE_WEIGHT * (sample - self.sampler.spinning);
         true
     }
 
     /// Tells the cache which of the recent faults were in spin loops.
     pub(super) fn examine_suspects(&mut self) {
         for fault in std::mem::take(&mut self.suspects) {
-            if self
-                .shadow
-                .instruction(fault.thread)
-                .is_some_and(|it| self.is_spin_code(it))
+            if let Some(instruction) = self.shadow.instruction(fault.thread)
+                && is_spin_code(&self.shadow, instruction)
             {
                 self.cache.on_spin_loop(fault.address);
             }
@@ -142,36 +129,38 @@ impl Node {
     /// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a
     /// loop has typical instructions, or uses the CPU without changing a register.
     pub(super) fn is_spin_loop(&mut self, tid: Pid, registers: Registers) -> bool {
-        let is_unchanged = self.threads.get_mut(&tid).is_some_and(|thread| {
-            let time = registers
-                .has_same_values(&thread.registers)
-                .then(|| cpu_time(tid));
-            thread.unchanged_since = time.map(|it| thread.unchanged_since.unwrap_or(it));
-            time.zip(thread.unchanged_since)
-                .is_some_and(|(now, since)| now > since + UNCHANGED_NANOSECONDS)
-        });
-        is_unchanged || self.is_spin_code(registers.instruction_pointer())
-    }
-
-    fn code_at(&self, instruction: u64) -> Code {
-        let code = self.shadow.peek(instruction.saturating_sub(RADIUS));
-        code.unwrap_or([0; _])
-    }
-
-    fn is_spin_code(&self, instruction: u64) -> bool {
-        let code = self.code_at(instruction);
-        has_pause(&code) || SpinLoop::find(&code, instruction).is_some()
-    }
-
-    /// Returns whether a thread that spins at `instruction` would keep its core at home. A loop
-    /// that is not recognized but pauses is assumed to count its iterations, and then to sleep.
-    fn is_stubborn(&self, instruction: u64) -> bool {
-        let code = self.code_at(instruction);
-        SpinLoop::find(&code, instruction).map_or(!has_pause(&code), |it| it.site().is_none())
+        let thread = self.threads.by_tid.get_mut(&tid);
+        thread.is_some_and(|it| it.is_unchanged(tid, &registers))
+            || is_spin_code(&self.shadow, registers.instruction_pointer())
     }
 }
 
-fn has_pause(code: &Code) -> bool {
-    let near = &code[RADIUS as usize - PAUSE_DISTANCE..][..2 * PAUSE_DISTANCE];
-    near.windows(2).any(|it| it == PAUSE)
+/// Interrupts and returns the threads that are neither stopped nor waiting for a page.
+fn interrupt_runnable(threads: &Threads, cache: &Cache) -> Result<BTreeSet<Pid>> {
+    let runnable = BTreeSet::from_iter(threads.runnable(cache));
+    for tid in &runnable {
+        ptrace::interrupt(*tid).context(ACTION)?;
+    }
+    Ok(runnable)
+}
+
+fn code_around(shadow: &Shadow, instruction: u64) -> Code {
+    shadow
+        .peek(instruction.saturating_sub(RADIUS))
+        .unwrap_or([0; _])
+}
+
+fn is_spin_code(shadow: &Shadow, instruction: u64) -> bool {
+    let code = code_around(shadow, instruction);
+    has_spin_hint(&code) || SpinLoop::find(&code, instruction).is_some()
+}
+
+/// Returns whether a thread that spins at `instruction` would keep its core at home.
+fn is_stubborn(shadow: &Shadow, instruction: u64) -> bool {
+    let code = code_around(shadow, instruction);
+    match SpinLoop::find(&code, instruction) {
+        Some(spin_loop) => spin_loop.site().is_none(),
+        // Such a loop with a hint is assumed to count its iterations, and then to sleep.
+        None => !has_spin_hint(&code),
+    }
 }

@@ -1,0 +1,141 @@
+//! The handshake by which the home makes another host a node.
+//!
+//! ```text
+//!   home ── Offer ──► node      which checks its CPU,
+//!        ◄─ GetClocks ──        measures the offset of its clocks (repeatedly),
+//!        ── Clocks ──►
+//!        ◄─ Ready ──            and creates its shadow process
+//! ```
+
+use std::time::{Duration, Instant};
+
+use plurix_coherence::NodeId;
+use plurix_net::{Connection, NetError};
+use plurix_wire::frame::Message;
+use serde::{Deserialize, Serialize};
+
+use super::Invalidation;
+use super::affinity::Cpus;
+use crate::CpuFeatures;
+use crate::error::{Error, Result};
+use crate::image::monotonic_clocks;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of round trips of which the fastest synchronizes the clocks (Cristian, "Probabilistic
+/// clock synchronization", Distributed Computing 1989).
+const CLOCK_SAMPLES: usize = 16;
+
+/// What a node must know about a program before it can run its threads.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Offer {
+    pub(super) cpu: CpuFeatures,
+    pub(super) is_profiling: bool,
+    pub(super) invalidation: Invalidation,
+    /// By how many nanoseconds the program's monotonic clocks are ahead of the home's companion.
+    pub(super) clock_shifts: [i64; 2],
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Handshake {
+    Offer(Offer),
+    GetClocks,
+    Clocks([i64; 2]),
+    Ready(Cpus),
+    /// Identifies a node that has connected to another one.
+    Hello(NodeId),
+}
+
+impl Message for Handshake {}
+
+/// The home's connection to a node that is ready to run threads.
+#[derive(Debug)]
+pub struct Link {
+    pub(super) connection: Connection,
+    /// Names the node in messages.
+    pub(super) name: String,
+    /// Where other nodes can connect to the node.
+    pub(super) address: String,
+    pub(super) cpus: Cpus,
+}
+
+impl Link {
+    /// Makes an offer to the node that [serves](super::serve) `connection`, and waits until it is ready.
+    ///
+    /// # Errors
+    /// [`Error::NodeLost`] if the node refuses the offer or does not answer.
+    pub fn open(
+        mut connection: Connection,
+        offer: &Offer,
+        [name, address]: [String; 2],
+    ) -> Result<Self> {
+        let mut message = Handshake::Offer(offer.clone());
+        loop {
+            if let Handshake::Ready(cpus) = exchange(&mut connection, Some(&message))? {
+                return Ok(Self {
+                    connection,
+                    name,
+                    address,
+                    cpus,
+                });
+            }
+            // The node has asked for the clocks, as the program sees them.
+            let clocks = monotonic_clocks();
+            message = Handshake::Clocks(std::array::from_fn(|clock| {
+                clocks[clock] + offer.clock_shifts[clock]
+            }));
+        }
+    }
+
+    /// Returns the number of CPUs that this host and the nodes of `links` have together.
+    #[must_use]
+    pub fn total_cpus(links: &[Self]) -> usize {
+        Cpus::total(links.iter().map(|it| &it.cpus).chain([&Cpus::current()]))
+    }
+}
+
+pub(super) fn lost(error: NetError) -> Error {
+    Error::NodeLost(error.to_string())
+}
+
+/// Sends `message`, if there is one, and waits for the peer's next message.
+pub(super) fn exchange(
+    connection: &mut Connection,
+    message: Option<&Handshake>,
+) -> Result<Handshake> {
+    let start = Instant::now();
+    if let Some(message) = message {
+        connection.queue(message).map_err(lost)?;
+    }
+    while let Some(remaining) = HANDSHAKE_TIMEOUT.checked_sub(start.elapsed()) {
+        connection.flush().map_err(lost)?;
+        connection.receive().map_err(lost)?;
+        if let Some(reply) = connection.next().map_err(lost)? {
+            return Ok(reply);
+        }
+        connection.wait(remaining).map_err(lost)?;
+    }
+    Err(Error::NodeLost("the handshake timed out".to_owned()))
+}
+
+/// Receives the offer, and converts its clock shifts to this host.
+pub(super) fn accept_offer(connection: &mut Connection) -> Result<Offer> {
+    let Handshake::Offer(mut offer) = exchange(connection, None)? else {
+        return Err(Error::NodeLost("the handshake is invalid".to_owned()));
+    };
+    offer.cpu.check_host()?;
+    let mut fastest = i64::MAX;
+    for _ in 0..CLOCK_SAMPLES {
+        let before = monotonic_clocks();
+        let reply = exchange(connection, Some(&Handshake::GetClocks))?;
+        let round_trip = monotonic_clocks()[0] - before[0];
+        if let Handshake::Clocks(clocks) = reply
+            && round_trip < fastest
+        {
+            fastest = round_trip;
+            // The home has read its clocks about halfway through the round trip.
+            offer.clock_shifts =
+                std::array::from_fn(|clock| clocks[clock] - before[clock] - round_trip / 2);
+        }
+    }
+    Ok(offer)
+}

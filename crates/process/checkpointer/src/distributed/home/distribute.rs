@@ -1,0 +1,258 @@
+//! Moves the threads from the home to the nodes.
+
+use plurix_coherence::{Cache, MEMORY, Micros, NodeId};
+
+use super::memory::{self, Memory};
+use super::placement::place_team;
+use super::{Home, Phase, Thread};
+use crate::arch::{Context, Registers, thread_abi};
+use crate::distributed::affinity::Cpus;
+use crate::distributed::layout::Layout;
+use crate::distributed::message::{Setup, ToNode};
+use crate::distributed::team::Team;
+use crate::distributed::{HOME_NODE, REPORT_PERIOD_MIN, now};
+use crate::error::{Context as _, Error, Result};
+use crate::image::Vdso;
+use crate::procfs;
+use crate::sys::Pid;
+use crate::sys::abi::{Time, TimerSetting};
+use crate::sys::ptrace::{self, ERESTARTNOINTR};
+use crate::tracer::{Batch, Host, ProcessTree, Tracee};
+
+/// Interval between checks whether an obstacle to distribution has gone.
+const OBSTACLE_PERIOD: Micros = 500_000;
+/// Threads stay at home if there are more than this, plus [`THREADS_PER_CPU_MAX`] for each CPU.
+/// Such threads mostly wait, and the cost of every event grows with their number.
+const THREADS_MAX: usize = 256;
+const THREADS_PER_CPU_MAX: usize = 8;
+const ACTION: &str = "move a thread";
+
+impl Home {
+    /// Returns whether `count` threads are too many to gain from the CPUs of all nodes.
+    pub(super) fn is_oversubscribed(&self, count: usize) -> bool {
+        count > THREADS_MAX + THREADS_PER_CPU_MAX * self.peers.total_cpus()
+    }
+
+    /// Distributes the threads that run at home, or schedules another attempt.
+    pub(super) fn try_to_distribute(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<()> {
+        self.schedule.measure_memory();
+        let Some(pid) = self.schedule.candidate(tree) else {
+            return Ok(());
+        };
+        if !self.schedule.admits(tree, pid, &self.options) {
+            let next_search =
+                self.spin_search
+                    .run(tree, host, pid, self.peers.home().cpus.count())?;
+            let schedule = &mut self.schedule;
+            schedule.check_at = schedule.check_at.min(schedule.retry_at).min(next_search);
+            return Ok(());
+        }
+        self.schedule.check_at = 0;
+
+        let is_oversubscribed = self.is_oversubscribed(tree.tasks.threads(pid).len());
+        let prepared = if is_oversubscribed && !self.schedule.is_short_of_memory {
+            Err(unsupported(
+                "has far more threads than its stations have cores",
+            ))
+        } else {
+            self.prepare_nodes(tree, host, pid)
+        };
+        match prepared {
+            Ok(true) => self.resume(tree),
+            Ok(false) => Ok(()),
+            Err(Error::Unsupported(reason)) => {
+                let text = format!("the program runs on one station while it {reason}");
+                self.warn(host, text);
+                self.schedule.retry_at = now() + OBSTACLE_PERIOD;
+                tree.resume()
+            }
+            // The process has exited while the others were being stopped.
+            Err(Error::Gone) if self.phase == Phase::Local => tree.resume(),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Pauses the job, and prepares the nodes for process `pid`. Returns `false` if no remote node
+    /// is left.
+    pub(super) fn prepare_nodes(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        pid: Pid,
+    ) -> Result<bool> {
+        self.peers.update_membership();
+        if !self.peers.has_remote() {
+            return Ok(false);
+        }
+        // Check before stopping the threads, which the program can notice.
+        inspect_process(tree, pid)?;
+        tree.pause_locally(host)?;
+        let (layout, vdso) = inspect_process(tree, pid)?;
+        check_paused_threads(tree, pid)?;
+        let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
+        Tracee::main(pid)
+            .read_bytes(vdso.range.start, &mut code)
+            .context(ACTION)?;
+
+        let regions = Layout::default().changes(&layout);
+        self.memory = Memory::new(pid, layout, vdso.range.clone());
+        self.cache = Cache::new(MEMORY, self.options.invalidation);
+        self.enter(Phase::Paused);
+
+        let addresses = self.peers.take_new_addresses();
+        for id in self.peers.ids() {
+            let setup = Setup {
+                id,
+                nodes: self.peers.ids().end,
+                addresses: addresses.clone(),
+                cpus: Cpus::share(&self.peers.cpus(), id.into()),
+                vdso: vdso.clone(),
+                code: code.clone(),
+            };
+            self.send(id, ToNode::Prepare(Box::new(setup)))?;
+        }
+        self.set_report_period(REPORT_PERIOD_MIN)?;
+        self.broadcast_layout(regions)?;
+        Ok(true)
+    }
+
+    /// Starts the [paused](Phase::Paused) threads on their nodes, and resumes the other processes.
+    pub(crate) fn resume(&mut self, tree: &mut ProcessTree) -> Result<()> {
+        if self.phase == Phase::Paused {
+            self.start_threads(tree)?;
+        }
+        tree.resume_except((self.phase != Phase::Local).then_some(self.memory.pid))
+    }
+
+    /// Begins a round: sends the registers of each stopped deputy to a node, and parks the deputy.
+    fn start_threads(&mut self, tree: &mut ProcessTree) -> Result<()> {
+        let contexts = read_contexts(tree, self.memory.pid)?;
+        let mut team = Team::read(self.memory.pid);
+        self.placement
+            .retain(|tid| tree.tasks.by_id.contains_key(&tid));
+        self.enter(Phase::Distributed);
+        self.has_new_team = false;
+        self.cache.thaw();
+
+        let members = team.threads();
+        let team_nodes = place_team(members.len(), self.peers.len());
+        if !team.move_primary(self.primary.node != HOME_NODE) {
+            self.primary.node = HOME_NODE;
+        }
+        self.announce_round(&team, &team_nodes)?;
+        self.monitor.on_round(&self.peers, &members);
+
+        for (tid, mut context) in contexts {
+            tree.tasks.get(tid).resolve_restart(&mut context.registers);
+            restart_futex_wait(&mut context.registers);
+            // The members of a team have ranks too, which they keep when the team ends.
+            let node_by_rank = self.placement.place(tid, self.peers.len());
+            let node = match members.iter().position(|member| *member == tid) {
+                Some(0) => self.primary.node,
+                Some(id) => team_nodes[id],
+                None => node_by_rank,
+            };
+            let thread = self.threads.entry(tid).or_insert(Thread::new(node));
+            thread.node = node;
+            let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
+            self.send(
+                node,
+                ToNode::Start {
+                    id: tid,
+                    context: Box::new(context),
+                    timeout,
+                },
+            )?;
+            self.park(tree, tid)?;
+        }
+        Ok(())
+    }
+
+    /// Sends [`ToNode::Round`] with a new number to all nodes.
+    pub(super) fn announce_round(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
+        self.round += 1;
+        let number = self.round;
+        self.broadcast(|| ToNode::Round {
+            number,
+            team: team.clone(),
+            placement: placement.to_vec(),
+        })
+    }
+}
+
+fn unsupported(reason: &str) -> Error {
+    Error::Unsupported(reason.to_owned())
+}
+
+/// Returns the layout and the vDSO of process `pid`, or why its threads cannot be distributed.
+fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
+    tree.check_obstacles()?;
+    if crate::tracer::translation::is_active() {
+        return Err(unsupported("has translated ids"));
+    }
+    tree.check_running(pid)?;
+    memory::check_descriptors(pid)?;
+
+    let process = tree.processes.by_id.get(&pid).ok_or(Error::Gone)?;
+    if process.executable.has_main_exited {
+        return Err(unsupported("has no main thread"));
+    }
+    let vdso = process.executable.vdso.clone();
+    Ok((Layout::read(pid, &vdso.range)?, vdso))
+}
+
+/// Checks for the obstacles that can be seen only while process `pid` is paused.
+fn check_paused_threads(tree: &mut ProcessTree, pid: Pid) -> Result<()> {
+    let contexts = read_contexts(tree, pid)?;
+    if has_cpu_timer(tree, pid)? {
+        return Err(unsupported("has a timer for CPU time"));
+    }
+    for (_, context) in &contexts {
+        if let Some(reason) = thread_abi::migration_obstacle(context) {
+            return Err(unsupported(reason));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a paused process has a timer that would stand still while its deputies sleep.
+fn has_cpu_timer(tree: &mut ProcessTree, pid: Pid) -> Result<bool> {
+    let mut batch = Batch::default();
+    let timers = [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF]
+        .map(|it| batch.query::<TimerSetting>(libc::SYS_getitimer, &[it as u64], 1));
+    tree.target(pid).run(&mut batch)?;
+    let is_armed = |timer| batch.get::<TimerSetting>(timer).remaining != Time::default();
+    // The ids of CPU-time clocks are negative.
+    Ok(
+        timers.into_iter().any(is_armed)
+            || procfs::read_text(pid, "timers")?.contains("ClockID: -"),
+    )
+}
+
+/// Reads the registers of all threads of a paused process.
+fn read_contexts(tree: &ProcessTree, pid: Pid) -> Result<Vec<(Pid, Context)>> {
+    let mut contexts = Vec::new();
+    for tid in tree.tasks.threads(pid) {
+        let registers = ptrace::registers(tid).context(ACTION)?;
+        contexts.push((tid, Context::read(tid, registers)?));
+    }
+    Ok(contexts)
+}
+
+/// Makes a thread repeat an interrupted futex wait with a timeout on its node. Otherwise, the
+/// kernel at home would continue to wait on its own futex.
+fn restart_futex_wait(registers: &mut Registers) {
+    if !registers.needs_restart_block() || registers.syscall_number() != libc::SYS_futex {
+        return;
+    }
+    registers.set_result(-ERESTARTNOINTR);
+    // The rest of a relative timeout is unknown, and repeating all of it could prevent it forever.
+    // The caller must expect a spurious wake-up anyway.
+    if registers.argument(1) as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAIT {
+        registers.finish_syscall(0);
+    }
+}

@@ -1,0 +1,238 @@
+//! Evaluates the reports of the nodes, and reacts if the threads mostly communicate.
+
+use std::sync::atomic::Ordering;
+
+use plurix_coherence::{Micros, NodeId};
+
+use super::balance::{Balance, Totals};
+use super::peers::{Peer, Peers};
+use super::{Home, Phase};
+use crate::PAGE_BYTES;
+use crate::distributed::affinity::Cpus;
+use crate::distributed::message::{Report, ToNode};
+use crate::distributed::node::RESERVE_BYTES;
+use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now};
+use crate::error::Result;
+use crate::sys::Pid;
+use crate::tracer::{Host, ProcessTree};
+
+/// Length of the intervals in which the share of communication is measured.
+const WINDOW: Micros = 3_000_000;
+/// A window is ignored if the nodes' pages have grown by this much.
+const GROWTH_BYTES: u64 = 64 << 20;
+/// A node's threads wait by spinning if more than one in this many samples is in a spin loop that
+/// cannot yield.
+const SPINNING_ONE_IN: u64 = 4;
+
+#[derive(Debug)]
+pub(super) struct Monitor {
+    /// The interval at which the nodes report.
+    report_period: Micros,
+    /// When the reports were last [shared](Home::share_reports).
+    shared_at: Micros,
+    balance: Balance,
+    communication: Communication,
+}
+
+impl Monitor {
+    pub(super) fn new() -> Self {
+        Self {
+            report_period: REPORT_PERIOD_MIN,
+            shared_at: 0,
+            balance: Balance::default(),
+            communication: Communication::default(),
+        }
+    }
+
+    /// Starts measuring a round, whose OpenMP team has these `members`.
+    pub(super) fn on_round(&mut self, peers: &Peers, members: &[Pid]) {
+        self.balance.restart(now(), totals(peers));
+        self.balance.is_learning = !members.is_empty();
+    }
+}
+
+/// Times that are summed over all threads.
+#[derive(Debug, Clone, Copy, Default)]
+struct Times {
+    running: Micros,
+    communicating: Micros,
+}
+
+/// Measures the share of communication in consecutive windows.
+#[derive(Debug, Default)]
+struct Communication {
+    /// The start of the current window, and the times and the size of the nodes' pages by then.
+    start: Micros,
+    times: Times,
+    resident: u64,
+    has_warned: bool,
+}
+
+impl Communication {
+    /// Ends the current window. Returns its percentage of communication if it is the first one to
+    /// deserve a warning.
+    fn end_window(&mut self, now: Micros, times: Times, resident: u64) -> Option<u64> {
+        let running = times.running.saturating_sub(self.times.running);
+        let waiting = times.communicating.saturating_sub(self.times.communicating);
+        // Communication does not slow down a program that is mostly idle.
+        let is_slow = waiting > running && waiting > (now - self.start) / 2;
+        // The first distribution of the data is not typical of the program.
+        let is_growing = resident > self.resident + GROWTH_BYTES;
+        self.start = now;
+        self.times = times;
+        self.resident = resident;
+
+        if !is_slow || is_growing || self.has_warned {
+            return None;
+        }
+        self.has_warned = true;
+        Some(100 * waiting / (running + waiting))
+    }
+}
+
+/// Returns the times that the nodes have reported so far.
+fn totals(peers: &Peers) -> Totals {
+    let mut totals = Totals::default();
+    for usage in peers.iter().map(|it| &it.report.usage) {
+        totals.computing += usage.computing;
+        totals.communicating += usage.faulting + usage.locking + usage.wake_latency;
+        totals.pushed_pages += usage.pushed_pages;
+        totals.cold_misses += usage.cold_misses;
+    }
+    totals
+}
+
+impl Home {
+    /// Stores the `report` of a node, and adds its CPU times to those of the process.
+    pub(super) fn on_report(
+        &mut self,
+        tree: &mut ProcessTree,
+        node: NodeId,
+        mut report: Report,
+    ) -> Result<()> {
+        for (tid, time) in std::mem::take(&mut report.times) {
+            if let Some(process) = tree.processes.by_id.get_mut(&self.memory.pid) {
+                process.cpu_time[0].add_user(time);
+            }
+            if let Some(task) = tree.tasks.by_id.get_mut(&tid) {
+                task.cpu_time.add_user(time);
+            }
+        }
+        self.peers[usize::from(node)].report = report;
+        self.share_reports()
+    }
+
+    /// Publishes the number of modified pages. Also sends the available memory of all nodes to
+    /// those that are short of it, so that they know where to evict pages to.
+    fn share_reports(&mut self) -> Result<()> {
+        if now() < self.monitor.shared_at + REPORT_PERIOD_MIN {
+            return Ok(());
+        }
+        self.monitor.shared_at = now();
+        let modified = self.peers.iter().map(|it| it.report.modified_pages).sum();
+        self.options
+            .modified_pages
+            .store(modified, Ordering::Relaxed);
+
+        let available = Vec::from_iter(self.peers.iter().map(|it| it.report.available));
+        for node in self.peers.ids() {
+            if available[usize::from(node)] < 2 * RESERVE_BYTES {
+                self.send(node, ToNode::Available(available.clone()))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_report_period(&mut self, period: Micros) -> Result<()> {
+        self.monitor.report_period = period;
+        self.broadcast(|| ToNode::ReportEvery(period))
+    }
+
+    /// Returns whether threads would spin at home while those that they wait for have no core.
+    fn would_spin_at_home(&self) -> bool {
+        let spins = |it: &Peer| {
+            it.report.usage.stubborn_samples * SPINNING_ONE_IN > it.report.usage.samples
+        };
+        self.threads.len() > self.peers.home().cpus.count() && self.peers.iter().any(spins)
+    }
+
+    /// Gathers the threads if the home alone would be faster.
+    pub(super) fn check_balance(&mut self, host: &mut dyn Host) -> Result<()> {
+        let is_due = now() >= self.monitor.balance.start() + 2 * self.monitor.report_period;
+        if !is_due || self.phase != Phase::Distributed || self.recall.is_some() {
+            return Ok(());
+        }
+        let may_gather = !self.options.always_distributes && self.fits_at_home();
+        let period = if may_gather {
+            self.monitor.balance.report_period()
+        } else {
+            REPORT_PERIOD_MAX
+        };
+        if period != self.monitor.report_period {
+            self.set_report_period(period)?;
+        }
+
+        let totals = totals(&self.peers);
+        // A checkpoint competes for the cores and the network, and would also slow down the home.
+        if !may_gather || self.snapshot.is_active() || self.would_spin_at_home() {
+            self.monitor.balance.restart(now(), totals);
+            return Ok(());
+        }
+        let cpus = Cpus::capacity(&self.peers.cpus());
+        let pages = self.peers.resident_bytes() / PAGE_BYTES;
+        if let Some(stay) = self.monitor.balance.update(now(), totals, cpus, pages) {
+            self.schedule.retry_at = now() + stay;
+            self.request_gather(None);
+            // This warning replaces that of `check_communication`.
+            self.monitor.communication.has_warned = true;
+            let text = "the program's threads communicate so much that one station is faster, so \
+                        they run there while that lasts; use --profile to see which data they \
+                        share, or --always-distribute to leave them on all stations";
+            self.warn(host, text.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Warns, at most once, if the threads have recently spent most of their time communicating.
+    pub(super) fn check_communication(&mut self, host: &mut dyn Host) {
+        let now = now();
+        let communication = &mut self.monitor.communication;
+        if now < communication.start + WINDOW {
+            return;
+        }
+        let times = Times {
+            running: self.peers.iter().map(|it| it.report.usage.running).sum(),
+            communicating: totals(&self.peers).communicating,
+        };
+        if let Some(share) = communication.end_window(now, times, self.peers.resident_bytes())
+            && !self.options.is_profiling
+        {
+            host.warn(format!(
+                "the program's active threads spend {share}% of their time waiting for pages or \
+                 for other stations; use --profile to see which data they share, or fewer stations"
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_window_of_mostly_communication_is_reported() {
+        let mut communication = Communication::default();
+        let mut times = Times::default();
+        let windows = [
+            (4_000_000, 2_000_000, None),
+            (1000, 100_000, None),
+            (1_500_000, 4_500_000, Some(75)),
+            (0, 6_000_000, None),
+        ];
+        for (number, (running, communicating, share)) in (1..).zip(windows) {
+            times.running += running;
+            times.communicating += communicating;
+            assert_eq!(communication.end_window(number * WINDOW, times, 0), share);
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The home's connections to the nodes, and what it knows about each of them.
+
+use std::ops::{Deref, DerefMut, Range};
+
+use plurix_coherence::NodeId;
+use plurix_net::{Connection, NetError};
+
+use crate::distributed::affinity::Cpus;
+use crate::distributed::message::{Report, ToHome, ToNode};
+use crate::distributed::team::Team;
+use crate::distributed::{HOME_NODE, Link, PageProfile, receive};
+use crate::error::{Error, Result};
+
+/// The nodes. They can be accessed as a slice, whose indices are their ids.
+#[derive(Debug)]
+pub(super) struct Peers {
+    nodes: Vec<Peer>,
+    /// Nodes that take part from the next distribution on.
+    joining: Vec<Peer>,
+    /// The messages for node 0.
+    inbox: Vec<ToNode>,
+    /// The addresses of the nodes when they last connected to each other.
+    addresses: Vec<String>,
+}
+
+/// A node. It has no connection if it runs in this companion.
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) name: String,
+    connection: Option<Connection>,
+    address: String,
+    pub(super) cpus: Cpus,
+    /// The latest report.
+    pub(super) report: Report,
+    /// Number of [`ToNode::Clear`] messages that the node has not answered.
+    pub(super) unconfirmed_clears: usize,
+    /// Its copy of the OpenMP team, once it has stopped.
+    pub(super) team: Team,
+    /// The page faults that it has recorded for a profile.
+    pub(super) pages: Vec<PageProfile>,
+}
+
+impl Peers {
+    /// Starts with node 0, which has this `name`.
+    pub(super) fn new(name: String) -> Self {
+        Self {
+            nodes: vec![Peer::new(name, None, Cpus::current())],
+            joining: Vec::new(),
+            inbox: Vec::new(),
+            addresses: Vec::new(),
+        }
+    }
+
+    pub(super) fn ids(&self) -> Range<NodeId> {
+        0..self.nodes.len() as NodeId
+    }
+
+    /// Returns node 0.
+    pub(super) fn home(&self) -> &Peer {
+        &self.nodes[usize::from(HOME_NODE)]
+    }
+
+    /// Returns whether there is a node besides node 0, or will be one in the next distribution.
+    pub(super) fn has_remote(&self) -> bool {
+        self.nodes.len() + self.joining.len() > 1
+    }
+
+    /// Returns the CPUs of each node.
+    pub(super) fn cpus(&self) -> Vec<&Cpus> {
+        self.nodes.iter().map(|it| &it.cpus).collect()
+    }
+
+    /// Returns the number of distinct CPUs of all nodes, including those that are joining.
+    pub(super) fn total_cpus(&self) -> usize {
+        Cpus::total(self.nodes.iter().chain(&self.joining).map(|it| &it.cpus))
+    }
+
+    /// Returns the size of the pages that the nodes have, in bytes.
+    pub(super) fn resident_bytes(&self) -> u64 {
+        self.nodes.iter().map(|it| it.report.resident).sum()
+    }
+
+    /// Adds a node for the next distribution.
+    pub(super) fn join(&mut self, link: Link) {
+        let peer = Peer::new(link.name, Some(link.connection), link.cpus);
+        self.joining.push(Peer {
+            address: link.address,
+            ..peer
+        });
+    }
+
+    /// Admits the joining nodes, drops those that have failed, and assigns new ids. The threads
+    /// must be at home, so that a failed node has lost nothing.
+    pub(super) fn update_membership(&mut self) {
+        self.nodes.append(&mut self.joining);
+        self.nodes
+            .retain_mut(|peer| peer.discard_messages().is_ok());
+        // Each node connects to those before it, and other hosts cannot reach a Unix socket.
+        self.nodes
+            .sort_by_key(|peer| peer.connection.as_ref().map(Connection::is_local));
+    }
+
+    /// Returns the addresses of the nodes if they have changed since the last call.
+    pub(super) fn take_new_addresses(&mut self) -> Option<Vec<String>> {
+        let addresses = Vec::from_iter(self.nodes.iter().map(|it| it.address.clone()));
+        if addresses == self.addresses {
+            return None;
+        }
+        self.addresses.clone_from(&addresses);
+        Some(addresses)
+    }
+
+    /// Iterates over the connections, which belong to the nodes from 1 on.
+    pub(super) fn connections(&self) -> impl Iterator<Item = &Connection> {
+        self.nodes.iter().filter_map(|it| it.connection.as_ref())
+    }
+
+    /// Queues a message for [`flush`](Self::flush) or [`take_inbox`](Self::take_inbox).
+    pub(super) fn queue(&mut self, node: NodeId, mut message: ToNode) -> Result<()> {
+        if node == HOME_NODE {
+            self.inbox.push(message);
+            return Ok(());
+        }
+        if let ToNode::Peer(envelope) = &mut message {
+            envelope.pack();
+        }
+        self.nodes[usize::from(node)].with_connection(|it| it.queue(&message))
+    }
+
+    /// Removes the queued messages for node 0.
+    pub(super) fn take_inbox(&mut self) -> Vec<ToNode> {
+        std::mem::take(&mut self.inbox)
+    }
+
+    /// Sends the queued messages for the other nodes, as far as their connections have room.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        for peer in &mut self.nodes {
+            peer.with_connection(Connection::flush)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the messages that have arrived from a remote `node`.
+    pub(super) fn receive(&mut self, node: NodeId) -> Result<Vec<ToHome>> {
+        self.nodes[usize::from(node)].with_connection(receive)
+    }
+}
+
+impl Deref for Peers {
+    type Target = [Peer];
+
+    fn deref(&self) -> &[Peer] {
+        &self.nodes
+    }
+}
+
+impl DerefMut for Peers {
+    fn deref_mut(&mut self) -> &mut [Peer] {
+        &mut self.nodes
+    }
+}
+
+impl Peer {
+    fn new(name: String, connection: Option<Connection>, cpus: Cpus) -> Self {
+        Self {
+            name,
+            connection,
+            address: String::new(),
+            cpus,
+            report: Report::default(),
+            unconfirmed_clears: 0,
+            team: Team::default(),
+            pages: Vec::new(),
+        }
+    }
+
+    /// Applies `operation` to the connection, if there is one.
+    fn with_connection<T: Default>(
+        &mut self,
+        operation: impl FnOnce(&mut Connection) -> Result<T, NetError>,
+    ) -> Result<T> {
+        let Some(connection) = &mut self.connection else {
+            return Ok(T::default());
+        };
+        operation(connection).map_err(|error| Error::NodeLost(format!("{}: {error}", self.name)))
+    }
+
+    /// Drops the messages that have arrived while the threads were at home, and counts the answers
+    /// to [`ToNode::Clear`] among them.
+    fn discard_messages(&mut self) -> Result<()> {
+        loop {
+            let messages: Vec<ToHome> = self.with_connection(receive)?;
+            if messages.is_empty() {
+                return Ok(());
+            }
+            let answers = messages.iter().filter(|it| matches!(it, ToHome::Cleared));
+            self.unconfirmed_clears -= answers.count();
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Chooses the node of each thread.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+
+use plurix_coherence::NodeId;
+
+use crate::sys::Pid;
+
+/// Numbers the threads. Each thread has the lowest *rank* that was free at its start.
+#[derive(Debug)]
+pub(super) struct Placement {
+    /// The expected number of threads, if it is known.
+    team_size: Option<NonZero<usize>>,
+    ranks: BTreeMap<Pid, usize>,
+}
+
+impl Placement {
+    pub(super) fn new(team_size: Option<NonZero<usize>>) -> Self {
+        Self {
+            team_size,
+            ranks: BTreeMap::new(),
+        }
+    }
+
+    /// Returns which of the `nodes` runs thread `tid`, and gives a new thread its rank.
+    pub(super) fn place(&mut self, tid: Pid, nodes: usize) -> NodeId {
+        let rank = self
+            .ranks
+            .get(&tid)
+            .copied()
+            .unwrap_or_else(|| self.lowest_free_rank());
+        self.ranks.insert(tid, rank);
+        let node = match self.team_size {
+            Some(size) if size.get() > nodes => rank % size * nodes / size,
+            _ => rank % nodes,
+        };
+        node as NodeId
+    }
+
+    /// Frees the rank of a thread that has exited.
+    pub(super) fn remove(&mut self, tid: Pid) {
+        self.ranks.remove(&tid);
+    }
+
+    /// Frees the ranks of the threads that have exited at home.
+    pub(super) fn retain(&mut self, exists: impl Fn(Pid) -> bool) {
+        self.ranks.retain(|tid, _| exists(*tid));
+    }
+
+    fn lowest_free_rank(&self) -> usize {
+        let mut is_used = vec![false; self.ranks.len()];
+        for &rank in self.ranks.values() {
+            if let Some(entry) = is_used.get_mut(rank) {
+                *entry = true;
+            }
+        }
+        is_used.iter().take_while(|it| **it).count()
+    }
+}
+
+/// Returns the node of each thread of an OpenMP team of `size` threads. Neighboring threads tend to
+/// share data, so each node gets consecutive ones.
+pub(super) fn place_team(size: usize, nodes: usize) -> Vec<NodeId> {
+    let used_nodes = nodes.min(size);
+    (0..size)
+        .map(|id| (id * used_nodes / size) as NodeId)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_thread_replaces_one_that_has_exited() {
+        let mut placement = Placement::new(None);
+        assert_eq!([7, 8, 9].map(|tid| placement.place(tid, 2)), [0, 1, 0]);
+        placement.remove(7);
+        assert_eq!([8, 10, 11].map(|tid| placement.place(tid, 2)), [1, 0, 1]);
+    }
+
+    #[test]
+    fn a_team_of_known_size_is_divided_into_consecutive_threads() {
+        let mut placement = Placement::new(NonZero::new(4));
+        assert_eq!(
+            [1, 2, 3, 4].map(|tid| placement.place(tid, 2)),
+            [0, 0, 1, 1]
+        );
+        assert_eq!(place_team(5, 2), [0, 0, 0, 1, 1]);
+        assert_eq!(place_team(2, 4), [0, 1]);
+    }
+}

@@ -1,0 +1,109 @@
+//! Decides when threads that run at home are distributed, and those of which process.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use plurix_coherence::Micros;
+use plurix_sys::cgroup::available_memory;
+
+use crate::distributed::node::{RESERVE_BYTES, measurement_period};
+use crate::distributed::team::Team;
+use crate::distributed::{HomeOptions, REPORT_PERIOD_MAX, now};
+use crate::sys::Pid;
+use crate::tracer::ProcessTree;
+use crate::{PAGE_BYTES, procfs};
+
+/// Minimum time that gathered threads stay at home.
+const STAY_MIN: Micros = 20_000;
+/// Gathered threads stay at home this many times as long as it took to gather them, so that a
+/// program that needs it often does not spend its time moving.
+const STAY_FACTOR: Micros = 10;
+/// The time at home before a program without an OpenMP team is distributed. It is about eight times
+/// as long as moving a page there and back takes.
+const DELAY_PER_PAGE: Micros = 250;
+const DELAY_MAX: Micros = 600_000_000;
+/// The usual size of a thread's stack, which is mostly unused.
+const STACK_BYTES: u64 = 8 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    /// The earliest time at which the threads are distributed.
+    pub(super) retry_at: Micros,
+    /// When the home must next be called, even if there is no process to distribute.
+    pub(super) check_at: Micros,
+    /// Whether this host was running out of memory at the latest such call.
+    pub(super) is_short_of_memory: bool,
+    /// The latest process that could have been distributed, and since when.
+    waiting: Option<(Pid, Micros)>,
+}
+
+impl Schedule {
+    /// Returns whether the memory must be measured again, or a process may be distributed.
+    pub(super) fn is_due(&self, tree: &ProcessTree) -> bool {
+        now() >= self.check_at || (now() >= self.retry_at && self.candidate(tree).is_some())
+    }
+
+    /// Measures the available memory. The start of a shortage ends any stay at home.
+    pub(super) fn measure_memory(&mut self) {
+        let available = available_memory();
+        let is_short = available < 2 * RESERVE_BYTES;
+        if is_short && !self.is_short_of_memory {
+            self.retry_at = 0;
+        }
+        self.is_short_of_memory = is_short;
+        self.check_at = now() + measurement_period(available);
+    }
+
+    /// Returns the process to distribute: the one with the most threads, or the largest if this
+    /// host is running out of memory.
+    pub(super) fn candidate(&self, tree: &ProcessTree) -> Option<Pid> {
+        let mut thread_counts = BTreeMap::<Pid, u64>::new();
+        for task in tree.tasks.iter() {
+            *thread_counts.entry(task.id.pid).or_default() += 1;
+        }
+        if self.is_short_of_memory {
+            let size = |pid| procfs::stat(pid).map_or(0, |stat| stat.rss * PAGE_BYTES);
+            let largest = thread_counts.into_keys().max_by_key(|pid| size(*pid))?;
+            return (size(largest) > RESERVE_BYTES / 2).then_some(largest);
+        }
+        let (pid, count) = thread_counts
+            .into_iter()
+            .max_by_key(|&(pid, count)| (count, Reverse(pid)))?;
+        (count > 1).then_some(pid)
+    }
+
+    /// Returns whether process `pid` has run at home long enough. If not, sets the time to ask
+    /// again.
+    pub(super) fn admits(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> bool {
+        if now() >= self.retry_at {
+            let delay = self.remaining_delay(tree, pid, options);
+            self.retry_at = now() + delay.min(REPORT_PERIOD_MAX);
+        }
+        now() >= self.retry_at
+    }
+
+    /// Returns how much longer process `pid` should run at home. Few programs without an OpenMP
+    /// team gain, so such a program must first run much longer than moving its data would take.
+    fn remaining_delay(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> Micros {
+        let since = match self.waiting {
+            Some((waiting, since)) if waiting == pid => since,
+            _ => now(),
+        };
+        self.waiting = Some((pid, since));
+        let is_urgent = options.always_distributes || options.is_profiling;
+        if is_urgent || self.is_short_of_memory || Team::is_loaded(pid) {
+            return 0;
+        }
+
+        let stack_bytes = (tree.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
+        let data_bytes = procfs::status(pid).map_or(0, |status| status.vmdata.unwrap_or(0) << 10);
+        let delay = data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES * DELAY_PER_PAGE;
+        (since + delay.min(DELAY_MAX)).saturating_sub(now())
+    }
+
+    /// Keeps the threads at home for a while, after gathering them has taken `duration`.
+    pub(super) fn on_gathered(&mut self, duration: Micros) {
+        let stay = STAY_MIN.max(STAY_FACTOR * duration);
+        self.retry_at = self.retry_at.max(now() + stay);
+    }
+}

@@ -1,0 +1,134 @@
+//! The connections of a remote node to the home and to the other nodes.
+
+use plurix_coherence::{MEMORY, NodeId};
+use plurix_net::{Connection, NetError};
+
+use super::handshake::{Handshake, exchange, lost};
+use super::message::{ToHome, ToNode};
+use super::{HOME_NODE, receive};
+use crate::error::{Error, Result};
+
+/// Connects to the node at an address, or accepts a connection if there is none.
+pub type Connect<'a> = &'a dyn Fn(Option<&str>) -> Result<Connection>;
+
+/// A node's connections.
+pub(super) struct Mesh {
+    home: Connection,
+    /// The connections by node id. There is none to the home's node, to this node itself, and to a
+    /// node that has become unreachable.
+    nodes: Vec<Option<Connection>>,
+}
+
+impl Mesh {
+    pub(super) fn new(home: Connection) -> Self {
+        Self {
+            home,
+            nodes: Vec::new(),
+        }
+    }
+
+    /// Connects node `id` to the nodes before it, and accepts the connections of those after it.
+    pub(super) fn connect(
+        &mut self,
+        connect: Connect<'_>,
+        id: NodeId,
+        addresses: &[String],
+    ) -> Result<()> {
+        self.nodes = addresses.iter().map(|_| None).collect();
+        // The home's node is reached through the home.
+        for (node, address) in addresses.iter().enumerate().take(id.into()).skip(1) {
+            let mut connection = connect(Some(address))?;
+            connection.send(&Handshake::Hello(id)).map_err(lost)?;
+            self.nodes[node] = Some(connection);
+        }
+        for _ in usize::from(id) + 1..addresses.len() {
+            let mut connection = connect(None)?;
+            let Handshake::Hello(node) = exchange(&mut connection, None)? else {
+                return Err(Error::NodeLost("the handshake is invalid".to_owned()));
+            };
+            if let Some(entry) = self.nodes.get_mut(usize::from(node)) {
+                *entry = Some(connection);
+            }
+        }
+        Ok(())
+    }
+
+    /// Iterates over the open connections, starting with that to the home.
+    pub(super) fn connections(&self) -> impl Iterator<Item = &Connection> {
+        [&self.home].into_iter().chain(self.nodes.iter().flatten())
+    }
+
+    /// Applies `operation` to the connection to `node`. The home decides about a failure, because
+    /// that is harmless while the threads are gathered.
+    fn with_node<T: Default>(
+        &mut self,
+        node: usize,
+        operation: impl FnOnce(&mut Connection) -> Result<T, NetError>,
+    ) -> Result<T> {
+        let result = match self.nodes.get_mut(node) {
+            Some(Some(connection)) => operation(connection),
+            _ => Err(NetError::Closed),
+        };
+        result.or_else(|error| {
+            if let Some(entry) = self.nodes.get_mut(node) {
+                *entry = None;
+            }
+            self.home
+                .queue(&ToHome::Unreachable(error.to_string()))
+                .map_err(lost)?;
+            Ok(T::default())
+        })
+    }
+
+    /// Queues `message` for the home, or directly for the remote node that it is addressed to.
+    pub(super) fn queue(&mut self, mut message: ToHome) -> Result<()> {
+        if let ToHome::Peer(envelope) = &mut message {
+            envelope.pack();
+        }
+        match message {
+            ToHome::Peer(envelope) if !matches!(envelope.receiver, HOME_NODE | MEMORY) => self
+                .with_node(envelope.receiver.into(), |it| {
+                    it.queue(&ToNode::Peer(envelope))
+                }),
+            _ => self.home.queue(&message).map_err(lost),
+        }
+    }
+
+    /// Sends the queued messages, with one write per connection.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        for node in 0..self.nodes.len() {
+            if self.nodes[node]
+                .as_ref()
+                .is_some_and(Connection::is_sending)
+            {
+                self.with_node(node, Connection::flush)?;
+            }
+        }
+        self.home.flush().map(drop).map_err(lost)
+    }
+
+    /// Reads from those [`connections`](Self::connections) whose entry in `ready` is set.
+    pub(super) fn receive(&mut self, ready: &[bool]) -> Result<Vec<ToNode>> {
+        let mut ready = ready.iter().copied();
+        let mut messages = Vec::new();
+        if ready.next() == Some(true) {
+            messages = receive(&mut self.home).map_err(lost)?;
+        }
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].is_some() && ready.next() == Some(true) {
+                messages.extend(self.with_node(node, receive)?);
+            }
+        }
+        Ok(messages)
+    }
+
+    /// Passes on the messages that the handshake with another node has read after its own.
+    pub(super) fn drain(&mut self, mut handle: impl FnMut(ToNode) -> Result<()>) -> Result<()> {
+        for connection in self.nodes.iter_mut().flatten() {
+            while let Some(message) = connection.next().map_err(lost)? {
+                handle(message)?;
+            }
+        }
+        Ok(())
+    }
+}

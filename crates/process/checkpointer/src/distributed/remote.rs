@@ -1,0 +1,207 @@
+//! The event loop of a node on another host than the home.
+
+use std::os::fd::BorrowedFd;
+
+use plurix_coherence::{Contents, Micros};
+use plurix_net::Connection;
+use rustix::event::{PollFd, PollFlags};
+
+use super::affinity::Cpus;
+use super::handshake::{Handshake, accept_offer, lost};
+use super::mesh::{Connect, Mesh};
+use super::message::{ToHome, ToNode};
+use super::node::{Node, Shadow};
+use super::{credit, wait};
+use crate::Namespaces;
+use crate::error::Result;
+use crate::tracer::Events;
+
+/// Uploads the pages of a node's snapshots to the checkpoint stores, in the background.
+pub trait Uploader {
+    /// Passes on an event of the snapshot with this number. A higher number ends that snapshot.
+    fn submit(&self, number: u64, event: UploadEvent);
+
+    /// Returns the next request, with the number of its snapshot.
+    fn poll(&self) -> Option<(u64, UploadRequest)>;
+
+    /// Returns a descriptor that is readable while [`poll`](Self::poll) may have a request.
+    fn waker(&self) -> BorrowedFd<'_>;
+}
+
+/// A message from a node to its [`Uploader`].
+#[derive(Debug)]
+pub enum UploadEvent {
+    /// One of the orders that were passed to [`begin_remote_snapshot`].
+    ///
+    /// [`begin_remote_snapshot`]: crate::ProcessTree::begin_remote_snapshot
+    Order(Vec<u8>),
+    /// Some pages of the snapshot, or its end.
+    Pages(Option<Contents>),
+    /// The home has abandoned the checkpoint.
+    Cancel,
+}
+
+/// A message from an [`Uploader`] to its node.
+#[derive(Debug)]
+pub enum UploadRequest {
+    /// Asks for one [`UploadEvent::Pages`].
+    Pages,
+    /// A [report](crate::ProcessTree::read_upload_reports) for the home, and whether it is the
+    /// last.
+    Report(Vec<u8>, bool),
+}
+
+/// Checks that this host can be a node.
+///
+/// # Errors
+/// [`Incompatible`](crate::Error::Incompatible), with the remedy, if it cannot.
+pub fn check_host(_: &Namespaces) -> Result<()> {
+    Shadow::new(&mut Events::default(), [0; 2]).map(drop)
+}
+
+/// Runs threads for the home at the other end of `home`, until either side fails.
+///
+/// # Errors
+/// [`Incompatible`](crate::Error::Incompatible) if this host cannot run the threads, and
+/// [`NodeLost`](crate::Error::NodeLost) when the connection ends.
+pub fn serve(
+    namespaces: &Namespaces,
+    mut home: Connection,
+    connect: Connect<'_>,
+    uploader: &dyn Uploader,
+) -> Result<std::convert::Infallible> {
+    let offer = accept_offer(&mut home)?;
+    let events = &mut Events::default();
+    let node = &mut Node::new(events, &offer)?;
+    home.queue(&Handshake::Ready(Cpus::current()))
+        .map_err(lost)?;
+
+    let mut remote = Remote {
+        node,
+        events,
+        mesh: Mesh::new(home),
+        connect,
+        uploader,
+    };
+    loop {
+        let deadline = remote.advance()?;
+        remote.wait_for_events(namespaces, deadline)?;
+    }
+}
+
+/// A node with its I/O.
+struct Remote<'a> {
+    node: &'a mut Node,
+    events: &'a mut Events,
+    mesh: Mesh,
+    connect: Connect<'a>,
+    uploader: &'a dyn Uploader,
+}
+
+impl Remote<'_> {
+    /// Does all work that needs no waiting, and returns when more is due.
+    fn advance(&mut self) -> Result<Option<Micros>> {
+        while let Some((tid, stop)) = self.events.next_deferred() {
+            self.node.on_event(self.events, tid, stop)?;
+        }
+        let granted = credit(self.mesh.connections());
+        let deadline = self.node.advance(granted)?;
+        while let Some(message) = self.node.poll() {
+            match message {
+                ToHome::Saved(number, pages) => {
+                    self.uploader.submit(number, UploadEvent::Pages(pages))
+                }
+                message => self.mesh.queue(message)?,
+            }
+        }
+        self.mesh.flush()?;
+        self.node.resume_released()?;
+
+        // If the flush has ended a congestion, the node can supply more pages immediately.
+        let has_new_credit = credit(self.mesh.connections()) > granted;
+        Ok(if has_new_credit { Some(0) } else { deadline })
+    }
+
+    /// Waits for events until the `deadline`, and handles them.
+    fn wait_for_events(&mut self, namespaces: &Namespaces, deadline: Option<Micros>) -> Result<()> {
+        // The indices in `fds`.
+        const FAULTS: usize = 0;
+        const CHILDREN: usize = 1;
+        const UPLOADER: usize = 2;
+        const CONNECTIONS: usize = 3;
+        let mut fds = vec![
+            self.node.poll_faults(),
+            namespaces.poll_children(),
+            PollFd::from_borrowed_fd(self.uploader.waker(), PollFlags::IN),
+        ];
+        fds.extend(
+            self.mesh
+                .connections()
+                .map(|it| PollFd::new(it, it.interest())),
+        );
+        let ready = wait(&mut fds, deadline, self.node.may_poll())?;
+
+        for message in self.mesh.receive(&ready[CONNECTIONS..])? {
+            self.on_message(message)?;
+        }
+        if ready[UPLOADER] {
+            while let Some((number, request)) = self.uploader.poll() {
+                self.on_upload_request(number, request)?;
+            }
+        }
+        self.mesh
+            .drain(|message| self.node.receive(self.events, message))?;
+        if ready[FAULTS] {
+            self.node.on_faults()?;
+        }
+        if ready[CHILDREN] {
+            namespaces.reset_children();
+            while let Some((tid, stop)) = self.events.next(false)? {
+                self.node.on_event(self.events, tid, stop)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes a message to the node, after doing the part that concerns the uploader or the mesh.
+    fn on_message(&mut self, message: ToNode) -> Result<()> {
+        match message {
+            ToNode::Upload(number, order) => {
+                self.uploader.submit(number, UploadEvent::Order(order));
+                return Ok(());
+            }
+            ToNode::EndSnapshot | ToNode::Clear(_) => {
+                if let Some(number) = self.node.snapshot() {
+                    self.uploader.submit(number, UploadEvent::Cancel);
+                }
+            }
+            ToNode::Prepare(ref setup) => {
+                if let Some(addresses) = &setup.addresses {
+                    self.mesh.connect(self.connect, setup.id, addresses)?;
+                }
+            }
+            _ => {}
+        }
+        self.node.receive(self.events, message)
+    }
+
+    /// Handles a request of the uploader for the snapshot with this number, which may have ended.
+    fn on_upload_request(&mut self, snapshot: u64, request: UploadRequest) -> Result<()> {
+        let is_current = self.node.snapshot() == Some(snapshot);
+        match request {
+            UploadRequest::Pages if is_current => self.node.receive(self.events, ToNode::SendSaved),
+            UploadRequest::Pages => Ok(()),
+            UploadRequest::Report(report, is_last) => {
+                // The threads must not wait for pages that a failed upload never takes.
+                if is_last && is_current {
+                    self.node.receive(self.events, ToNode::EndSnapshot)?;
+                }
+                self.mesh.queue(ToHome::Uploaded {
+                    snapshot,
+                    report,
+                    is_last,
+                })
+            }
+        }
+    }
+}
