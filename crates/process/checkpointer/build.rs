@@ -3,6 +3,8 @@
 use std::env::var;
 
 const SOURCE: &str = "src/distributed/preload.c";
+/// The directory of the header with the library's assembly code.
+const ARCH_DIRECTORY: &str = "src/arch/x86_64";
 const COMPILE_FLAGS: &str = "-c -O2 -fPIC -fno-stack-protector -U_FORTIFY_SOURCE -o";
 /// The library is not linked with the C library, so that it works with any version of it. Linking
 /// is a separate step, because with `-nostdlib`, `zig cc` also omits the C library's headers.
@@ -10,10 +12,14 @@ const LINK_FLAGS: &str = "-s -shared -nostdlib -o";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed={SOURCE}");
+    println!("cargo::rerun-if-changed={ARCH_DIRECTORY}/preload_arch.h");
     if var("CARGO_CFG_TARGET_ARCH")? != "x86_64" || var("CARGO_CFG_TARGET_OS")? != "linux" {
         return Ok(());
     }
-    let (compiler, out) = (cc::Build::new().try_get_compiler()?, var("OUT_DIR")?);
+    let compiler = cc::Build::new()
+        .include(ARCH_DIRECTORY)
+        .try_get_compiler()?;
+    let out = var("OUT_DIR")?;
     let [object, library] = ["o", "so"].map(|it| format!("{out}/preload.{it}"));
     for (input, flags, output) in [
         (SOURCE, COMPILE_FLAGS, &object),

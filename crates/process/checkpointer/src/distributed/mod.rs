@@ -28,6 +28,7 @@
 //! 3. A call that changes mappings returns only after every node has applied the change.
 
 mod affinity;
+pub(crate) mod buffer;
 mod handshake;
 mod home;
 mod layout;

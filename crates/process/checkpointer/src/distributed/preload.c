@@ -29,6 +29,8 @@
 #include <sys/mman.h>
 #include <sys/syscall.h>
 
+#include "preload_arch.h"
+
 /* Before glibc 2.34, these exist only if the program has loaded their libraries. */
 #pragma weak dlerror
 #pragma weak dlopen
@@ -39,7 +41,7 @@
 enum {
     PAGE_BYTES = 4096,
     THREADS_MAX = 1021,
-    /* Number of `pause` instructions before a thread sleeps. */
+    /* Number of spin loop iterations before a thread sleeps. */
     SPINS = 1 << 16,
     /* Starting a team takes milliseconds, so libgomp takes over if that happens more often. */
     STARTS_MAX = 16,
@@ -144,14 +146,6 @@ static struct { REPLACED(FIELD) CALLED(FIELD) } libgomp;
 #define ORIGINAL(name) ((__typeof__(&name))libgomp.name)
 #define CALL(name, ...) ((int (*)())libgomp.name)(__VA_ARGS__)
 
-/* Unlike the C library's wrapper, this preserves `errno`. */
-static long system_call(long number, volatile void *a, long b, long c, long d) {
-    register long r10 __asm__("r10") = d, r8 __asm__("r8") = -1, r9 __asm__("r9") = 0;
-    __asm__ volatile("syscall" : "+a"(number) : "D"(a), "S"(b), "d"(c), "r"(r10), "r"(r8), "r"(r9)
-                     : "rcx", "r11", "memory");
-    return number;
-}
-
 /* Returns whether the calling thread's innermost region is not one of libgomp. */
 static bool is_replaced(void) { return self.task.size && CALL(omp_get_level) == 1; }
 
@@ -192,7 +186,7 @@ static void synchronize(uint64_t count, uintptr_t site) {
     /* The last thread of a node sleeps immediately, which makes the node report its arrival. */
     int spins = arrive(count, site) || !TEAM->may_spin ? 0 : SPINS;
     for (; TEAM->released < self.phase; spins -= spins > 0)
-        spins > 0 ? __builtin_ia32_pause() : sleep_unless(self.phase);
+        spins > 0 ? spin_hint() : sleep_unless(self.phase);
 }
 
 /* Waits until the team has completed the tasks that it has created, or else until it has advanced
@@ -581,17 +575,12 @@ static __attribute__((used)) void leave_region(void) {
     is_serial() ? stop_team() : before_task();
 }
 
-/* A hook calls `action` and jumps to `target`, because `dlopen` depends on its caller's address. */
-#define HOOK(name, action, target) \
-    __attribute__((visibility("hidden"))) void hook_##name(void); \
-    __asm__(".pushsection .text\nhook_" #name ":\n" \
-            ".irp it, di, si, dx, cx, 8, 9, ax; push %r\\it; .endr; call " #action "\n" \
-            ".irp it, ax, 9, 8, cx, dx, si, di; pop %r\\it; .endr; jmp " target "\n.popsection");
+/* A hook jumps to its target, because `dlopen` depends on its caller's address. */
 #define TASK_HOOK(name) \
     static __attribute__((used)) void *original_##name; \
-    HOOK(name, before_task, "*original_" #name "(%rip)")
-HOOK(dlopen, leave_region, "dlopen@PLT")
-HOOK(pthread_exit, leave_region, "pthread_exit@PLT; .weak pthread_exit")
+    HOOK(name, before_task, THROUGH_POINTER(original_##name))
+HOOK(dlopen, leave_region, IMPORTED(dlopen))
+HOOK(pthread_exit, leave_region, IMPORTED(pthread_exit) "; .weak pthread_exit")
 TASK_HOOK(GOMP_task) TASK_HOOK(GOMP_taskloop) TASK_HOOK(GOMP_taskloop_ull)
 
 #define HOOK_ENTRY(name) {#name, hook_##name},

@@ -6,6 +6,7 @@ mod cpu;
 mod cpuid;
 #[allow(unsafe_code)]
 pub(crate) mod handler;
+pub(crate) mod legacy_delegation;
 mod registers;
 pub(crate) mod signal_frame;
 pub(crate) mod spin_loop;

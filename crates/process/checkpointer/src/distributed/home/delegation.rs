@@ -27,7 +27,8 @@ use plurix_coherence::{Claim, Micros, Pages, PinId};
 
 use super::syscalls::{self, Plan};
 use super::{Home, Phase, Recall, memory};
-use crate::arch::{Context, Registers, SYSCALL_BYTES, stub};
+use crate::arch::{Context, Registers, SYSCALL_BYTES, legacy_delegation, stub};
+use crate::distributed::buffer::{self, Buffer};
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
 use crate::distributed::{earliest, now};
@@ -111,7 +112,7 @@ impl Delegation {
             self.plan
                 .buffers
                 .first()
-                .map_or(0, |(range, _)| range.start)
+                .map_or(0, |buffer| buffer.range.start)
         })
     }
 
@@ -226,11 +227,11 @@ impl Home {
         if is_pinned {
             return self.execute_call(tree, tid);
         }
-        let pages = delegation.plan.buffers.iter().flat_map(|(range, claim)| {
-            let mapped = self.memory.layout.within(range.clone());
+        let pages = delegation.plan.buffers.iter().flat_map(|buffer| {
+            let mapped = self.memory.layout.within(buffer.range.clone());
             mapped
                 .flat_map(Pages::covering)
-                .map(|pages| (pages, *claim))
+                .map(|pages| (pages, buffer.claim))
         });
         if let Some(previous) = delegation.pin.replace(self.cache.pin(pages)) {
             self.cache.unpin(previous);
@@ -270,7 +271,13 @@ impl Home {
         // A profile names each allocation by the callers on the thread's stack.
         if self.options.is_profiling && Allocations::CALLS.contains(&number) {
             let stack = Allocations::stack_range(registers.stack_pointer());
-            plan.buffers.insert(0, (stack, Claim::Read));
+            plan.buffers.insert(
+                0,
+                Buffer {
+                    range: stack,
+                    claim: Claim::Read,
+                },
+            );
         }
         Ok(Some(plan))
     }
@@ -371,7 +378,8 @@ impl Home {
                 .set_caller(result as u64, delegation.call.registers);
         }
 
-        let is_open = matches!(delegation.number(), libc::SYS_open | libc::SYS_openat);
+        let number = delegation.number();
+        let is_open = number == libc::SYS_openat || legacy_delegation::OPEN_CALLS.contains(&number);
         let descriptor = || format!("/proc/{}/fd/{result}", self.memory.pid);
         if is_open && memory::is_memory_file(descriptor().as_ref()) {
             // Accesses through the new descriptor would bypass the caches.
@@ -476,8 +484,8 @@ fn exit_plan(tree: &mut ProcessTree, tracee: Tracee, is_pinned: bool) -> Result<
         return Ok(None);
     }
     let buffers = vec![
-        syscalls::writes(tid_address, size_of::<Pid>() as u64),
-        syscalls::reads(head, ROBUST_LIST_HEAD_BYTES),
+        buffer::writes(tid_address, size_of::<Pid>() as u64),
+        buffer::reads(head, ROBUST_LIST_HEAD_BYTES),
     ];
     Ok(Some(Plan {
         buffers,

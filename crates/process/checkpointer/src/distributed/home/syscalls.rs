@@ -5,29 +5,26 @@
 use std::ops::Range;
 
 use libc::*;
-use plurix_coherence::Claim;
+
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::PAGE_BYTES;
+use crate::arch::legacy_delegation;
 use crate::arch::thread_abi::{CLONE_TID_ARGUMENTS, SIGACTION_BYTES};
+use crate::distributed::buffer::{
+    self, Buffer, EPOLL_EVENT, INT, PATH, POLLFD, STAT, TIMESPEC, reads, writes,
+};
 use crate::memory::whole_pages;
 use crate::tracer::Tracee;
 
 // The sizes of buffers in bytes.
-const PATH: u64 = PATH_MAX as u64;
-const INT: u64 = size_of::<c_int>() as u64;
 const IOVEC: u64 = size_of::<iovec>() as u64;
-const POLLFD: u64 = size_of::<pollfd>() as u64;
-const EPOLL_EVENT: u64 = size_of::<epoll_event>() as u64;
 const RLIMIT: u64 = size_of::<rlimit>() as u64;
 const SIGINFO: u64 = size_of::<siginfo_t>() as u64;
 const SIGNAL_STACK: u64 = size_of::<stack_t>() as u64;
 /// The kernel's signal set, which is smaller than that of the C library.
 const SIGSET: u64 = 8;
 const THREAD_NAME: u64 = 16;
-const TIMESPEC: u64 = size_of::<timespec>() as u64;
-/// This also suffices for `struct statfs`.
-const STAT: u64 = size_of::<stat>() as u64;
 const RUSAGE: u64 = size_of::<rusage>() as u64;
 
 const IOVECS_MAX: u64 = 1024;
@@ -40,7 +37,7 @@ const THREAD_OPTIONS: c_int =
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     /// The memory that the kernel may access.
-    pub(super) buffers: Vec<(Range<u64>, Claim)>,
+    pub(super) buffers: Vec<Buffer>,
     /// Whether the call may change the mappings.
     pub(super) changes_layout: bool,
     /// The pages whose contents are replaced if the call succeeds.
@@ -51,7 +48,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Returns the plan for a call that may change the mappings.
-    fn remapping(buffers: Buffers, replaced: Range<u64>) -> Self {
+    fn remapping(buffers: Vec<Buffer>, replaced: Range<u64>) -> Self {
         Self {
             buffers,
             changes_layout: true,
@@ -69,14 +66,6 @@ impl Plan {
     }
 }
 
-pub(super) fn reads(address: u64, length: u64) -> (Range<u64>, Claim) {
-    (address..address.saturating_add(length), Claim::Read)
-}
-
-pub(super) fn writes(address: u64, length: u64) -> (Range<u64>, Claim) {
-    (address..address.saturating_add(length), Claim::Write)
-}
-
 /// Returns the plan for a call, or `None` if only a thread that runs at home can make it.
 ///
 /// Some calls have pointers in their buffers. Those are followed only if `memory` is given, which
@@ -89,14 +78,16 @@ pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) 
         return mapping_plan(number, arguments);
     }
     let buffers = file_buffers(number, arguments, memory)
-        .or_else(|| thread_buffers(number, arguments, memory))?;
+        .or_else(|| thread_buffers(number, arguments, memory))
+        .or_else(|| legacy_delegation::buffers(number, arguments))?;
     Some(Plan {
         buffers,
         ..Plan::default()
     })
 }
 
-/// Returns the plan for a call that concerns mappings.
+/// Returns the plan for a call that concerns mappings, or `None` if the nodes cannot mirror its
+/// effect, as for a shared mapping.
 fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
     let [address, length, advice, flags, ..] = arguments;
     let flags = flags as c_int;
@@ -127,13 +118,17 @@ fn read<T: FromBytes + IntoBytes>(memory: Option<Tracee>, address: u64) -> Optio
     memory?.read(address).ok()
 }
 
-type Buffers = Vec<(Range<u64>, Claim)>;
-
-/// Returns the buffers of a call that concerns files or descriptors.
-fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> Option<Buffers> {
+/// Returns the buffers of a call that concerns files or descriptors, or `None` if a deputy cannot
+/// execute it. The arguments are named `a` to `e`, in the order of the manual page. Pointers in
+/// buffers are followed only if `memory` is given.
+fn file_buffers(
+    number: c_long,
+    arguments: [u64; 6],
+    memory: Option<Tracee>,
+) -> Option<Vec<Buffer>> {
     let [a, b, c, d, e, _] = arguments;
     // An array of `c` entries at `b`, and the buffers that they point to.
-    let vector = |access: fn(u64, u64) -> (Range<u64>, Claim)| {
+    let vector = |access: fn(u64, u64) -> Buffer| {
         let entries =
             (0..c.min(IOVECS_MAX)).filter_map(|index| read(memory, b.wrapping_add(IOVEC * index)));
         let buffers = entries.map(|[address, length]: [u64; 2]| access(address, length));
@@ -141,10 +136,8 @@ fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> 
             .chain(buffers)
             .collect()
     };
-    // A bitmap of `a` descriptors, in whole words.
-    let descriptor_set = |address| writes(address, u64::from(a as u32).div_ceil(64) * 8);
     Some(match number {
-        SYS_close | SYS_close_range | SYS_lseek | SYS_dup | SYS_dup2 | SYS_dup3 | SYS_fsync
+        SYS_close | SYS_close_range | SYS_lseek | SYS_dup | SYS_dup3 | SYS_fsync
         | SYS_fdatasync | SYS_ftruncate | SYS_fallocate | SYS_fadvise64 | SYS_flock
         | SYS_fchmod | SYS_fchown | SYS_fchdir | SYS_umask | SYS_eventfd2 | SYS_epoll_create1 => {
             vec![]
@@ -153,22 +146,19 @@ fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> 
         SYS_write | SYS_pwrite64 => vec![reads(b, c)],
         SYS_readv | SYS_preadv | SYS_preadv2 => vector(writes),
         SYS_writev | SYS_pwritev | SYS_pwritev2 => vector(reads),
-        SYS_open | SYS_creat | SYS_access | SYS_unlink | SYS_mkdir | SYS_rmdir | SYS_chdir
-        | SYS_chmod | SYS_chown | SYS_truncate => vec![reads(a, PATH)],
+        SYS_chdir | SYS_truncate => vec![reads(a, PATH)],
         SYS_openat | SYS_faccessat | SYS_faccessat2 | SYS_unlinkat | SYS_mkdirat | SYS_fchmodat => {
             vec![reads(b, PATH)]
         }
-        SYS_rename | SYS_link | SYS_symlink => vec![reads(a, PATH), reads(b, PATH)],
-        SYS_renameat | SYS_renameat2 | SYS_linkat => vec![reads(b, PATH), reads(d, PATH)],
-        SYS_stat | SYS_lstat | SYS_statfs => vec![reads(a, PATH), writes(b, STAT)],
+        SYS_renameat2 | SYS_linkat => vec![reads(b, PATH), reads(d, PATH)],
+        SYS_statfs => vec![reads(a, PATH), writes(b, STAT)],
         SYS_fstat | SYS_fstatfs => vec![writes(b, STAT)],
         SYS_newfstatat => vec![reads(b, PATH), writes(c, STAT)],
         SYS_statx => vec![reads(b, PATH), writes(e, size_of::<statx>() as u64)],
         SYS_utimensat => vec![reads(b, PATH), reads(c, 2 * TIMESPEC)],
-        SYS_readlink => vec![reads(a, PATH), writes(b, c)],
         SYS_readlinkat => vec![reads(b, PATH), writes(c, d)],
         SYS_getcwd => vec![writes(a, b)],
-        SYS_pipe | SYS_pipe2 => vec![writes(a, 2 * INT)],
+        SYS_pipe2 => vec![writes(a, 2 * INT)],
         SYS_fcntl => match b as c_int {
             F_DUPFD..=F_SETFL | F_DUPFD_CLOEXEC => vec![],
             F_GETLK..=F_SETLKW | F_OFD_GETLK..=F_OFD_SETLKW => {
@@ -179,28 +169,26 @@ fn file_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> 
         SYS_ioctl if matches!(b, TCGETS | TCGETS2 | TIOCGWINSZ | FIONREAD) => {
             vec![writes(c, size_of::<termios>() as u64)]
         }
-        SYS_poll => vec![writes(a, b.saturating_mul(POLLFD))],
         SYS_ppoll => vec![
             writes(a, b.saturating_mul(POLLFD)),
             writes(c, TIMESPEC),
             reads(d, SIGSET),
         ],
-        SYS_select | SYS_pselect6 if number == SYS_select || arguments[5] == 0 => {
-            vec![
-                descriptor_set(b),
-                descriptor_set(c),
-                descriptor_set(d),
-                writes(e, TIMESPEC),
-            ]
-        }
+        // A call with a signal mask, which is the last argument, is not delegated.
+        SYS_pselect6 if arguments[5] == 0 => buffer::of_select(arguments),
         SYS_epoll_ctl => vec![reads(d, EPOLL_EVENT)],
-        SYS_epoll_wait => vec![writes(b, c.saturating_mul(EPOLL_EVENT))],
         _ => return None,
     })
 }
 
-/// Returns the buffers of a call that concerns threads, signals, clocks or the system.
-fn thread_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> Option<Buffers> {
+/// Returns the buffers of a call that concerns threads, signals, clocks or the system, or `None` if
+/// a deputy cannot execute it. The arguments are named `a` to `d`, in the order of the manual page.
+/// Pointers in buffers are followed only if `memory` is given.
+fn thread_buffers(
+    number: c_long,
+    arguments: [u64; 6],
+    memory: Option<Tracee>,
+) -> Option<Vec<Buffer>> {
     let [a, b, c, d, ..] = arguments;
     let is_thread = |flags: u64| flags & !(THREAD_OPTIONS as u64) == THREAD as u64;
     Some(match number {
@@ -211,7 +199,6 @@ fn thread_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -
         | SYS_geteuid
         | SYS_getgid
         | SYS_getegid
-        | SYS_getpgrp
         | SYS_getpriority
         | SYS_setpriority
         | SYS_sched_getscheduler
@@ -223,8 +210,6 @@ fn thread_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -
         | SYS_kill
         | SYS_tkill
         | SYS_tgkill
-        | SYS_alarm
-        | SYS_pause
         | SYS_mlock
         | SYS_munlock => vec![],
         SYS_clone if is_thread(a) => CLONE_TID_ARGUMENTS
@@ -254,7 +239,7 @@ fn thread_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -
         SYS_clock_nanosleep => vec![reads(c, TIMESPEC), writes(d, TIMESPEC)],
         SYS_clock_gettime | SYS_clock_getres => vec![writes(b, TIMESPEC)],
         // The sizes are those of `gettimeofday`, whose buffers are the largest.
-        SYS_gettimeofday | SYS_time | SYS_getcpu => vec![writes(a, TIMESPEC), writes(b, 2 * INT)],
+        SYS_gettimeofday | SYS_getcpu => vec![writes(a, TIMESPEC), writes(b, 2 * INT)],
         SYS_wait4 => vec![writes(b, INT), writes(d, RUSAGE)],
         SYS_getrusage => vec![writes(b, RUSAGE)],
         SYS_times => vec![writes(a, size_of::<tms>() as u64)],
@@ -273,12 +258,15 @@ fn thread_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -
 /// Explains why a call has no plan, phrased to follow "the program".
 pub(super) fn describe(number: c_long) -> String {
     match number {
-        SYS_clone | SYS_clone3 | SYS_fork | SYS_vfork => "starts a child process",
+        SYS_clone | SYS_clone3 => "starts a child process",
+        _ if legacy_delegation::FORK_CALLS.contains(&number) => "starts a child process",
         SYS_execve | SYS_execveat => "executes another program",
         SYS_mmap => "maps memory with MAP_SHARED",
         SYS_exit => "ends its main thread, or a thread that holds a robust mutex",
         SYS_timer_create..=SYS_timer_delete | SYS_getitimer | SYS_setitimer => "uses a timer",
-        SYS_socket..=SYS_getsockopt => "uses a socket",
+        SYS_socket | SYS_socketpair | SYS_bind | SYS_listen | SYS_accept | SYS_connect
+        | SYS_sendto | SYS_recvfrom | SYS_sendmsg | SYS_recvmsg | SYS_shutdown
+        | SYS_getsockname | SYS_getpeername | SYS_setsockopt | SYS_getsockopt => "uses a socket",
         _ => return format!("makes system call {number}"),
     }
     .to_owned()
