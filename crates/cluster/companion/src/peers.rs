@@ -204,8 +204,9 @@ impl Connector {
                     (connection.detect_host_failure(heap.failure_timeout)).map_err(host_error)?;
                     let socket = duplicate(&connection)?;
                     // A worker that refuses reports the reason itself.
-                    let names = [name.clone(), address.to_string()];
-                    self.report(Link::open(connection, &self.offer, names).ok());
+                    let link =
+                        Link::open(connection, &self.offer, name.clone(), address.to_string());
+                    self.report(link.ok());
                     watch(&socket, is_alive);
                     return Ok(());
                 }

@@ -30,7 +30,8 @@ impl Cpus {
         }
     }
 
-    /// Returns the share of `nodes[node]`. It has all CPUs if there are fewer than nodes.
+    /// Returns the CPUs for `nodes[node]`, given the CPUs that each node may use. Nodes with the
+    /// same CPUs get disjoint parts of them, unless there are more such nodes than CPUs.
     pub(super) fn share(nodes: &[&Self], node: usize) -> Self {
         let machine = nodes[node];
         let on_machine = |nodes: &[&Self]| nodes.iter().filter(|it| **it == machine).count();

@@ -59,14 +59,16 @@ pub struct Link {
 }
 
 impl Link {
-    /// Makes an offer to the node that [serves](super::serve) `connection`, and waits until it is ready.
+    /// Makes an offer to the node that [serves](super::serve) `connection`, and waits until it is
+    /// ready. Messages call the node `name`, and other nodes connect to it at `address`.
     ///
     /// # Errors
     /// [`Error::NodeLost`] if the node refuses the offer or does not answer.
     pub fn open(
         mut connection: Connection,
         offer: &Offer,
-        [name, address]: [String; 2],
+        name: String,
+        address: String,
     ) -> Result<Self> {
         let mut message = Handshake::Offer(offer.clone());
         loop {

@@ -103,13 +103,19 @@ fn earliest(one: Option<Micros>, other: Option<Micros>) -> Option<Micros> {
     one.into_iter().chain(other).min()
 }
 
-/// Waits until one of `fds` is ready or the `deadline` has passed, and returns which are ready. If
-/// `may_poll` is set, polls for a while before it sleeps.
-fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, may_poll: bool) -> Result<Vec<bool>> {
-    let spin_end = if may_poll {
-        earliest(deadline, Some(now() + SPIN))
-    } else {
-        None
+/// How an event loop waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Waiting {
+    Sleep,
+    /// Polls for [`SPIN`] before it sleeps, because a core is idle anyway.
+    SpinFirst,
+}
+
+/// Waits until one of `fds` is ready or the `deadline` has passed, and returns which are ready.
+fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, waiting: Waiting) -> Result<Vec<bool>> {
+    let spin_end = match waiting {
+        Waiting::Sleep => None,
+        Waiting::SpinFirst => earliest(deadline, Some(now() + SPIN)),
     };
     loop {
         let is_spinning = spin_end.is_some_and(|end| now() < end);

@@ -139,7 +139,7 @@ impl Remote<'_> {
                 .connections()
                 .map(|it| PollFd::new(it, it.interest())),
         );
-        let ready = wait(&mut fds, deadline, self.node.may_poll())?;
+        let ready = wait(&mut fds, deadline, self.node.waiting())?;
 
         for message in self.mesh.receive(&ready[CONNECTIONS..])? {
             self.on_message(message)?;

@@ -19,6 +19,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes as _;
 
+use super::HOME_NODE;
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::Pid;
@@ -87,6 +88,7 @@ impl Team {
         Self(words)
     }
 
+    /// Reads the copy in process `pid`, which is empty if the program does not use the library.
     pub(super) fn read(pid: Pid) -> Self {
         let mut words = vec![0_u64; WORDS];
         let read = Tracee::main(pid).read_bytes(RANGE.start, words.as_mut_bytes());
@@ -120,14 +122,18 @@ impl Team {
         self.get(RELEASED)
     }
 
-    /// Lets the primary thread run on another node than its own, if `is_wanted` and it runs serial
-    /// code. Returns whether it does.
-    pub(super) fn move_primary(&mut self, is_wanted: bool) -> bool {
+    /// Returns the node for the primary thread: `wanted` while it runs serial code, and otherwise
+    /// the home. Also records for the thread whether it must return before it synchronizes.
+    pub(super) fn place_primary(&mut self, wanted: NodeId) -> NodeId {
         let Some(serial) = self.0.get_mut(SERIAL).filter(|it| **it != 0) else {
-            return false;
+            return HOME_NODE;
         };
-        *serial = if is_wanted { ELSEWHERE } else { AT_HOME };
-        is_wanted
+        *serial = if wanted == HOME_NODE {
+            AT_HOME
+        } else {
+            ELSEWHERE
+        };
+        wanted
     }
 
     /// Merges the `copies` of stopped nodes into process `pid`, which has `cpus` cores. The primary

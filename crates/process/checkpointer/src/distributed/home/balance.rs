@@ -51,6 +51,7 @@ struct Estimate {
 }
 
 impl Totals {
+    /// Returns the increase over `earlier` totals.
     fn since(self, earlier: Self) -> Self {
         Self {
             computing: self.computing - earlier.computing,

@@ -21,6 +21,7 @@
 //! 3. The result of an `Updating` call is withheld until every node has the new mappings, and none
 //!    has a copy of a replaced page.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use plurix_coherence::{Claim, Micros, Pages, PinId};
@@ -80,6 +81,7 @@ pub(super) struct Delegation {
 }
 
 impl Delegation {
+    /// Creates the state of a `call` that has just arrived from a node.
     pub(super) fn new(call: Call) -> Self {
         Self {
             call,
@@ -138,14 +140,38 @@ impl Delegation {
     }
 }
 
-impl Home {
+/// The system calls in progress.
+#[derive(Debug, Default)]
+pub(super) struct Calls {
+    pub(super) by_tid: BTreeMap<Pid, Delegation>,
+}
+
+impl Calls {
     /// Returns whether a change of the mappings has not reached all nodes yet.
     pub(super) fn is_updating(&self) -> bool {
-        self.calls
+        self.by_tid
             .values()
-            .any(|it| matches!(it.stage, Stage::Updating { .. }))
+            .any(|call| matches!(call.stage, Stage::Updating { .. }))
     }
 
+    /// Returns whether a call that has started may change the mappings.
+    fn may_change_layout(&self) -> bool {
+        self.by_tid.values().any(|call| call.plan.changes_layout)
+    }
+
+    /// Returns whether the `plan` of thread `tid` must wait for another thread's call. Changes of
+    /// the mappings happen one at a time, and one that replaces pages excludes all other calls.
+    fn excludes(&self, tid: Pid, plan: &Plan) -> bool {
+        let conflicts = |other: &Plan| {
+            other.changes_layout && (plan.changes_layout || !other.replaced.is_empty())
+        };
+        self.by_tid
+            .iter()
+            .any(|(other, call)| *other != tid && conflicts(&call.plan))
+    }
+}
+
+impl Home {
     /// Advances all calls, and returns when to call this again.
     pub(super) fn advance_calls(&mut self, tree: &mut ProcessTree) -> Result<Option<Micros>> {
         // An idle deputy frees the pages as soon as it stops.
@@ -153,12 +179,12 @@ impl Home {
             && let Some(&idle) = self
                 .threads
                 .keys()
-                .find(|tid| !self.calls.contains_key(tid))
+                .find(|tid| !self.calls.by_tid.contains_key(tid))
         {
-            self.stop_deputy(tree, idle)?;
+            self.deputies.stop(tree, idle)?;
         }
         let mut deadline = None;
-        for tid in Vec::from_iter(self.calls.keys().copied()) {
+        for tid in Vec::from_iter(self.calls.by_tid.keys().copied()) {
             deadline = earliest(deadline, self.advance_call(tree, tid)?);
         }
         Ok(deadline)
@@ -168,13 +194,13 @@ impl Home {
     pub(super) fn should_free_pages(&self) -> bool {
         self.phase == Phase::Distributed
             && self.memory.has_much_to_free()
-            && !self.calls.values().any(|it| it.plan.changes_layout)
+            && !self.calls.may_change_layout()
     }
 
     /// Moves a call to its next stage if it is ready. Returns the time that it waits for, if any.
     fn advance_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Micros>> {
         let now = now();
-        let delegation = &self.calls[&tid];
+        let delegation = &self.calls.by_tid[&tid];
         // A signal must be delivered before its thread's next call.
         let may_start =
             self.phase != Phase::Pausing && (self.recall.is_none() || delegation.call.is_from_vdso);
@@ -183,16 +209,16 @@ impl Home {
 
         match delegation.stage() {
             Stage::Waiting { until } if now < until => return Ok(Some(until)),
-            Stage::Waiting { .. } if may_start && self.stop_deputy(tree, tid)? => {
+            Stage::Waiting { .. } if may_start && self.deputies.stop(tree, tid)? => {
                 self.prepare_call(tree, tid)?;
             }
-            Stage::Pinning if !may_start => self.release_call(tid, 0),
+            Stage::Pinning if !may_start => self.postpone_call(tid, 0),
             Stage::Pinning if is_pinned => self.prepare_call(tree, tid)?,
             Stage::Executing { since } if delays_node => {
                 if now < since + BLOCKING_AFTER {
                     return Ok(Some(since + BLOCKING_AFTER));
                 }
-                self.stop_deputy(tree, tid)?;
+                self.deputies.stop(tree, tid)?;
             }
             Stage::Updating { result } if is_pinned && self.unconfirmed_maps == 0 => {
                 self.finish_call(tid, result)?;
@@ -214,14 +240,15 @@ impl Home {
             self.park(tree, tid)?;
             return self.finish_call(tid, result);
         }
-        if self.has_conflict(tid, &plan) {
-            if self.calls[&tid].pin.is_some() {
-                self.release_call(tid, 0);
+        // Old contents must not arrive in memory after a call has replaced them.
+        if self.calls.excludes(tid, &plan) || self.cache.is_requested(plan.replaced.clone()) {
+            if self.calls.by_tid[&tid].pin.is_some() {
+                self.postpone_call(tid, 0);
             }
             return Ok(());
         }
 
-        let delegation = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         let is_pinned = plan.buffers == delegation.plan.buffers;
         delegation.plan = plan;
         if is_pinned {
@@ -241,9 +268,10 @@ impl Home {
         Ok(())
     }
 
-    /// Returns the plan for a call. If the threads must stop for it, requests that instead.
+    /// Returns which memory the call of thread `tid` accesses. If a deputy cannot execute the call
+    /// while the threads are distributed, requests that they stop, and returns `None`.
     fn plan_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Plan>> {
-        let delegation = &self.calls[&tid];
+        let delegation = &self.calls.by_tid[&tid];
         let registers = delegation.call.registers;
         let number = delegation.number();
         let is_pinned = delegation.stage == Stage::Pinning;
@@ -282,24 +310,9 @@ impl Home {
         Ok(Some(plan))
     }
 
-    /// Returns whether the `plan` of thread `tid` must wait for another call or for a transfer.
-    fn has_conflict(&self, tid: Pid, plan: &Plan) -> bool {
-        // Changes of the layout happen one at a time, and one that replaces pages excludes all
-        // other calls.
-        let excludes = |other: &Plan| {
-            other.changes_layout && (plan.changes_layout || !other.replaced.is_empty())
-        };
-        let is_excluded = self
-            .calls
-            .iter()
-            .any(|(other, it)| *other != tid && excludes(&it.plan));
-        // Old contents must not arrive in memory after a call has replaced them.
-        is_excluded || self.cache.is_requested(plan.replaced.clone())
-    }
-
     /// Lets a stopped deputy make its call, or continue it after an interruption.
     fn execute_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
-        let delegation = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         assert!(
             delegation.pin.is_none_or(|pin| self.cache.is_pinned(pin)),
             "a system call would access outdated pages"
@@ -320,9 +333,10 @@ impl Home {
         tree.tasks.resume(tid, 0)
     }
 
-    /// Releases the pin of a call, and lets the call wait `until` then before it starts again.
-    pub(super) fn release_call(&mut self, tid: Pid, until: Micros) {
-        let Some(delegation) = self.calls.get_mut(&tid) else {
+    /// Releases the pin of a call, and lets the call start again from its plan at time `until`, or
+    /// as soon as possible if that is zero.
+    fn postpone_call(&mut self, tid: Pid, until: Micros) {
+        let Some(delegation) = self.calls.by_tid.get_mut(&tid) else {
             return;
         };
         delegation.stage = Stage::Waiting { until };
@@ -335,8 +349,8 @@ impl Home {
 
     /// Removes a call, and releases its pin.
     pub(super) fn remove_call(&mut self, tid: Pid) -> Option<Delegation> {
-        self.release_call(tid, 0);
-        self.calls.remove(&tid)
+        self.postpone_call(tid, 0);
+        self.calls.by_tid.remove(&tid)
     }
 
     /// Handles a deputy that has stopped while its call was executing. Returns whether the call has
@@ -349,17 +363,17 @@ impl Home {
             return Ok(true);
         }
 
-        let delegation = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         let is_unfinished = address == CALL
             || delegation.continue_write(registers.result())
             || registers.is_restarting();
         if is_unfinished {
-            self.release_call(tid, now() + BACKOFF);
+            self.postpone_call(tid, now() + BACKOFF);
         } else {
             // The call may have raised a signal, which must be reported before the result. The
             // deputy stops again for one or the other, without another interrupt.
             tree.tasks.get(tid).is_paused = false;
-            self.interrupted.insert(tid);
+            self.deputies.interrupted.insert(tid);
             tree.tasks.resume(tid, 0)?;
         }
         Ok(false)
@@ -372,7 +386,7 @@ impl Home {
         tid: Pid,
         result: i64,
     ) -> Result<()> {
-        let delegation = self.calls.get(&tid).ok_or(Error::Gone)?;
+        let delegation = self.calls.by_tid.get(&tid).ok_or(Error::Gone)?;
         if Allocations::CALLS.contains(&delegation.number()) {
             tree.allocations
                 .set_caller(result as u64, delegation.call.registers);
@@ -397,7 +411,7 @@ impl Home {
     /// Sends the mappings after a call to the nodes, and discards their copies of the pages that
     /// the call has mapped, unmapped or replaced.
     fn update_layout(&mut self, tid: Pid, result: i64) -> Result<()> {
-        let delegation = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         let layout = Layout::read(self.memory.pid, &self.memory.vdso)?;
         let changes = self.memory.layout.changes(&layout);
 
@@ -431,7 +445,7 @@ impl Home {
             return Ok(());
         }
         let node = thread.node;
-        self.send(node, ToNode::Return(tid, result))
+        self.peers.send(node, ToNode::Return(tid, result))
     }
 
     /// Ends the call of a stopped deputy. If it was interrupted, returns the error code with which

@@ -3,14 +3,16 @@
 //! An idle deputy is *parked*. It sleeps in the companion's stub, where signals still reach it.
 //!
 //! ```text
-//!            stop_deputy, or a signal            execute_call
+//!            interrupt, or a signal              execute_call
 //!   parked ───────────────────────────► stopped ─────────────► in a system call
-//!     ▲ ▲                                │  ▲  stop_deputy, or a signal  │ │
+//!     ▲ ▲                                │  ▲  interrupt, or a signal    │ │
 //!     │ └───────────── park ─────────────┘  └────────────────────────────┘ │
 //!     └──────────────────────────── result ────────────────────────────────┘
 //! ```
 //!
 //! **Invariant**: a deputy is resumed only inside the stub, because it lacks the program's memory.
+
+use std::collections::BTreeSet;
 
 use plurix_coherence::Futexes;
 
@@ -24,9 +26,18 @@ use crate::sys::Pid;
 use crate::sys::ptrace::{self, Stop};
 use crate::tracer::{Host, ProcessTree, RESERVED, ignore_gone};
 
-impl Home {
-    /// Returns whether a deputy is stopped, and interrupts it if it is not.
-    pub(super) fn stop_deputy(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<bool> {
+/// The deputies whose `ptrace` events the home expects.
+#[derive(Debug, Default)]
+pub(super) struct Deputies {
+    /// Deputies that have been asked to stop.
+    pub(super) interrupted: BTreeSet<Pid>,
+    /// New deputies that have stopped before their creator has reported them.
+    newborn: BTreeSet<Pid>,
+}
+
+impl Deputies {
+    /// Returns whether deputy `tid` is stopped. If it is not, interrupts it once.
+    pub(super) fn stop(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<bool> {
         let is_stopped = tree.tasks.get(tid).is_paused;
         if !is_stopped && self.interrupted.insert(tid) {
             // The deputy may have exited, and its event may not have been handled yet.
@@ -34,7 +45,9 @@ impl Home {
         }
         Ok(is_stopped)
     }
+}
 
+impl Home {
     /// Lets a stopped deputy sleep until it gets a call or a signal.
     pub(super) fn park(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         let mut registers = ptrace::registers(tid).context(ACTION)?;
@@ -61,7 +74,7 @@ impl Home {
         tid: Pid,
         stop: Stop,
     ) -> Result<()> {
-        self.interrupted.remove(&tid);
+        self.deputies.interrupted.remove(&tid);
         match stop {
             Stop::Exited(_) | Stop::Killed(_) => {
                 tree.handle(host, tid, stop)?;
@@ -69,7 +82,7 @@ impl Home {
             }
             // A new thread stays stopped until the event of its creator.
             _ if !self.threads.contains_key(&tid) => {
-                self.newborn.insert(tid);
+                self.deputies.newborn.insert(tid);
                 Ok(())
             }
             Stop::Spawned => {
@@ -115,7 +128,7 @@ impl Home {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         thread.signals.push(info);
         let node = thread.node;
-        self.send(node, ToNode::Signaled(tid))?;
+        self.peers.send(node, ToNode::Signaled(tid))?;
         self.request_recall(Recall::Signal);
         Ok(())
     }
@@ -125,7 +138,7 @@ impl Home {
     fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         tree.hide_interruption(self.deputy(tid))?;
         tree.tasks.get(tid).is_paused = true;
-        let is_free = match self.calls.get(&tid).map(Delegation::stage) {
+        let is_free = match self.calls.by_tid.get(&tid).map(Delegation::stage) {
             Some(Stage::Executing { .. }) => self.on_call_interrupted(tree, tid)?,
             Some(Stage::Waiting { .. }) => false,
             Some(Stage::Pinning | Stage::Updating { .. }) => true,
@@ -146,12 +159,16 @@ impl Home {
     /// Starts the thread that the deputy `parent` has just created.
     fn on_spawned(&mut self, tree: &mut ProcessTree, parent: Pid) -> Result<()> {
         let tid = ptrace::child(parent).context(ACTION)?;
-        if !self.newborn.remove(&tid) {
+        if !self.deputies.newborn.remove(&tid) {
             tree.events.wait_for(tid)?;
         }
 
         // The new thread continues where the program has called `clone`, and not in the stub.
-        let inherited = self.calls.get(&parent).and_then(Delegation::inherited);
+        let inherited = self
+            .calls
+            .by_tid
+            .get(&parent)
+            .and_then(Delegation::inherited);
         let mut context = inherited.ok_or(Error::Gone)?;
         context
             .registers
@@ -160,7 +177,7 @@ impl Home {
 
         let mut thread = Thread::new(self.placement.place(tid, self.peers.len()));
         if self.phase == Phase::Distributed {
-            self.send(
+            self.peers.send(
                 thread.node,
                 ToNode::Start {
                     id: tid,
@@ -183,6 +200,7 @@ impl Home {
     fn on_deputy_exit(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         let tid_address = self
             .calls
+            .by_tid
             .get(&tid)
             .and_then(Delegation::cleared_tid_address);
         let (Some(tid_address), Stop::Exited(_)) = (tid_address, stop) else {
@@ -191,10 +209,10 @@ impl Home {
         self.remove_call(tid);
         self.placement.remove(tid);
         let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
-        self.send(thread.node, ToNode::Exit(tid))?;
+        self.peers.send(thread.node, ToNode::Exit(tid))?;
 
         // A thread that stops before this arrives repeats its wait, and finds the word changed.
         let manager = Futexes::manager(tid_address, self.peers.ids().end);
-        self.send(manager, ToNode::WakeAll(tid_address))
+        self.peers.send(manager, ToNode::WakeAll(tid_address))
     }
 }

@@ -10,7 +10,7 @@ use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Setup, ToNode};
 use crate::distributed::team::Team;
-use crate::distributed::{HOME_NODE, REPORT_PERIOD_MIN, now};
+use crate::distributed::{REPORT_PERIOD_MIN, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Vdso;
 use crate::procfs;
@@ -113,9 +113,10 @@ impl Home {
                 vdso: vdso.clone(),
                 code: code.clone(),
             };
-            self.send(id, ToNode::Prepare(Box::new(setup)))?;
+            self.peers.send(id, ToNode::Prepare(Box::new(setup)))?;
         }
-        self.set_report_period(REPORT_PERIOD_MIN)?;
+        self.monitor
+            .set_report_period(&mut self.peers, REPORT_PERIOD_MIN)?;
         self.broadcast_layout(regions)?;
         Ok(true)
     }
@@ -140,9 +141,7 @@ impl Home {
 
         let members = team.threads();
         let team_nodes = place_team(members.len(), self.peers.len());
-        if !team.move_primary(self.primary.node != HOME_NODE) {
-            self.primary.node = HOME_NODE;
-        }
+        self.primary.node = team.place_primary(self.primary.node);
         self.announce_round(&team, &team_nodes)?;
         self.monitor.on_round(&self.peers, &members);
 
@@ -159,7 +158,7 @@ impl Home {
             let thread = self.threads.entry(tid).or_insert(Thread::new(node));
             thread.node = node;
             let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
-            self.send(
+            self.peers.send(
                 node,
                 ToNode::Start {
                     id: tid,
@@ -176,7 +175,7 @@ impl Home {
     pub(super) fn announce_round(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
         self.round += 1;
         let number = self.round;
-        self.broadcast(|| ToNode::Round {
+        self.peers.broadcast(|| ToNode::Round {
             number,
             team: team.clone(),
             placement: placement.to_vec(),

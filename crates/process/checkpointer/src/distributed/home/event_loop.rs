@@ -68,6 +68,8 @@ impl Home {
         Ok(false)
     }
 
+    /// Returns whether the threads must stop: to be placed again, to exit, or to return to their
+    /// deputies.
     fn must_end_round(&self) -> bool {
         self.has_new_team || self.exiting.is_some() || self.is_recall_due()
     }
@@ -93,7 +95,8 @@ impl Home {
         loop {
             self.check_balance(host)?;
             let deadline = self.settle(tree, host)?;
-            self.check_communication(host);
+            self.monitor
+                .check_communication(&self.peers, &self.options, host);
             if is_done(self, tree)? || self.wait_for_events(tree, host, wake, deadline)? {
                 return Ok(());
             }
@@ -120,7 +123,7 @@ impl Home {
         fds.push(tree.namespaces.poll_children());
         let wake_index = fds.len();
         fds.extend(wake.iter().map(|it| PollFd::new(it, PollFlags::IN)));
-        let ready = wait(&mut fds, deadline, home_node.may_poll())?;
+        let ready = wait(&mut fds, deadline, home_node.waiting())?;
 
         for node in self.peers.ids() {
             if node != HOME_NODE && ready[usize::from(node)] {
@@ -150,13 +153,14 @@ impl Home {
         let initial_credit = credit(self.peers.connections());
         loop {
             self.has_work = false;
+            self.peers.has_new_inbox = false;
             while let Some((tid, stop)) = tree.events.next_deferred() {
                 self.on_event(tree, host, tid, stop)?;
             }
             self.deliver_inbox(tree)?;
             let credit_left = credit(self.peers.connections());
             let deadline = self.advance(tree, credit_left)?;
-            if self.has_work || tree.events.has_deferred() {
+            if self.has_work || self.peers.has_new_inbox || tree.events.has_deferred() {
                 continue;
             }
 
@@ -190,9 +194,9 @@ impl Home {
         deadline = earliest(deadline, self.advance_memory(credit)?);
         deadline = earliest(deadline, self.advance_calls(tree)?);
         if matches!(self.phase, Phase::Stopping | Phase::Pausing) {
-            self.request_saved()?;
+            self.snapshot.request_pages(&mut self.peers)?;
         }
-        self.send_orders()?;
+        self.snapshot.send_orders(&mut self.peers)?;
         Ok(deadline)
     }
 
@@ -208,7 +212,7 @@ impl Home {
                 receiver,
                 body: Body::Pages(message),
             };
-            self.send(receiver, ToNode::Peer(envelope))?;
+            self.peers.send(receiver, ToNode::Peer(envelope))?;
         }
         Ok(deadline)
     }
@@ -250,7 +254,7 @@ impl Home {
             ToHome::SerialCost(cost) => {
                 if self.primary.on_cost(cost) {
                     self.has_new_team = true;
-                    self.send(node, ToNode::Unlearn)?;
+                    self.peers.send(node, ToNode::Unlearn)?;
                 }
             }
             ToHome::Owned(owned) => _ = self.snapshot.owners.insert(node, owned),
@@ -259,12 +263,17 @@ impl Home {
                 snapshot,
                 report,
                 is_last,
-            } => self.snapshot.on_uploaded(snapshot, report, is_last),
+            } => {
+                self.snapshot.on_uploaded(snapshot, report);
+                if is_last {
+                    self.snapshot.on_upload_ended(snapshot);
+                }
+            }
             ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),
             ToHome::Call(tid, call) => {
                 // The node has evidently received the result of the previous call.
                 self.threads.entry(tid).and_modify(|it| it.result = None);
-                self.calls.insert(tid, Delegation::new(*call));
+                self.calls.by_tid.insert(tid, Delegation::new(*call));
             }
             ToHome::Gather(reason) => self.request_gather(Some(reason)),
             ToHome::Fault(tid, info) => self.on_fault(tid, info),
@@ -295,7 +304,9 @@ impl Home {
             (MEMORY, Body::Pages(message)) => {
                 self.cache.receive(&mut self.memory, (node, message), now())
             }
-            (receiver, body) => self.send(receiver, ToNode::Peer(Envelope { body, ..envelope })),
+            (receiver, body) => self
+                .peers
+                .send(receiver, ToNode::Peer(Envelope { body, ..envelope })),
         }
     }
 

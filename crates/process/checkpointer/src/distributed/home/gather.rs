@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use plurix_coherence::{Cache, Claim};
 
+use super::deputy::Deputies;
 use super::primary::Primary;
 use super::spinning::SpinSearch;
 use super::{Home, Phase, Recall, signals};
@@ -83,7 +84,7 @@ impl Home {
     fn stop_threads(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
         self.enter(Phase::Stopping);
         self.unconfirmed_stops = self.peers.len();
-        self.broadcast(|| ToNode::Stop)?;
+        self.peers.broadcast(|| ToNode::Stop)?;
         self.serve_until(tree, host, |home| home.unconfirmed_stops == 0)?;
 
         self.enter(Phase::Pausing);
@@ -115,9 +116,9 @@ impl Home {
     /// Interrupts the running deputies. Returns whether all have stopped, and all nodes know the
     /// current mappings.
     fn stop_all_deputies(&mut self, tree: &mut ProcessTree) -> Result<bool> {
-        let mut is_done = !self.is_updating();
+        let mut is_done = !self.calls.is_updating();
         for tid in Vec::from_iter(self.threads.keys().copied()) {
-            if !self.stop_deputy(tree, tid)? {
+            if !self.deputies.stop(tree, tid)? {
                 is_done = false;
             }
         }
@@ -167,13 +168,12 @@ impl Home {
     /// Forgets the process, makes the nodes do the same, and returns to [`Phase::Local`].
     pub(super) fn clear(&mut self, tree: &mut ProcessTree) -> Result<()> {
         if self.snapshot.is_active() {
-            self.end_snapshot()?;
+            self.snapshot.end(&mut self.peers)?;
         }
         self.threads.clear();
-        self.calls.clear();
+        self.calls.by_tid.clear();
         self.ended_waits.clear();
-        self.interrupted.clear();
-        self.newborn.clear();
+        self.deputies = Deputies::default();
         self.peers.take_inbox();
         self.cache = Cache::default();
         self.recall = None;
@@ -194,7 +194,7 @@ impl Home {
             peer.report.available = 0;
         }
         let round = self.round;
-        self.broadcast(|| ToNode::Clear(round))?;
+        self.peers.broadcast(|| ToNode::Clear(round))?;
         self.deliver_inbox(tree)?;
         self.peers.flush()
     }

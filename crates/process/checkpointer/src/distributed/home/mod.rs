@@ -49,7 +49,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use super::layout::Region;
 use super::message::ToNode;
 use super::node::Node;
-use super::{HOME_NODE, Invalidation, Offer};
+use super::{Invalidation, Offer};
 use crate::arch::Context;
 use crate::error::{Context as _, Error, Result};
 use crate::procfs::Vma;
@@ -57,7 +57,8 @@ use crate::sys::Pid;
 use crate::sys::abi::SignalInfo;
 use crate::tracer::{Events, Host, TimedWait, Tracee};
 use crate::{CpuFeatures, Image};
-use delegation::Delegation;
+use delegation::Calls;
+use deputy::Deputies;
 use memory::Memory;
 use monitor::Monitor;
 use peers::Peers;
@@ -180,12 +181,8 @@ pub struct Home {
     threads: BTreeMap<Pid, Thread>,
     placement: Placement,
     primary: Primary,
-    /// The system calls in progress, by thread.
-    calls: BTreeMap<Pid, Delegation>,
-    /// Deputies that have been asked to stop.
-    interrupted: BTreeSet<Pid>,
-    /// New deputies whose creation has not been reported yet.
-    newborn: BTreeSet<Pid>,
+    calls: Calls,
+    deputies: Deputies,
     /// The futex waits that the stopped nodes have ended.
     ended_waits: Vec<(Waiter, Outcome)>,
 
@@ -240,9 +237,8 @@ impl Home {
             threads: BTreeMap::new(),
             placement: Placement::new(options.team_size),
             primary: Primary::default(),
-            calls: BTreeMap::new(),
-            interrupted: BTreeSet::new(),
-            newborn: BTreeSet::new(),
+            calls: Calls::default(),
+            deputies: Deputies::default(),
             ended_waits: Vec::new(),
             recall: None,
             has_new_team: false,
@@ -267,7 +263,8 @@ impl Home {
         &self.offer
     }
 
-    /// Changes the phase.
+    /// Changes the phase, and asserts that the transition is one of those in the module
+    /// documentation.
     fn enter(&mut self, next: Phase) {
         assert!(
             self.phase.can_precede(next),
@@ -276,7 +273,7 @@ impl Home {
         );
         if self.phase == Phase::Local && next == Phase::Paused {
             assert!(
-                self.threads.is_empty() && self.calls.is_empty(),
+                self.threads.is_empty() && self.calls.by_tid.is_empty(),
                 "threads remain from an earlier distribution"
             );
         }
@@ -299,25 +296,13 @@ impl Home {
         })
     }
 
-    /// Queues a message, which [`settle`](Self::settle) sends.
-    fn send(&mut self, node: NodeId, message: ToNode) -> Result<()> {
-        self.has_work |= node == HOME_NODE;
-        self.peers.queue(node, message)
-    }
-
-    fn broadcast(&mut self, message: impl Fn() -> ToNode) -> Result<()> {
-        self.peers
-            .ids()
-            .try_for_each(|node| self.send(node, message()))
-    }
-
     /// Sends changes of the layout to all nodes.
     fn broadcast_layout(&mut self, changes: Vec<Region>) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
         self.unconfirmed_maps += self.peers.len();
-        self.broadcast(|| ToNode::Map(changes.clone()))
+        self.peers.broadcast(|| ToNode::Map(changes.clone()))
     }
 
     /// Schedules the return of all threads and pages to the home.

@@ -6,7 +6,7 @@ use plurix_coherence::{Micros, NodeId};
 
 use super::balance::{Balance, Totals};
 use super::peers::{Peer, Peers};
-use super::{Home, Phase};
+use super::{Home, HomeOptions, Phase};
 use crate::PAGE_BYTES;
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::{Report, ToNode};
@@ -28,7 +28,7 @@ const SPINNING_ONE_IN: u64 = 4;
 pub(super) struct Monitor {
     /// The interval at which the nodes report.
     report_period: Micros,
-    /// When the reports were last [shared](Home::share_reports).
+    /// When the reports were last [shared](Self::share_reports).
     shared_at: Micros,
     balance: Balance,
     communication: Communication,
@@ -48,6 +48,57 @@ impl Monitor {
     pub(super) fn on_round(&mut self, peers: &Peers, members: &[Pid]) {
         self.balance.restart(now(), totals(peers));
         self.balance.is_learning = !members.is_empty();
+    }
+
+    /// Publishes the number of modified pages. Also sends the available memory of all nodes to
+    /// those that are short of it, so that they know where to evict pages to.
+    fn share_reports(&mut self, peers: &mut Peers, options: &HomeOptions) -> Result<()> {
+        if now() < self.shared_at + REPORT_PERIOD_MIN {
+            return Ok(());
+        }
+        self.shared_at = now();
+        let modified = peers.iter().map(|it| it.report.modified_pages).sum();
+        options.modified_pages.store(modified, Ordering::Relaxed);
+
+        let available = Vec::from_iter(peers.iter().map(|it| it.report.available));
+        for node in peers.ids() {
+            if available[usize::from(node)] < 2 * RESERVE_BYTES {
+                peers.send(node, ToNode::Available(available.clone()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells all nodes to send a report once per `period`.
+    pub(super) fn set_report_period(&mut self, peers: &mut Peers, period: Micros) -> Result<()> {
+        self.report_period = period;
+        peers.broadcast(|| ToNode::ReportEvery(period))
+    }
+
+    /// Warns, at most once, if the threads have recently spent most of their time communicating.
+    pub(super) fn check_communication(
+        &mut self,
+        peers: &Peers,
+        options: &HomeOptions,
+        host: &mut dyn Host,
+    ) {
+        let now = now();
+        let communication = &mut self.communication;
+        if now < communication.start + WINDOW {
+            return;
+        }
+        let times = Times {
+            running: peers.iter().map(|it| it.report.usage.running).sum(),
+            communicating: totals(peers).communicating,
+        };
+        if let Some(share) = communication.end_window(now, times, peers.resident_bytes())
+            && !options.is_profiling
+        {
+            host.warn(format!(
+                "the program's active threads spend {share}% of their time waiting for pages or \
+                 for other stations; use --profile to see which data they share, or fewer stations"
+            ));
+        }
     }
 }
 
@@ -119,33 +170,7 @@ impl Home {
             }
         }
         self.peers[usize::from(node)].report = report;
-        self.share_reports()
-    }
-
-    /// Publishes the number of modified pages. Also sends the available memory of all nodes to
-    /// those that are short of it, so that they know where to evict pages to.
-    fn share_reports(&mut self) -> Result<()> {
-        if now() < self.monitor.shared_at + REPORT_PERIOD_MIN {
-            return Ok(());
-        }
-        self.monitor.shared_at = now();
-        let modified = self.peers.iter().map(|it| it.report.modified_pages).sum();
-        self.options
-            .modified_pages
-            .store(modified, Ordering::Relaxed);
-
-        let available = Vec::from_iter(self.peers.iter().map(|it| it.report.available));
-        for node in self.peers.ids() {
-            if available[usize::from(node)] < 2 * RESERVE_BYTES {
-                self.send(node, ToNode::Available(available.clone()))?;
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) fn set_report_period(&mut self, period: Micros) -> Result<()> {
-        self.monitor.report_period = period;
-        self.broadcast(|| ToNode::ReportEvery(period))
+        self.monitor.share_reports(&mut self.peers, &self.options)
     }
 
     /// Returns whether threads would spin at home while those that they wait for have no core.
@@ -156,7 +181,8 @@ impl Home {
         self.threads.len() > self.peers.home().cpus.count() && self.peers.iter().any(spins)
     }
 
-    /// Gathers the threads if the home alone would be faster.
+    /// Ends a window of the [`Balance`] if that is due, and gathers the threads if the home alone
+    /// would be faster. Also adapts how often the nodes report.
     pub(super) fn check_balance(&mut self, host: &mut dyn Host) -> Result<()> {
         let is_due = now() >= self.monitor.balance.start() + 2 * self.monitor.report_period;
         if !is_due || self.phase != Phase::Distributed || self.recall.is_some() {
@@ -169,7 +195,7 @@ impl Home {
             REPORT_PERIOD_MAX
         };
         if period != self.monitor.report_period {
-            self.set_report_period(period)?;
+            self.monitor.set_report_period(&mut self.peers, period)?;
         }
 
         let totals = totals(&self.peers);
@@ -191,27 +217,6 @@ impl Home {
             self.warn(host, text.to_owned());
         }
         Ok(())
-    }
-
-    /// Warns, at most once, if the threads have recently spent most of their time communicating.
-    pub(super) fn check_communication(&mut self, host: &mut dyn Host) {
-        let now = now();
-        let communication = &mut self.monitor.communication;
-        if now < communication.start + WINDOW {
-            return;
-        }
-        let times = Times {
-            running: self.peers.iter().map(|it| it.report.usage.running).sum(),
-            communicating: totals(&self.peers).communicating,
-        };
-        if let Some(share) = communication.end_window(now, times, self.peers.resident_bytes())
-            && !self.options.is_profiling
-        {
-            host.warn(format!(
-                "the program's active threads spend {share}% of their time waiting for pages or \
-                 for other stations; use --profile to see which data they share, or fewer stations"
-            ));
-        }
     }
 }
 

@@ -19,6 +19,8 @@ pub(super) struct Peers {
     joining: Vec<Peer>,
     /// The messages for node 0.
     inbox: Vec<ToNode>,
+    /// Set whenever a message is added to `inbox`, so that the event loop runs again.
+    pub(super) has_new_inbox: bool,
     /// The addresses of the nodes when they last connected to each other.
     addresses: Vec<String>,
 }
@@ -47,6 +49,7 @@ impl Peers {
             nodes: vec![Peer::new(name, None, Cpus::current())],
             joining: Vec::new(),
             inbox: Vec::new(),
+            has_new_inbox: false,
             addresses: Vec::new(),
         }
     }
@@ -116,15 +119,21 @@ impl Peers {
     }
 
     /// Queues a message for [`flush`](Self::flush) or [`take_inbox`](Self::take_inbox).
-    pub(super) fn queue(&mut self, node: NodeId, mut message: ToNode) -> Result<()> {
+    pub(super) fn send(&mut self, node: NodeId, mut message: ToNode) -> Result<()> {
         if node == HOME_NODE {
             self.inbox.push(message);
+            self.has_new_inbox = true;
             return Ok(());
         }
         if let ToNode::Peer(envelope) = &mut message {
             envelope.pack();
         }
         self.nodes[usize::from(node)].with_connection(|it| it.queue(&message))
+    }
+
+    /// Queues a `message` for every node, including node 0.
+    pub(super) fn broadcast(&mut self, message: impl Fn() -> ToNode) -> Result<()> {
+        self.ids().try_for_each(|node| self.send(node, message()))
     }
 
     /// Removes the queued messages for node 0.

@@ -48,6 +48,7 @@ impl Placement {
         self.ranks.retain(|tid, _| exists(*tid));
     }
 
+    /// Returns the lowest rank that no thread has. It is at most the number of threads.
     fn lowest_free_rank(&self) -> usize {
         let mut is_used = vec![false; self.ranks.len()];
         for &rank in self.ranks.values() {

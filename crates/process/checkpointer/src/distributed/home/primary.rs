@@ -32,7 +32,9 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    /// Handles a report from the thread's node. Returns whether the thread has a new target.
+    /// Counts a report that the primary thread has fetched much data from `cost.node`. After enough
+    /// reports, makes that node the thread's target, or the home if an earlier move has not helped.
+    /// Returns whether the thread has a new target.
     pub(super) fn on_cost(&mut self, cost: SerialCost) -> bool {
         if cost.phase != self.phase {
             self.phase = cost.phase;

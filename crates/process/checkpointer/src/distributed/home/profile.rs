@@ -23,10 +23,12 @@ impl Home {
         }
         self.profiled_maps = procfs::maps(self.memory.pid)?;
         self.unconfirmed_stops = self.peers.len();
-        self.broadcast(|| ToNode::GetProfile)?;
+        self.peers.broadcast(|| ToNode::GetProfile)?;
         self.serve_until(tree, host, |home| home.unconfirmed_stops == 0)
     }
 
+    /// Returns the nodes' measurements, with the mappings and `allocations` that name their
+    /// addresses.
     pub(super) fn take_profile(&mut self, allocations: Allocations) -> Profile {
         Profile {
             nodes: self.peers.iter_mut().map(take_node_profile).collect(),

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use plurix_coherence::{Contents, Micros, NodeId, Ownership, Pages};
 
+use super::peers::Peers;
 use super::{Home, Phase};
 use crate::RangeSet;
 use crate::distributed::message::ToNode;
@@ -57,6 +58,7 @@ impl Snapshot {
         self.uploaders = nodes.saturating_sub(1);
     }
 
+    /// Returns whether a node still has pages of the snapshot to send.
     pub(super) fn is_active(&self) -> bool {
         self.has_more || self.uploaders > 0
     }
@@ -65,6 +67,8 @@ impl Snapshot {
         !self.orders.is_empty()
     }
 
+    /// Keeps the `pages` that node 0 has sent, unless snapshot `number` has been abandoned. `None`
+    /// marks the end of its pages.
     pub(super) fn on_saved(&mut self, number: u64, pages: Option<Contents>) {
         if number == self.number {
             self.has_more = pages.is_some();
@@ -73,16 +77,64 @@ impl Snapshot {
         }
     }
 
-    pub(super) fn on_uploaded(&mut self, number: u64, report: Vec<u8>, is_last: bool) {
+    /// Keeps the `report` of an uploader, unless snapshot `number` has been abandoned.
+    pub(super) fn on_uploaded(&mut self, number: u64, report: Vec<u8>) {
         if number == self.number {
-            self.uploaders = self.uploaders.saturating_sub(is_last.into());
             self.reports.push(report);
         }
+    }
+
+    /// Notes that an uploader has sent its last report for snapshot `number`.
+    pub(super) fn on_upload_ended(&mut self, number: u64) {
+        if number == self.number {
+            self.uploaders = self.uploaders.saturating_sub(1);
+        }
+    }
+
+    /// Asks node 0 for one more block of pages for each that it has sent.
+    ///
+    /// While the threads stop, the home does so even if the checkpoint has not taken those pages.
+    /// Otherwise, a thread could wait for room in the node's buffer while the home waits for it.
+    pub(super) fn request_pages(&mut self, peers: &mut Peers) -> Result<()> {
+        let count = std::mem::take(&mut self.unanswered);
+        if self.has_more {
+            for _ in 0..count {
+                peers.send(HOME_NODE, ToNode::SendSaved)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends orders to the uploaders while the connections have room, so that they do not delay the
+    /// threads' messages.
+    pub(super) fn send_orders(&mut self, peers: &mut Peers) -> Result<()> {
+        while self.has_orders()
+            && credit(peers.connections()) > 0
+            && let Some((node, order)) = self.orders.pop_front()
+        {
+            peers.send(node, ToNode::Upload(self.number, order))?;
+        }
+        Ok(())
+    }
+
+    /// Discards the rest of the snapshot, here and on the nodes.
+    pub(super) fn end(&mut self, peers: &mut Peers) -> Result<()> {
+        let was_active = self.is_active();
+        *self = Self {
+            owners: std::mem::take(&mut self.owners),
+            number: self.number + 1,
+            ..Self::default()
+        };
+        if was_active {
+            peers.broadcast(|| ToNode::EndSnapshot)?;
+        }
+        Ok(())
     }
 }
 
 impl Home {
-    /// Finds the owner of each page. The threads must be stopped.
+    /// Stops all transfers of pages, and asks each node which pages it owns, so that a checkpoint
+    /// finds each page exactly once. The threads must be stopped.
     pub(super) fn freeze(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
         assert_eq!(
             self.phase,
@@ -93,7 +145,7 @@ impl Home {
         loop {
             self.cache.freeze();
             self.snapshot.owners.clear();
-            self.broadcast(|| ToNode::Freeze)?;
+            self.peers.broadcast(|| ToNode::Freeze)?;
             self.serve_until(tree, host, |home| {
                 home.snapshot.owners.len() == home.peers.len()
             })?;
@@ -104,47 +156,9 @@ impl Home {
         }
     }
 
-    /// Asks node 0 for more pages although none have been taken. Otherwise, a thread could wait for
-    /// room in the node's buffer while the home waits for that thread.
-    pub(super) fn request_saved(&mut self) -> Result<()> {
-        let count = std::mem::take(&mut self.snapshot.unanswered);
-        if self.snapshot.has_more {
-            for _ in 0..count {
-                self.send(HOME_NODE, ToNode::SendSaved)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Returns when a paused job must check again whether its wait for reports is over.
     pub(super) fn report_deadline(&self) -> Option<Micros> {
         (self.phase == Phase::Paused && self.snapshot.is_active()).then(|| now() + REPORT_WAIT)
-    }
-
-    /// Sends orders to the uploaders while the connections have room, so that they do not delay the
-    /// threads' messages.
-    pub(super) fn send_orders(&mut self) -> Result<()> {
-        while self.snapshot.has_orders()
-            && credit(self.peers.connections()) > 0
-            && let Some((node, order)) = self.snapshot.orders.pop_front()
-        {
-            self.send(node, ToNode::Upload(self.snapshot.number, order))?;
-        }
-        Ok(())
-    }
-
-    /// Discards the rest of the snapshot, here and on the nodes.
-    pub(super) fn end_snapshot(&mut self) -> Result<()> {
-        let was_active = self.snapshot.is_active();
-        self.snapshot = Snapshot {
-            owners: std::mem::take(&mut self.snapshot.owners),
-            number: self.snapshot.number + 1,
-            ..Snapshot::default()
-        };
-        if was_active {
-            self.broadcast(|| ToNode::EndSnapshot)?;
-        }
-        Ok(())
     }
 }
 
@@ -207,12 +221,13 @@ impl ProcessTree {
             home.snapshot.begin(shares.len());
             for (node, (pages, orders)) in (0..).zip(shares) {
                 let pages = pages.iter().flat_map(Pages::covering).collect();
-                home.send(node, ToNode::Save(home.snapshot.number, pages))?;
+                home.peers
+                    .send(node, ToNode::Save(home.snapshot.number, pages))?;
                 home.snapshot
                     .orders
                     .extend(orders.into_iter().map(|order| (node, order)));
             }
-            home.request_saved()
+            home.snapshot.request_pages(&mut home.peers)
         })
     }
 
@@ -224,7 +239,7 @@ impl ProcessTree {
                     !home.snapshot.pages.is_empty() || !home.snapshot.has_more
                 })?;
             }
-            home.request_saved()?;
+            home.snapshot.request_pages(&mut home.peers)?;
             Ok(std::mem::take(&mut home.snapshot.pages))
         })
     }
@@ -246,6 +261,6 @@ impl ProcessTree {
 
     /// Discards the rest of the remote snapshot.
     pub fn end_remote_snapshot(&mut self) -> Result<()> {
-        self.with_home(|home, _| home.end_snapshot())
+        self.with_home(|home, _| home.snapshot.end(&mut home.peers))
     }
 }

@@ -28,7 +28,8 @@ pub(super) struct Member {
 }
 
 impl Node {
-    /// Replaces the node's copy. `placement` has the node of each thread of the team.
+    /// Replaces the node's copy of the OpenMP team at the start of a round, and joins the barrier
+    /// among the nodes if the team spans several. `placement` has the node of each thread.
     pub(super) fn set_team(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
         let words = &self.shadow.team;
         for (word, value) in words.iter().zip(team.words()) {
@@ -63,12 +64,14 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the copy of the stopped node.
+    /// Leaves the barrier, and returns the stopped node's copy of the OpenMP team.
     pub(super) fn take_team(&mut self) -> Team {
         self.member = None;
         Team::new(self.shadow.team.iter().map(|it| it.load(SeqCst)).collect())
     }
 
+    /// Notes that the nodes on the side of `sender` have arrived at `phase`. A message from the
+    /// parent also describes the parallel `region` that the threads run next.
     pub(super) fn on_barrier_message(&mut self, sender: NodeId, phase: Phase, region: &[u64]) {
         if let Some(member) = &mut self.member {
             for (word, value) in self.shadow.team[team::REGION].iter().zip(region) {

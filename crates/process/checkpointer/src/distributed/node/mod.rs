@@ -26,7 +26,7 @@ use rustix::event::{PollFd, PollFlags};
 
 use super::message::{Body, Envelope, ToHome};
 use super::profile::Usage;
-use super::{Offer, earliest};
+use super::{Offer, Waiting, earliest};
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::tracer::Events;
@@ -136,9 +136,14 @@ impl Node {
         tid == shadow::PID || self.threads.by_tid.contains_key(&tid) || self.spare.contains(&tid)
     }
 
-    /// Returns whether the companion can poll for messages without taking a CPU from a thread.
-    pub(super) fn may_poll(&self) -> bool {
-        !self.threads.by_tid.is_empty() && self.threads.runnable(&self.cache).count() < self.cpus
+    /// Returns how the companion waits. It spins only if that takes no CPU from a thread.
+    pub(super) fn waiting(&self) -> Waiting {
+        let has_threads = !self.threads.by_tid.is_empty();
+        if has_threads && self.threads.runnable(&self.cache).count() < self.cpus {
+            Waiting::SpinFirst
+        } else {
+            Waiting::Sleep
+        }
     }
 
     /// Returns the number of the snapshot that still has pages.
@@ -168,12 +173,14 @@ impl Node {
         self.messages.push_back(message);
     }
 
+    /// Moves the cache's messages to the node's queue, so that later messages cannot overtake them.
     fn send_cache_messages(&mut self) {
         while let Some((receiver, message)) = self.cache.poll() {
             self.send_to_peer(receiver, Body::Pages(message));
         }
     }
 
+    /// Queues a message for another node, or for the memory at home.
     fn send_to_peer(&mut self, receiver: NodeId, body: Body) {
         self.messages.push_back(ToHome::Peer(Envelope {
             round: self.round,

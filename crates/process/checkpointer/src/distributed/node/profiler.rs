@@ -43,6 +43,7 @@ impl PendingFault {
 }
 
 impl Profiler {
+    /// Starts to time a fault, which replaces any earlier one of its thread.
     pub(super) fn on_fault(&mut self, shadow: &Shadow, fault: Fault, now: Micros) {
         let instruction = shadow.instruction(fault.thread);
         self.pending.retain(|it| it.fault.thread != fault.thread);

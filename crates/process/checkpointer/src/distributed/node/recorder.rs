@@ -73,6 +73,7 @@ impl Record {
         std::fs::write(Path::new(&directory).join(GAP_FILE), "").context(ACTION)
     }
 
+    /// Reverses [`encode`](Self::encode).
     fn decode(word: u64) -> Self {
         let value = word >> 2;
         match word & 0b11 {
@@ -134,11 +135,13 @@ impl Recorder {
         }))
     }
 
+    /// Appends `record` to the node's file.
     pub(super) fn log(&self, record: Record) -> Result<()> {
         let written = (&self.records).write_all(record.encode().as_bytes());
         written.context(ACTION)
     }
 
+    /// Maps the page of a fault as soon as the cache permits the access.
     pub(super) fn on_fault(&mut self, shadow: &Shadow, fault: Fault) -> Result<()> {
         self.pending.retain(|it| it.thread != fault.thread);
         self.pending.push(fault);
@@ -216,6 +219,7 @@ impl Recorder {
         }
     }
 
+    /// Forgets the pages in `range`, which the cache has given up.
     pub(super) fn evict(&mut self, range: Range<u64>) {
         for (page, _) in self.permitted.extract_if(range, |_, _| true) {
             self.mapped.remove(&page);

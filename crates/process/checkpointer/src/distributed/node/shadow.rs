@@ -169,16 +169,19 @@ impl Shadow {
         apply(range.clone(), copy).context("install a page")
     }
 
+    /// Write-protects present pages, or allows writes and wakes the threads that wait for that.
     pub(super) fn set_access(&self, range: Range<u64>, access: Access) -> Result<()> {
         let protect = |range| self.userfault.protect(&range, access == Access::Read);
         apply(range, protect).context("protect a page")
     }
 
+    /// Makes pages absent, and frees their memory.
     pub(super) fn free(&self, Range { start, end }: Range<u64>) -> Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         fallocate(&self.memory, flags, start, end - start).context("evict a page")
     }
 
+    /// Reads cached memory, including the pages that a recorder hides from the threads.
     fn read_at(&self, address: u64, bytes: &mut [u8]) -> Result<()> {
         self.memory
             .read_exact_at(bytes, address)

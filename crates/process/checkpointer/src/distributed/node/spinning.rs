@@ -99,8 +99,9 @@ impl Node {
         Ok(earliest(search_due, Some(self.sampler.due)))
     }
 
-    /// Returns whether a thread has been interrupted for the usage, and counts the sample. It may
-    /// have found the thread in a spin loop, at an instruction.
+    /// Adds an interruption of thread `tid` to the usage, and returns `true`, if it is one of the
+    /// regular samples. `spins_at` is the address of its instruction if the thread is in a spin
+    /// loop.
     pub(super) fn count_sample(&mut self, tid: Pid, spins_at: Option<u64>) -> bool {
         if !self.sampler.interrupted.remove(&tid) {
             return false;
@@ -144,12 +145,14 @@ fn interrupt_runnable(threads: &Threads, cache: &Cache) -> Result<BTreeSet<Pid>>
     Ok(runnable)
 }
 
+/// Reads the cached code on both sides of `instruction`. Absent pages read as zeros.
 fn code_around(shadow: &Shadow, instruction: u64) -> Code {
     shadow
         .peek(instruction.saturating_sub(RADIUS))
         .unwrap_or([0; _])
 }
 
+/// Returns whether the code around `instruction` looks like a spin loop.
 fn is_spin_code(shadow: &Shadow, instruction: u64) -> bool {
     let code = code_around(shadow, instruction);
     has_spin_hint(&code) || SpinLoop::find(&code, instruction).is_some()
