@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::affinity::Cpus;
 use super::layout::Region;
+use super::openmp::Team;
 use super::profile::{PageProfile, Usage};
-use super::team::Team;
 use crate::arch::{Context, Registers};
 use crate::image::Vdso;
 use crate::sys::Pid;
@@ -32,7 +32,7 @@ pub(super) enum Body {
     Pages(plurix_coherence::Message),
     Barrier {
         phase: Phase,
-        /// The [description of the current region](super::team::REGION), if a parent sends this.
+        /// The [description of the current region](super::openmp::REGION), if a parent sends this.
         region: Vec<u64>,
     },
     Futex(FutexMessage),

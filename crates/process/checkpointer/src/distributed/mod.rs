@@ -35,9 +35,9 @@ mod layout;
 mod mesh;
 mod message;
 mod node;
+mod openmp;
 mod profile;
-mod remote;
-mod team;
+mod remote_node;
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -54,10 +54,10 @@ pub use home::{Home, HomeOptions};
 pub(crate) use home::{RemotePages, Unloaded};
 pub use mesh::Connect;
 pub use node::{RECORDING_VARIABLE, Record};
+pub use openmp::preload_library;
 pub use plurix_coherence::{Contents, Invalidation};
 pub use profile::{NodeProfile, PageProfile, Profile, Usage};
-pub use remote::{UploadEvent, UploadRequest, Uploader, check_host, serve};
-pub use team::preload_library;
+pub use remote_node::{UploadEvent, UploadRequest, Uploader, check_host, serve};
 
 /// The node that runs in the home's companion.
 const HOME_NODE: NodeId = 0;

@@ -11,7 +11,7 @@
  * serial code, libgomp's thread-local state is exchanged for that of a thread outside any region.
  * Calls that have not been redirected, such as those through `dlsym`, therefore work as usual.
  *
- * The threads synchronize through `struct team`, which team.rs describes. A thread may move to
+ * The threads synchronize through `struct team`, which openmp.rs describes. A thread may move to
  * another copy of that structure between any two instructions.
  */
 #define _GNU_SOURCE

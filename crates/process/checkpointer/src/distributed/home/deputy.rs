@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 
 use plurix_coherence::Futexes;
 
-use super::delegation::{ACTION, Delegation, Stage};
 use super::signals::{Disposition, STOP_SIGNALS};
+use super::syscall_delegation::{ACTION, Delegation, Stage};
 use super::{Home, Phase, Recall, Thread};
 use crate::arch::stub;
 use crate::distributed::message::ToNode;

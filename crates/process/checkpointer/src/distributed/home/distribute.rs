@@ -9,7 +9,7 @@ use crate::arch::{Context, Registers, thread_abi};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Setup, ToNode};
-use crate::distributed::team::Team;
+use crate::distributed::openmp::Team;
 use crate::distributed::{REPORT_PERIOD_MIN, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Vdso;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use plurix_coherence::{MEMORY, Micros, NodeId, NodeState};
 use rustix::event::{PollFd, PollFlags};
 
-use super::delegation::Delegation;
+use super::syscall_delegation::Delegation;
 use super::{Home, Phase, Recall};
 use crate::distributed::message::{Body, Envelope, StoppedThread, ToHome, ToNode};
 use crate::distributed::node::Node;

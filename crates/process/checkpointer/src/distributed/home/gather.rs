@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use plurix_coherence::{Cache, Claim};
 
 use super::deputy::Deputies;
-use super::primary::Primary;
-use super::spinning::SpinSearch;
+use super::primary_thread::Primary;
+use super::spin_yield::SpinSearch;
 use super::{Home, Phase, Recall, signals};
 use crate::arch::stub;
 use crate::distributed::message::ToNode;
 use crate::distributed::node::{RESERVE_BYTES, result_of};
-use crate::distributed::team::Team;
+use crate::distributed::openmp::Team;
 use crate::distributed::{Record, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;

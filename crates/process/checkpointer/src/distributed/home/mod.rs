@@ -18,9 +18,7 @@
 //! 2. In `Local`, the home has no distributed threads and no delegated calls.
 //! 3. In `Paused`, once the threads have stopped, each deputy has the registers of its thread.
 
-mod attachment;
 mod balance;
-mod delegation;
 mod deputy;
 mod distribute;
 mod event_loop;
@@ -29,14 +27,16 @@ mod memory;
 mod monitor;
 mod peers;
 mod placement;
-mod primary;
+mod primary_thread;
+mod process_tree;
 mod profile;
 mod restore;
 mod schedule;
 mod signals;
 mod snapshot;
-mod spinning;
-mod syscalls;
+mod spin_yield;
+mod syscall_delegation;
+mod syscall_plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -57,18 +57,18 @@ use crate::sys::Pid;
 use crate::sys::abi::SignalInfo;
 use crate::tracer::{Events, Host, TimedWait, Tracee};
 use crate::{CpuFeatures, Image};
-use delegation::Calls;
 use deputy::Deputies;
 use memory::Memory;
 use monitor::Monitor;
 use peers::Peers;
 use placement::Placement;
-use primary::Primary;
+use primary_thread::Primary;
 pub(crate) use restore::Unloaded;
 use schedule::Schedule;
 pub(crate) use snapshot::RemotePages;
 use snapshot::Snapshot;
-use spinning::SpinSearch;
+use spin_yield::SpinSearch;
+use syscall_delegation::Calls;
 
 /// The configuration of a [`Home`].
 #[derive(Debug, Clone)]

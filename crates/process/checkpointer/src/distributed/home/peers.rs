@@ -7,7 +7,7 @@ use plurix_net::{Connection, NetError};
 
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::{Report, ToHome, ToNode};
-use crate::distributed::team::Team;
+use crate::distributed::openmp::Team;
 use crate::distributed::{HOME_NODE, Link, PageProfile, receive};
 use crate::error::{Error, Result};
 

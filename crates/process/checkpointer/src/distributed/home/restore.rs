@@ -5,7 +5,7 @@ use plurix_coherence::{NodeId, Pages};
 use super::Home;
 use crate::RangeSet;
 use crate::distributed::node::{RESERVE_BYTES, too_small};
-use crate::distributed::team::Team;
+use crate::distributed::openmp::Team;
 use crate::error::{Error, Result};
 use crate::memory::{self, PageSource, Shifted};
 use crate::sys::Pid;

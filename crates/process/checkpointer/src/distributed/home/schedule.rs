@@ -7,7 +7,7 @@ use plurix_coherence::Micros;
 use plurix_sys::cgroup::available_memory;
 
 use crate::distributed::node::{RESERVE_BYTES, measurement_period};
-use crate::distributed::team::Team;
+use crate::distributed::openmp::Team;
 use crate::distributed::{HomeOptions, REPORT_PERIOD_MAX, now};
 use crate::sys::Pid;
 use crate::tracer::ProcessTree;

@@ -7,7 +7,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::Node;
 use super::thread::State;
 use crate::distributed::message::{Body, Call};
-use crate::distributed::{now, team};
+use crate::distributed::{now, openmp};
 use crate::error::{Error, Result};
 use crate::sys::Pid;
 
@@ -82,9 +82,9 @@ impl Node {
             }
             _ => return Ok(Step::Unsupported),
         };
-        match team::index_of(address) {
+        match openmp::index_of(address) {
             // This is how `preload.c` asks for a new round.
-            Some(team::SIZE) => return Ok(Step::ChangeTeam),
+            Some(openmp::SIZE) => return Ok(Step::ChangeTeam),
             // A wait that has begun at home is repeated.
             Some(_) => return Ok(Step::Return(0)),
             None => {}

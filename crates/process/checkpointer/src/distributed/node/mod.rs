@@ -5,17 +5,17 @@
 //! calls [`Node::advance`], and sends the messages that [`Node::poll`] returns. The module
 //! [`thread`] describes the states of a thread.
 
-mod barrier;
-mod capacity;
-mod control;
+mod access_recorder;
+mod fault_profiler;
 mod futex;
-mod messages;
-mod profiler;
-mod recorder;
+mod memory_pressure;
+mod openmp_barrier;
+mod ptrace_events;
+mod receive;
 mod report;
-mod serial;
+mod serial_cost;
 mod shadow;
-mod spinning;
+mod spin_detection;
 mod stop;
 mod thread;
 
@@ -30,16 +30,16 @@ use super::{Offer, Waiting, earliest};
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::tracer::Events;
-use barrier::Member;
-use capacity::Capacity;
-pub(super) use capacity::{RESERVE_BYTES, measurement_period, too_small};
+pub use access_recorder::{RECORDING_VARIABLE, Record};
+use fault_profiler::Profiler;
 pub(super) use futex::result_of;
-use profiler::Profiler;
-pub use recorder::{RECORDING_VARIABLE, Record};
+use memory_pressure::Capacity;
+pub(super) use memory_pressure::{RESERVE_BYTES, measurement_period, too_small};
+use openmp_barrier::Member;
 use report::Reporter;
-use serial::Serial;
+use serial_cost::Serial;
 pub(super) use shadow::Shadow;
-use spinning::Sampler;
+use spin_detection::Sampler;
 use thread::Threads;
 
 /// Interval between attempts to stop a thread outside the vDSO.

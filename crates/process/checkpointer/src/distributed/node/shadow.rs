@@ -21,9 +21,9 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::recorder::Recorder;
+use super::access_recorder::Recorder;
 use crate::distributed::layout::{Layout, Region};
-use crate::distributed::team;
+use crate::distributed::openmp;
 use crate::error::{Context as _, Error, Result};
 use crate::image::{ADDRESS_END, Vdso, clear_address_space};
 use crate::sys::ptrace::Stop;
@@ -59,7 +59,7 @@ pub(in crate::distributed) struct Shadow {
     kernel_vdso: Vdso,
     /// The copy of the program's vDSO, whose functions jump to `kernel_vdso`.
     program_vdso: Range<u64>,
-    /// The node's copy of the OpenMP [team].
+    /// The node's copy of the OpenMP [team](openmp).
     pub(super) team: SharedWords,
     /// Number of bytes that have been installed.
     pub(super) installed: u64,
@@ -128,7 +128,8 @@ impl Shadow {
         };
         resized.context(ACTION).map_err(limited)?;
         let mut shadow = Self {
-            team: SharedWords::map_at(&memory, team::RANGE.start, team::WORDS).context(ACTION)?,
+            team: SharedWords::map_at(&memory, openmp::RANGE.start, openmp::WORDS)
+                .context(ACTION)?,
             memory,
             userfault,
             layout: Layout::default(),

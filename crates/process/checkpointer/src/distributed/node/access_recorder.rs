@@ -22,7 +22,7 @@ use zerocopy::IntoBytes as _;
 use super::Node;
 use super::shadow::{Page, Shadow};
 use crate::PAGE_BYTES;
-use crate::distributed::team;
+use crate::distributed::openmp;
 use crate::error::{Context as _, Result};
 
 /// The environment variable that enables recording, and names an empty directory for the result.
@@ -258,7 +258,7 @@ impl Node {
             return Ok(());
         };
         let barriers = recorder.barriers.metadata().context(ACTION)?.len();
-        let phase = barriers + self.shadow.team[team::RELEASED].load(SeqCst);
+        let phase = barriers + self.shadow.team[openmp::RELEASED].load(SeqCst);
         if phase <= recorder.phase {
             return Ok(());
         }

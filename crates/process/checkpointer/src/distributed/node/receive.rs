@@ -3,15 +3,15 @@
 use plurix_coherence::{Cache, Futexes, Message, NodeId};
 use rustix::process::setpriority_process;
 
-use super::capacity::{Capacity, RESERVE_BYTES};
-use super::profiler::Profiler;
-use super::recorder::Recorder;
+use super::access_recorder::Recorder;
+use super::fault_profiler::Profiler;
+use super::memory_pressure::{Capacity, RESERVE_BYTES};
 use super::thread::State;
 use super::{ACTION, Node, shadow};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::{Body, Envelope, Setup, ToHome, ToNode};
 use crate::distributed::now;
-use crate::distributed::team::Team;
+use crate::distributed::openmp::Team;
 use crate::error::{Context as _, Result};
 use crate::sys::{self, Pid, ptrace};
 use crate::tracer::Events;

@@ -9,7 +9,7 @@ use plurix_coherence::{MEMORY, NodeId, PAGE_BYTES, Pages, Phase};
 use super::Node;
 use crate::distributed::message::{SerialCost, ToHome};
 use crate::distributed::profile::Usage;
-use crate::distributed::{HOME_NODE, team};
+use crate::distributed::{HOME_NODE, openmp};
 use crate::sys::Pid;
 
 /// The bytes whose transfer takes as long as passing a system call to the home.
@@ -55,10 +55,10 @@ impl Node {
     /// Returns whether the primary thread is on this node, and between two regions.
     pub(super) fn runs_serial_code(&self) -> bool {
         let word = |index: usize| self.shadow.team[index].load(SeqCst);
-        word(team::SERIAL) != 0
+        word(openmp::SERIAL) != 0
             && self
                 .threads
-                .find(word(team::slot(0, team::TID)) as Pid)
+                .find(word(openmp::slot(0, openmp::TID)) as Pid)
                 .is_some()
     }
 
@@ -79,7 +79,7 @@ impl Node {
         if node == self.id || !self.runs_serial_code() || self.shadow.recorder.is_some() {
             return;
         }
-        let phase = self.shadow.team[team::RELEASED].load(SeqCst);
+        let phase = self.shadow.team[openmp::RELEASED].load(SeqCst);
         if let Some(cost) = self.serial.add(phase, node, bytes, &self.usage) {
             self.send(ToHome::SerialCost(cost));
         }

@@ -26,7 +26,7 @@ use std::ops::Range;
 
 use plurix_coherence::{Claim, Micros, Pages, PinId};
 
-use super::syscalls::{self, Plan};
+use super::syscall_plan::{self, Plan};
 use super::{Home, Phase, Recall, memory};
 use crate::arch::{Context, Registers, SYSCALL_BYTES, legacy_delegation, stub};
 use crate::distributed::buffer::{self, Buffer};
@@ -286,14 +286,14 @@ impl Home {
                 return Ok(None);
             }
             libc::SYS_exit => exit_plan(tree, self.deputy(tid), is_pinned)?,
-            _ => syscalls::plan(
+            _ => syscall_plan::plan(
                 number,
                 registers.arguments(),
                 is_pinned.then_some(self.deputy(tid)),
             ),
         };
         let Some(mut plan) = plan else {
-            self.request_gather(Some(syscalls::describe(number)));
+            self.request_gather(Some(syscall_plan::describe(number)));
             return Ok(None);
         };
         // A profile names each allocation by the callers on the thread's stack.

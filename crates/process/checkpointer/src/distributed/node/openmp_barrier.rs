@@ -1,4 +1,4 @@
-//! Connects the node's copy of the [team] to the barrier among the nodes.
+//! Connects the node's copy of the [team](openmp) to the barrier among the nodes.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -8,7 +8,7 @@ use super::thread::State;
 use super::{ACTION, Node};
 use crate::distributed::HOME_NODE;
 use crate::distributed::message::Body;
-use crate::distributed::team::{self, Team};
+use crate::distributed::openmp::{self, Team};
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Syscall};
@@ -37,7 +37,7 @@ impl Node {
         }
         let mut nodes = Vec::new();
         for (id, node) in placement.iter().enumerate() {
-            words[team::slot(id, team::IS_REMOTE)].store((*node != self.id).into(), SeqCst);
+            words[openmp::slot(id, openmp::IS_REMOTE)].store((*node != self.id).into(), SeqCst);
             if !nodes.contains(node) {
                 nodes.push(*node);
             }
@@ -51,8 +51,8 @@ impl Node {
         };
         let threads = Vec::from_iter((0..placement.len()).filter(|id| placement[*id] == self.id));
         let phase = team.released();
-        words[team::MAY_SPIN].store((threads.len() <= self.cpus).into(), SeqCst);
-        words[team::REPORTED].store(phase, SeqCst);
+        words[openmp::MAY_SPIN].store((threads.len() <= self.cpus).into(), SeqCst);
+        words[openmp::REPORTED].store(phase, SeqCst);
         self.cache.on_release(&mut self.shadow, phase)?;
         self.member = Some(Member {
             barrier: Barrier::new(&nodes, index, phase),
@@ -74,7 +74,7 @@ impl Node {
     /// parent also describes the parallel `region` that the threads run next.
     pub(super) fn on_barrier_message(&mut self, sender: NodeId, phase: Phase, region: &[u64]) {
         if let Some(member) = &mut self.member {
-            for (word, value) in self.shadow.team[team::REGION].iter().zip(region) {
+            for (word, value) in self.shadow.team[openmp::REGION].iter().zip(region) {
                 word.store(*value, SeqCst);
             }
             member.barrier.receive(sender, phase);
@@ -87,7 +87,7 @@ impl Node {
         let [address, operation, value, ..] = call.arguments;
         let is_wait = call.is_64_bit()
             && call.number == libc::SYS_futex
-            && address == team::address_of(team::RELEASED)
+            && address == openmp::address_of(openmp::RELEASED)
             && operation as i32 == libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG;
         let Some(thread) = self.threads.by_tid.get_mut(&tid).filter(|_| is_wait) else {
             return false;
@@ -113,13 +113,13 @@ impl Node {
         let phases = member
             .threads
             .iter()
-            .map(|id| (words[team::slot(*id, team::PHASE)].load(SeqCst), *id));
+            .map(|id| (words[openmp::slot(*id, openmp::PHASE)].load(SeqCst), *id));
         if let Some((phase, slowest)) = phases.min()
             && phase > member.arrived
         {
-            let site = words[team::slot(slowest, team::SITE)].load(SeqCst);
+            let site = words[openmp::slot(slowest, openmp::SITE)].load(SeqCst);
             let is_join = site == 0;
-            words[team::REPORTED].store(phase, SeqCst);
+            words[openmp::REPORTED].store(phase, SeqCst);
             member.arrived = phase;
             member.barrier.arrive(phase, is_join);
             self.cache.on_arrival(phase, site);
@@ -139,7 +139,7 @@ impl Node {
             let region = if member.barrier.parent() == Some(node) {
                 Vec::new()
             } else {
-                self.shadow.team[team::REGION]
+                self.shadow.team[openmp::REGION]
                     .iter()
                     .map(|word| word.load(SeqCst))
                     .collect()
@@ -149,7 +149,7 @@ impl Node {
 
         // The threads of a team that is on one node release their phases themselves.
         let by_barrier = self.member.as_ref().map_or(0, |it| it.released);
-        let previous = self.shadow.team[team::RELEASED].fetch_max(by_barrier, SeqCst);
+        let previous = self.shadow.team[openmp::RELEASED].fetch_max(by_barrier, SeqCst);
         let released = by_barrier.max(previous);
         for (tid, thread) in &mut self.threads.by_tid {
             if matches!(thread.state, State::Synchronizing(seen) if seen != released as u32) {
