@@ -282,7 +282,8 @@ impl UploadThread {
 
     fn report(&self, report: &Report) -> Result<()> {
         let is_last = matches!(report, Report::End(_));
-        self.request(UploadRequest::Report(MESSAGE.encode(report)?, is_last));
+        let report = MESSAGE.encode(report)?;
+        self.request(UploadRequest::Report { report, is_last });
         Ok(())
     }
 

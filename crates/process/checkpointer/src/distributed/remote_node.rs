@@ -46,9 +46,13 @@ pub enum UploadEvent {
 pub enum UploadRequest {
     /// Asks for one [`UploadEvent::Pages`].
     Pages,
-    /// A [report](crate::ProcessTree::read_upload_reports) for the home, and whether it is the
-    /// last.
-    Report(Vec<u8>, bool),
+    /// A [report](crate::ProcessTree::read_upload_reports) for the home.
+    Report {
+        /// The encoded report.
+        report: Vec<u8>,
+        /// Whether it is the last one for the snapshot.
+        is_last: bool,
+    },
 }
 
 /// Checks that this host can be a node.
@@ -191,7 +195,7 @@ impl Remote<'_> {
         match request {
             UploadRequest::Pages if is_current => self.node.receive(self.events, ToNode::SendSaved),
             UploadRequest::Pages => Ok(()),
-            UploadRequest::Report(report, is_last) => {
+            UploadRequest::Report { report, is_last } => {
                 // The threads must not wait for pages that a failed upload never takes.
                 if is_last && is_current {
                     self.node.receive(self.events, ToNode::EndSnapshot)?;
