@@ -21,8 +21,18 @@ pub(crate) fn parent(index: usize) -> Option<usize> {
 #[derive(Debug)]
 struct Neighbor {
     node: NodeId,
+    /// The phases in the latest messages from and to that node.
     received: Phase,
     sent: Phase,
+}
+
+/// Which threads wait for the phase at which a node has arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Arrival {
+    /// The threads of all nodes wait.
+    Barrier,
+    /// The threads of other nodes skip the phase, so they need no message about it.
+    Join,
 }
 
 /// One node's part of the barrier.
@@ -31,8 +41,7 @@ pub struct Barrier {
     parent: Option<NodeId>,
     neighbors: Vec<Neighbor>,
     arrived: Phase,
-    /// Whether only this node waits for the phase at which it has arrived.
-    is_join: bool,
+    arrival: Arrival,
 }
 
 impl Barrier {
@@ -52,7 +61,7 @@ impl Barrier {
             parent,
             neighbors: neighbors.collect(),
             arrived: phase,
-            is_join: false,
+            arrival: Arrival::Barrier,
         }
     }
 
@@ -62,10 +71,10 @@ impl Barrier {
         self.parent
     }
 
-    /// Notes that all threads of this node have arrived at `phase`. Set `is_join` if the threads of
-    /// other nodes skip that phase, so that they need no message.
-    pub fn arrive(&mut self, phase: Phase, is_join: bool) {
-        (self.arrived, self.is_join) = (phase, is_join);
+    /// Notes that all threads of this node have arrived at `phase`.
+    pub fn arrive(&mut self, phase: Phase, arrival: Arrival) {
+        self.arrived = phase;
+        self.arrival = arrival;
     }
 
     /// Handles a message that `node` has [polled](Self::poll).
@@ -74,21 +83,34 @@ impl Barrier {
         neighbors.for_each(|it| it.received = phase);
     }
 
-    /// Returns the next message, with its receiver.
+    /// Returns a neighbor that does not know yet how far this side of the tree has come, and the
+    /// phase to send to it.
     pub fn poll(&mut self) -> Option<(NodeId, Phase)> {
-        let news = self.neighbors.iter().enumerate().find_map(|(index, it)| {
-            let phase = match mutant::triggers(Mutant::ArriveForChildren) {
-                true => self.arrived,
-                false => self.lowest(Some(it.node)),
-            };
-            // Threads can pass a phase without their node noticing, so a join still implies news
-            // about the phase before it.
-            let phase = phase - u64::from(self.is_join && phase == self.arrived);
-            (phase > it.sent).then_some((index, phase))
-        });
-        let (index, phase) = news?;
-        self.neighbors[index].sent = phase;
-        Some((self.neighbors[index].node, phase))
+        for index in 0..self.neighbors.len() {
+            let phase = self.phase_for(self.neighbors[index].node);
+            let neighbor = &mut self.neighbors[index];
+            if phase > neighbor.sent {
+                neighbor.sent = phase;
+                return Some((neighbor.node, phase));
+            }
+        }
+        None
+    }
+
+    /// Returns the phase to report to `neighbor`: the lowest one on this side of their edge.
+    fn phase_for(&self, neighbor: NodeId) -> Phase {
+        let phase = if mutant::triggers(Mutant::ArriveForChildren) {
+            self.arrived
+        } else {
+            self.lowest(Some(neighbor))
+        };
+        // Threads can pass a phase without their node noticing, so a join still implies news
+        // about the phase before it.
+        if self.arrival == Arrival::Join && phase == self.arrived {
+            phase - 1
+        } else {
+            phase
+        }
     }
 
     /// Returns the latest phase that all nodes are known to have arrived at.
@@ -97,6 +119,7 @@ impl Barrier {
         self.lowest(None)
     }
 
+    /// Returns the lowest phase of this node and of its neighbors, `except` one.
     fn lowest(&self, except: Option<NodeId>) -> Phase {
         let others = self.neighbors.iter().filter(|it| Some(it.node) != except);
         others.fold(self.arrived, |lowest, it| lowest.min(it.received))
@@ -110,7 +133,7 @@ mod tests {
     #[test]
     fn a_join_reports_a_fork_that_the_node_has_not_observed() {
         let mut root = Barrier::new(&[0, 1], 0, 10);
-        root.arrive(12, true);
+        root.arrive(12, Arrival::Join);
         assert_eq!([root.poll(), root.poll()], [Some((1, 11)), None]);
     }
 }

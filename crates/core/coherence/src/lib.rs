@@ -38,9 +38,10 @@ mod futex;
 mod message;
 mod pages;
 
-pub use barrier::Barrier;
-pub use cache::{Cache, Fault, Frames, Invalidation, NodeState, Ownership, PinId};
-pub use futex::{FutexCommand, FutexMessage, Futexes, Outcome, Waiter};
+pub use barrier::{Arrival, Barrier};
+pub use cache::{Cache, Fault, Frames, Invalidation, NodeState, OwnedPages, Ownership, PinId};
+pub use futex::{Futex, FutexCommand, FutexMessage, Futexes, Outcome, Waiter};
+use message::ByAccess;
 pub use message::{Access, Claim, MEMORY, Message, NodeId, Request, Supply};
 pub use pages::{BLOCK_BYTES, Contents, PAGE_BYTES, Pages};
 

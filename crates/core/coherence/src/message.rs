@@ -1,5 +1,7 @@
 //! The messages between two caches.
 
+use std::ops::{Index, IndexMut};
+
 use serde::{Deserialize, Serialize};
 
 use crate::{Contents, Pages, Phase};
@@ -19,6 +21,33 @@ pub enum Access {
     Write,
 }
 
+/// One value for reading and one for writing, which an [`Access`] selects.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ByAccess<T> {
+    pub(crate) read: T,
+    pub(crate) write: T,
+}
+
+impl<T> Index<Access> for ByAccess<T> {
+    type Output = T;
+
+    fn index(&self, access: Access) -> &T {
+        match access {
+            Access::Read => &self.read,
+            Access::Write => &self.write,
+        }
+    }
+}
+
+impl<T> IndexMut<Access> for ByAccess<T> {
+    fn index_mut(&mut self, access: Access) -> &mut T {
+        match access {
+            Access::Read => &mut self.read,
+            Access::Write => &mut self.write,
+        }
+    }
+}
+
 /// What a cache needs of some pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Claim {
@@ -32,13 +61,19 @@ pub enum Claim {
 
 impl From<Access> for Claim {
     fn from(access: Access) -> Self {
-        [Self::Read, Self::Write][access as usize]
+        match access {
+            Access::Read => Self::Read,
+            Access::Write => Self::Write,
+        }
     }
 }
 
 impl From<Claim> for Access {
     fn from(claim: Claim) -> Self {
-        [Self::Write, Self::Read][usize::from(claim == Claim::Read)]
+        match claim {
+            Claim::Read => Self::Read,
+            Claim::Write | Claim::Discard => Self::Write,
+        }
     }
 }
 
@@ -74,6 +109,24 @@ pub struct Request {
     pub phase: Phase,
     /// A logical time. A node's time slice defers only the requests that are younger than itself.
     pub age: u64,
+}
+
+impl Request {
+    /// The [age](Self::age) of update pushes and of the requests of [`MEMORY`], which no time slice
+    /// defers.
+    pub(crate) const OLDEST_AGE: u64 = 0;
+    /// The [age](Self::age) of the requests that an eviction makes up. No other request has it.
+    pub(crate) const EVICTION_AGE: u64 = 1;
+
+    /// Returns the same request for other pages of the same block.
+    pub(crate) fn with(self, mask: u64) -> Self {
+        let pages = self.pages.with(mask);
+        Self { pages, ..self }
+    }
+
+    pub(crate) fn is_eviction(self) -> bool {
+        self.age == Self::EVICTION_AGE
+    }
 }
 
 /// Pages that one cache sends to another.

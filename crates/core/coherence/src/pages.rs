@@ -35,11 +35,14 @@ impl Pages {
     /// Returns the pages of `block` that overlap the address `range`.
     #[must_use]
     pub fn within(block: u64, range: &Range<u64>) -> Self {
+        if range.is_empty() {
+            return Self { block, mask: 0 };
+        }
         let offset = |address: u64| address.saturating_sub(block * BLOCK_BYTES).min(BLOCK_BYTES);
-        let below = |page: u64| u64::MAX.unbounded_shr(64 - page as u32);
-        let mask = below(offset(range.end).div_ceil(PAGE_BYTES))
-            & !below(offset(range.start) / PAGE_BYTES);
-        let mask = if range.is_empty() { 0 } else { mask };
+        let first_page = offset(range.start) / PAGE_BYTES;
+        let end_page = offset(range.end).div_ceil(PAGE_BYTES);
+        let mask_below = |page: u64| u64::MAX.unbounded_shr(u64::BITS - page as u32);
+        let mask = mask_below(end_page) & !mask_below(first_page);
         Self { block, mask }
     }
 
@@ -65,7 +68,11 @@ impl Pages {
     /// Returns the mask of the pages that are also in `other`.
     #[must_use]
     pub fn overlap(self, other: Self) -> u64 {
-        self.mask & other.mask & if self.block == other.block { !0 } else { 0 }
+        if self.block == other.block {
+            self.mask & other.mask
+        } else {
+            0
+        }
     }
 
     /// Returns the total size of the pages in bytes.
@@ -76,11 +83,15 @@ impl Pages {
 
     /// Iterates over the address ranges of consecutive pages, in ascending order.
     pub fn ranges(self) -> impl Iterator<Item = Range<u64>> {
-        let (base, mut mask) = (self.block * BLOCK_BYTES, self.mask);
+        let base = self.block * BLOCK_BYTES;
+        let mut remaining = self.mask;
         std::iter::from_fn(move || {
-            let first = (mask != 0).then(|| mask.trailing_zeros())?;
-            let end = first + (mask >> first).trailing_ones();
-            mask &= u64::MAX.unbounded_shl(end);
+            if remaining == 0 {
+                return None;
+            }
+            let first = remaining.trailing_zeros();
+            let end = first + (remaining >> first).trailing_ones();
+            remaining &= u64::MAX.unbounded_shl(end);
             Some(base + u64::from(first) * PAGE_BYTES..base + u64::from(end) * PAGE_BYTES)
         })
     }
@@ -96,6 +107,7 @@ impl Pages {
 pub struct Contents {
     /// The pages.
     pub pages: Pages,
+    /// The mask of the pages that are zero, which `bytes` omits.
     zero: u64,
     /// Empty unless the value is [packed](Self::pack). Then each stored page has the mask of its
     /// cache lines that are stored.
@@ -113,7 +125,9 @@ impl Contents {
     pub fn new(pages: Pages, mut bytes: Vec<u8>) -> Self {
         const PAGE: usize = PAGE_BYTES as usize;
         assert_eq!(bytes.len(), pages.bytes());
-        let (mut zero, mut end) = (0, 0);
+        // The pages that are not zero move to the front, where they take `end` bytes.
+        let mut zero = 0;
+        let mut end = 0;
         for (start, address) in (0..).step_by(PAGE).zip(pages.addresses()) {
             if bytes[start..start + PAGE] == ZEROS[..PAGE] {
                 zero |= Pages::at(address).mask;
@@ -125,13 +139,11 @@ impl Contents {
             end += PAGE;
         }
         bytes.truncate(end);
-        let bytes = bytes.into();
-        let lines = Vec::new();
         Self {
             pages,
             zero,
-            lines,
-            bytes,
+            lines: Vec::new(),
+            bytes: bytes.into(),
         }
     }
 
@@ -152,48 +164,55 @@ impl Contents {
         self.runs_within(!0)
     }
 
-    /// Like [`runs`](Self::runs), for the pages in `mask`.
+    /// Iterates over the address ranges of the pages in `mask` with their bytes, in no particular
+    /// order.
     pub fn runs_within(&self, mask: u64) -> impl Iterator<Item = (Range<u64>, &[u8])> {
         let length = |range: &Range<u64>| (range.end - range.start) as usize;
-        let all = self.stored();
-        let stored = all.with(all.mask & mask).ranges().map(move |range| {
-            let before = all.with(all.mask & (Pages::at(range.start).mask - 1));
-            (
-                range.clone(),
-                &self.bytes[before.bytes()..][..length(&range)],
-            )
+        let stored = self.stored();
+        let stored_runs = stored.with(stored.mask & mask).ranges().map(move |range| {
+            // The buffer has the stored pages in ascending order, without gaps.
+            let lower_pages = Pages::at(range.start).mask - 1;
+            let offset = stored.with(stored.mask & lower_pages).bytes();
+            let bytes = &self.bytes[offset..][..length(&range)];
+            (range, bytes)
         });
-        let zero = self.pages.with(self.pages.mask & self.zero & mask).ranges();
-        stored.chain(zero.map(move |range| (range.clone(), &ZEROS[..length(&range)])))
+        let zero = self.pages.with(self.pages.mask & self.zero & mask);
+        let zero_runs = zero
+            .ranges()
+            .map(move |range| (range.clone(), &ZEROS[..length(&range)]));
+        stored_runs.chain(zero_runs)
     }
 
     /// Like [`runs`](Self::runs), with bytes that share this value's buffer.
     pub fn shared_runs(&self) -> impl Iterator<Item = (Range<u64>, Bytes)> {
-        self.runs().map(
-            |(range, bytes)| match self.zero & Pages::at(range.start).mask {
-                0 => (range, self.bytes.slice_ref(bytes)),
-                _ => (range, Bytes::from_static(&ZEROS[..bytes.len()])),
-            },
-        )
+        self.runs().map(|(range, bytes)| {
+            let is_zero = self.zero & Pages::at(range.start).mask != 0;
+            if is_zero {
+                (range, Bytes::from_static(&ZEROS[..bytes.len()]))
+            } else {
+                (range, self.bytes.slice_ref(bytes))
+            }
+        })
     }
 
+    /// Returns the pages that are not zero.
     fn stored(&self) -> Pages {
         self.pages.with(self.pages.mask & !self.zero)
     }
 
-    /// Omits the cache lines that are zero, if there are many. The value is then only good for
-    /// serialization.
+    /// Omits the cache lines that are zero, if that saves a quarter of the size. The value is then
+    /// only good for serialization.
     pub fn pack(&mut self) {
-        let is_stored = |line: &[u8]| line[0] != 0 || *line != ZEROS[..LINE_BYTES];
-        let mask_of = |page: &[u8]| {
-            (page.chunks_exact(LINE_BYTES)).rfold(0, |all, it| all << 1 | u64::from(is_stored(it)))
-        };
-        let lines = Vec::from_iter(self.bytes.chunks(PAGE_BYTES as usize).map(mask_of));
-        if packed_bytes(&lines) < self.bytes.len() / 4 * 3 {
-            let mut bytes = Vec::with_capacity(packed_bytes(&lines));
-            line_ranges(&lines).for_each(|it| bytes.extend_from_slice(&self.bytes[it]));
-            (self.lines, self.bytes) = (lines, bytes.into());
+        let lines = Vec::from_iter(self.bytes.chunks(PAGE_BYTES as usize).map(nonzero_lines));
+        if packed_bytes(&lines) >= self.bytes.len() / 4 * 3 {
+            return;
         }
+        let mut packed = Vec::with_capacity(packed_bytes(&lines));
+        for range in line_ranges(&lines) {
+            packed.extend_from_slice(&self.bytes[range]);
+        }
+        self.lines = lines;
+        self.bytes = packed.into();
     }
 
     /// Returns the bytes that serialization omits.
@@ -202,31 +221,43 @@ impl Contents {
         &self.bytes
     }
 
-    /// Completes a deserialized value with its [`attachment`](Self::attachment).
+    /// Completes a deserialized value with its [`attachment`](Self::attachment), and unpacks it.
     ///
     /// # Errors
     /// If `bytes` has the wrong length.
     pub fn attach(&mut self, bytes: Bytes) -> Result<(), plurix_wire::Error> {
-        let (lines, length) = (std::mem::take(&mut self.lines), self.stored().bytes());
-        self.bytes = match lines.len() * PAGE_BYTES as usize {
-            0 if bytes.len() == length => bytes,
-            packed if packed == length && bytes.len() == packed_bytes(&lines) => {
-                let (mut all, mut rest) = (vec![0; length], &bytes[..]);
-                line_ranges(&lines).for_each(|it| rest.copy_to_slice(&mut all[it]));
-                all.into()
-            }
-            _ => return Err(plurix_wire::Error::Invalid("length of pages")),
-        };
+        let lines = std::mem::take(&mut self.lines);
+        let length = self.stored().bytes();
+        if lines.is_empty() && bytes.len() == length {
+            self.bytes = bytes;
+            return Ok(());
+        }
+        if lines.len() * PAGE_BYTES as usize != length || bytes.len() != packed_bytes(&lines) {
+            return Err(plurix_wire::Error::Invalid("length of pages"));
+        }
+
+        let mut unpacked = vec![0; length];
+        let mut rest = &bytes[..];
+        for range in line_ranges(&lines) {
+            rest.copy_to_slice(&mut unpacked[range]);
+        }
+        self.bytes = unpacked.into();
         Ok(())
     }
 }
 
+/// Returns the mask of the cache lines of `page` that are not zero.
+fn nonzero_lines(page: &[u8]) -> u64 {
+    // The first byte decides most cases without a comparison of the whole cache line.
+    let is_nonzero = |line: &[u8]| line[0] != 0 || *line != ZEROS[..LINE_BYTES];
+    page.chunks_exact(LINE_BYTES)
+        .rfold(0, |mask, line| mask << 1 | u64::from(is_nonzero(line)))
+}
+
+/// Returns the size of the cache lines that are set in one mask per page.
 fn packed_bytes(lines: &[u64]) -> usize {
-    lines
-        .iter()
-        .map(|it| it.count_ones() as usize)
-        .sum::<usize>()
-        * LINE_BYTES
+    let count: usize = lines.iter().map(|mask| mask.count_ones() as usize).sum();
+    count * LINE_BYTES
 }
 
 /// Iterates over the offsets of the cache lines that are set in one mask per page.

@@ -10,9 +10,9 @@
 //! permits, so that the cache learns which pages they use, and which they modify.
 
 use super::Frames;
-use super::push::History;
+use super::update_push::History;
 use crate::barrier::FAN_OUT;
-use crate::{Access, Contents, MEMORY, NodeId, Pages, Phase};
+use crate::{Access, ByAccess, Contents, MEMORY, NodeId, Pages, Phase};
 
 /// Another cache that has copies from this one.
 #[derive(Debug, Clone, Copy)]
@@ -32,16 +32,39 @@ pub(super) struct Recent {
 
 impl Recent {
     pub(super) fn get(self, period: u64) -> u64 {
-        self.mask * u64::from(self.period == period)
+        if self.period == period { self.mask } else { 0 }
     }
 
     pub(super) fn insert(&mut self, period: u64, mask: u64) {
-        (self.period, self.mask) = (period, self.get(period) | mask);
+        self.mask = self.get(period) | mask;
+        self.period = period;
     }
 
     pub(super) fn remove(&mut self, mask: u64) {
         self.mask &= !mask;
     }
+}
+
+/// The pages for which another cache has some role, such as their owner.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NodePages {
+    pub(super) node: NodeId,
+    pub(super) mask: u64,
+}
+
+/// Pages that have arrived, of which those in `mask` are not in the frames yet.
+#[derive(Debug)]
+struct Staged {
+    mask: u64,
+    contents: Contents,
+}
+
+/// The latest fault in a block.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct LatestFault {
+    pub(super) phase: Phase,
+    /// The mask of its page.
+    pub(super) page: u64,
 }
 
 /// Each mask has one bit per page.
@@ -51,14 +74,14 @@ pub(super) struct Block {
     pub(super) owned: u64,
     pub(super) writable: u64,
     /// The valid pages that are not in the frames yet, with their contents.
-    staged: Vec<(u64, Contents)>,
+    staged: Vec<Staged>,
     pub(super) holders: Vec<Holder>,
     /// The caches that list this one as a holder.
-    pub(super) sources: Vec<(NodeId, u64)>,
+    pub(super) sources: Vec<NodePages>,
     /// The pages that so many nodes read that their copies are [relayed](super::relay).
     pub(super) popular: Recent,
     /// The probable owners of the pages that are not owned, except where that is [`MEMORY`].
-    owners: Vec<(NodeId, u64)>,
+    owners: Vec<NodePages>,
     /// The pages that were requested after they were last supplied.
     pub(super) requested: u64,
     /// The owned pages that may have changed since the latest snapshot began.
@@ -84,9 +107,8 @@ pub(super) struct Block {
     /// The contended pages that were needed only for reading. Their invalidation is delayed.
     pub(super) lazy: u64,
     /// Whether a fault has requested pages of the block, for reading and for writing.
-    pub(super) has_faulted: [bool; 2],
-    /// The phase and the page of the latest fault, for reading and for writing.
-    pub(super) latest_fault: [(Phase, u64); 2],
+    pub(super) has_faulted: ByAccess<bool>,
+    pub(super) latest_fault: ByAccess<LatestFault>,
     pub(super) history: History,
 }
 
@@ -112,7 +134,10 @@ impl Block {
     /// Returns the pages for which `access` causes no fault.
     pub(super) fn mapped(&self, access: Access) -> u64 {
         match access {
-            Access::Read => self.staged.iter().fold(self.valid, |all, it| all & !it.0),
+            Access::Read => self
+                .staged
+                .iter()
+                .fold(self.valid, |all, it| all & !it.mask),
             Access::Write => self.writable,
         }
     }
@@ -128,9 +153,9 @@ impl Block {
         // Element `n` has the pages with more than `n` holders.
         let mut counts = [0; FAN_OUT];
         for holder in &self.holders {
-            (1..FAN_OUT)
-                .rev()
-                .for_each(|n| counts[n] |= counts[n - 1] & holder.copies);
+            for n in (1..FAN_OUT).rev() {
+                counts[n] |= counts[n - 1] & holder.copies;
+            }
             counts[0] |= holder.copies;
         }
         counts[FAN_OUT - 1]
@@ -138,21 +163,33 @@ impl Block {
 
     /// Returns the pages for which a cache that passes `filter` lists this one as a holder.
     pub(super) fn sourced(&self, filter: impl Fn(NodeId) -> bool) -> u64 {
-        let sources = self.sources.iter().filter(|it| filter(it.0));
-        sources.fold(0, |all, it| all | it.1)
+        let sources = self.sources.iter().filter(|it| filter(it.node));
+        sources.fold(0, |all, it| all | it.mask)
     }
 
-    /// Records whether `node` lists this cache as a holder of the pages in `mask`.
-    pub(super) fn set_source(&mut self, node: NodeId, mask: u64, is_source: bool) {
-        let all = self.sourced(|it| it == node) & !mask | (mask * u64::from(is_source));
-        self.sources.retain(|it| it.0 != node);
-        self.sources.extend((all != 0).then_some((node, all)));
+    /// Records that `node` lists this cache as a holder of the pages in `mask`.
+    pub(super) fn add_source(&mut self, node: NodeId, mask: u64) {
+        self.replace_source(node, self.sourced(|it| it == node) | mask);
     }
 
+    /// Records that `node` no longer lists this cache as a holder of the pages in `mask`.
+    pub(super) fn remove_source(&mut self, node: NodeId, mask: u64) {
+        self.replace_source(node, self.sourced(|it| it == node) & !mask);
+    }
+
+    fn replace_source(&mut self, node: NodeId, mask: u64) {
+        self.sources.retain(|it| it.node != node);
+        if mask != 0 {
+            self.sources.push(NodePages { node, mask });
+        }
+    }
+
+    /// Returns the pages of which a holder has not confirmed an invalidation yet.
     pub(super) fn invalidating(&self) -> u64 {
         self.holders.iter().fold(0, |all, it| all | it.invalidating)
     }
 
+    /// Records that `node` has received copies of the pages in the mask `copies`.
     pub(super) fn add_copies(&mut self, node: NodeId, copies: u64) {
         match self.holders.iter_mut().find(|it| it.node == node) {
             Some(holder) => holder.copies |= copies,
@@ -164,42 +201,63 @@ impl Block {
         }
     }
 
+    /// Records that `node` no longer has copies of the pages in `mask`.
     pub(super) fn remove_copies(&mut self, node: NodeId, mask: u64) {
-        for it in self.holders.iter_mut().filter(|it| it.node == node) {
-            (it.copies, it.invalidating) = (it.copies & !mask, it.invalidating & !mask);
+        for holder in self.holders.iter_mut().filter(|it| it.node == node) {
+            holder.copies &= !mask;
+            holder.invalidating &= !mask;
         }
         self.holders.retain(|it| it.copies != 0);
     }
 
     /// Splits `mask` by probable owner.
-    pub(super) fn owners(&self, mask: u64) -> impl Iterator<Item = (NodeId, u64)> {
-        let rest = self.owners.iter().fold(!0, |rest, it| rest & !it.1);
-        let all = self.owners.iter().copied().chain([(MEMORY, rest)]);
-        all.map(move |it| (it.0, it.1 & mask))
-            .filter(|it| it.1 != 0)
+    pub(super) fn owners(&self, mask: u64) -> impl Iterator<Item = NodePages> {
+        let of_nodes = self.owners.iter().fold(0, |all, it| all | it.mask);
+        let memory = NodePages {
+            node: MEMORY,
+            mask: !of_nodes,
+        };
+        let owners = self.owners.iter().copied().chain([memory]);
+        owners
+            .map(move |owner| NodePages {
+                mask: owner.mask & mask,
+                ..owner
+            })
+            .filter(|owner| owner.mask != 0)
     }
 
+    /// Makes `node` the probable owner of the pages in `mask`.
     pub(super) fn set_owner(&mut self, node: NodeId, mask: u64) {
-        self.owners.iter_mut().for_each(|it| it.1 &= !mask);
-        match self.owners.iter_mut().find(|it| it.0 == node) {
-            Some(owner) => owner.1 |= mask,
-            None => self.owners.extend((node != MEMORY).then_some((node, mask))),
+        for owner in &mut self.owners {
+            owner.mask &= !mask;
+        }
+        match self.owners.iter_mut().find(|it| it.node == node) {
+            Some(owner) => owner.mask |= mask,
+            // Memory is the probable owner of every page that is not listed.
+            None if node == MEMORY => {}
+            None => self.owners.push(NodePages { node, mask }),
         }
     }
 
+    /// Keeps the `contents` of the pages in `mask` until they are [mapped](Self::map).
     pub(super) fn stage(&mut self, mask: u64, contents: &Contents) {
-        self.staged
-            .extend((mask != 0).then(|| (mask, contents.clone())));
+        if mask != 0 {
+            let contents = contents.clone();
+            self.staged.push(Staged { mask, contents });
+        }
     }
 
     /// Makes the pages in `mask` invalid. The caller evicts their frames.
     pub(super) fn invalidate(&mut self, mask: u64) {
-        self.staged.iter_mut().for_each(|it| it.0 &= !mask);
-        self.staged.retain(|it| it.0 != 0);
+        for staged in &mut self.staged {
+            staged.mask &= !mask;
+        }
+        self.staged.retain(|it| it.mask != 0);
         self.valid &= !mask;
     }
 
-    /// Lets the threads access `pages`, which must be [permitted](Self::permitted).
+    /// Lets the threads access `pages`, which must be [permitted](Self::permitted). Installs those
+    /// that are staged, and counts the pages as modified if `access` is a write.
     pub(super) fn map<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -213,13 +271,13 @@ impl Block {
             self.written |= pages.mask;
             self.modified |= pages.mask;
         }
-        for (mask, contents) in &mut self.staged {
+        for Staged { mask, contents } in &mut self.staged {
             for (range, bytes) in contents.runs_within(*mask & pages.mask) {
                 frames.install(range, bytes, access)?;
             }
             *mask &= !pages.mask;
         }
-        self.staged.retain(|it| it.0 != 0);
+        self.staged.retain(|it| it.mask != 0);
         Ok(())
     }
 
@@ -234,7 +292,7 @@ impl Block {
         Ok(())
     }
 
-    /// Copies valid `pages`.
+    /// Returns the contents of valid `pages`, after installing those that are staged.
     pub(super) fn read<F: Frames>(
         &mut self,
         frames: &mut F,

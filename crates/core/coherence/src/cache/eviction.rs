@@ -3,44 +3,59 @@
 use super::Cache;
 use crate::{Claim, MEMORY, Message, NodeId, PAGE_BYTES, Pages, Request};
 
-/// The [age](Request::age) of the requests that an eviction makes up. No other request has it.
-pub(super) const EVICTION_AGE: u64 = 1;
-
 impl Cache {
     /// Starts to give up at least `bytes` of the pages that were supplied longest ago. Owned pages
     /// move to a node that has a copy, or else to `target`. Returns the size of the pages.
     pub fn shed(&mut self, bytes: usize, target: Option<NodeId>) -> usize {
-        let blocks = self.blocks.iter().filter(|it| it.1.valid != 0);
-        let mut oldest = Vec::from_iter(blocks.map(|(number, it)| (it.supplied_at, *number)));
-        oldest.sort_unstable();
-        let (mut size, time) = (0, self.tick());
-        for (_, number) in oldest {
-            let Some(block) = self.blocks.get_mut(&number).filter(|_| size < bytes) else {
+        let occupied = self.blocks.iter().filter(|(_, block)| block.valid != 0);
+        let mut oldest_first =
+            Vec::from_iter(occupied.map(|(number, block)| (block.supplied_at, *number)));
+        oldest_first.sort_unstable();
+
+        let time = self.tick();
+        let mut size = 0;
+        for (_, number) in oldest_first {
+            if size >= bytes {
                 break;
-            };
-            // The next call chooses other blocks, even if these have not left yet.
-            block.supplied_at = time;
-            let pages = |mask| Pages {
-                block: number,
-                mask,
-            };
-            size += pages(block.valid & !block.owned).bytes();
-            for (source, mask) in &block.sources {
-                let copies = pages(mask & !block.owned);
-                (self.messages)
-                    .extend((copies.mask != 0).then_some((*source, Message::Evict(copies))));
             }
-            let holders = block.holders.iter().filter(|it| it.node != MEMORY);
-            let holders = holders.map(|it| (it.node, it.copies));
-            let mut rest = block.owned;
-            for (node, mask) in holders.chain(target.map(|it| (it, !0))) {
-                let moved = pages(rest & mask);
-                (size, rest) = (size + moved.bytes(), rest & !mask);
-                self.queue
-                    .extend((moved.mask != 0).then(|| eviction(node, moved)));
-            }
+            size += self.shed_block(number, target, time);
         }
         size
+    }
+
+    /// Starts to give up the pages of block `number` at the logical `time`, and returns their size.
+    /// Owned pages move to a node that has a copy, or else to `target`.
+    fn shed_block(&mut self, number: u64, target: Option<NodeId>, time: u64) -> usize {
+        let Some(block) = self.blocks.get_mut(&number) else {
+            return 0;
+        };
+        // The next eviction chooses other blocks, even if this one has not left yet.
+        block.supplied_at = time;
+        let pages = |mask| Pages {
+            block: number,
+            mask,
+        };
+
+        // A copy is dropped by asking its source to invalidate it.
+        for source in &block.sources {
+            let copies = source.mask & !block.owned;
+            if copies != 0 {
+                self.messages
+                    .push_back((source.node, Message::Evict(pages(copies))));
+            }
+        }
+
+        let holders = block.holders.iter().filter(|it| it.node != MEMORY);
+        let holders = holders.map(|it| (it.node, it.copies));
+        let mut staying = block.owned;
+        for (node, accepted) in holders.chain(target.map(|node| (node, !0))) {
+            let moved = staying & accepted;
+            if moved != 0 {
+                self.queue.push(eviction(node, pages(moved)));
+                staying &= !moved;
+            }
+        }
+        pages(block.valid & !block.owned).bytes() + pages(block.owned & !staying).bytes()
     }
 
     /// Starts to move the owned ones among `pages` to `node`.
@@ -54,6 +69,7 @@ impl Cache {
         self.queue.is_empty()
     }
 
+    /// Invalidates the copies of `pages` that `holder` wants to drop.
     pub(super) fn on_evict(&mut self, holder: NodeId, pages: Pages) {
         self.invalidate_copies(eviction(self.id, pages), |it| it == holder);
     }
@@ -71,6 +87,7 @@ impl Cache {
     }
 }
 
+/// Makes up a request of `requester` for the ownership of `pages`.
 fn eviction(requester: NodeId, pages: Pages) -> Request {
     Request {
         requester,
@@ -78,6 +95,6 @@ fn eviction(requester: NodeId, pages: Pages) -> Request {
         optional: 0,
         claim: Claim::Write,
         phase: 0,
-        age: EVICTION_AGE,
+        age: Request::EVICTION_AGE,
     }
 }

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use super::migratory::FaultKind;
+use super::update_push::Timing;
 use super::{Cache, Fault, Frames};
 use crate::{Access, Claim, MEMORY, Micros, NodeId, PAGE_BYTES, Pages, Request, ThreadId};
 
@@ -30,9 +32,13 @@ impl Cache {
     /// Returns whether `thread` waits for a page that the node has never lost (a *cold miss*).
     #[must_use]
     pub fn has_cold_miss(&self, thread: ThreadId) -> bool {
-        let page = self.waiting.get(&thread).map(|it| Pages::at(it.address));
-        let lost = |it: Pages| self.blocks.get(&it.block).map_or(0, |it| it.ever_lost);
-        page.is_some_and(|it| lost(it) & it.mask == 0)
+        let Some(fault) = self.waiting.get(&thread) else {
+            return false;
+        };
+        let page = Pages::at(fault.address);
+        self.blocks
+            .get(&page.block)
+            .is_none_or(|block| block.ever_lost & page.mask == 0)
     }
 
     /// Returns those `pages` that a fault has requested, as opposed to a prediction for a phase.
@@ -43,7 +49,9 @@ impl Cache {
     /// Forgets the transfers that were learned in this phase, because the thread that has caused
     /// them moves to its pages.
     pub fn unlearn_phase(&mut self) {
-        (self.blocks.values_mut()).for_each(|it| it.history.unlearn(self.phase));
+        for block in self.blocks.values_mut() {
+            block.history.unlearn(self.phase);
+        }
     }
 
     /// Forgets the waiting threads, because they have left the node.
@@ -56,7 +64,9 @@ impl Cache {
     #[must_use]
     pub fn is_contended(&self, address: u64) -> bool {
         let page = Pages::at(address);
-        (self.blocks.get(&page.block)).is_some_and(|it| it.contended & page.mask != 0)
+        self.blocks
+            .get(&page.block)
+            .is_some_and(|it| it.contended & page.mask != 0)
     }
 
     /// Notes that the latest fault at `address` was in a spin loop, which needs every change.
@@ -75,37 +85,26 @@ impl Cache {
         fault: Fault,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let (page, access, phase) = (Pages::at(fault.address), fault.access, self.phase);
         self.waiting.remove(&fault.thread);
-        if self.permits(fault.address, access) {
+        if self.permits(fault.address, fault.access) {
             return Ok(());
         }
         let mapping = frames.mapping(fault.address);
         let used = self.group(fault, &mapping);
         let mut followers = self.learn(fault, used, now);
+
+        let page = Pages::at(fault.address);
         let block = self.block(page);
-        let is_permitted = block.permitted(access) & page.mask != 0;
-        if is_permitted && access == Access::Read {
-            let readable = used.mask & block.permitted(access);
-            block.map(frames, used.with(readable), access)?;
+        if fault.access == Access::Read && block.valid & page.mask != 0 {
+            // The page was left unmapped only to observe its use.
+            block.map(frames, used.with(used.mask & block.valid), Access::Read)?;
             self.prefetch(used, Claim::Read);
         } else {
-            let is_pending = (block.requested | block.history.expected(phase)) & page.mask != 0;
-            // After a snapshot, one fault per block suffices to find the modified pages.
-            let unobserved =
-                block.permitted(access) & !block.history.unused(access) & !block.writable;
-            self.waiting.insert(fault.thread, fault);
-            self.held.remove(&fault.thread);
-            if is_permitted {
-                let mask = used.mask | unobserved & Pages::within(page.block, &mapping).mask;
-                self.request(page.with(mask), Claim::Write, 0);
-            } else if !is_pending {
-                self.classify(fault, now);
-                self.fetch(fault, used, &mapping, now);
-            }
+            self.wait_for_page(fault, used, &mapping, now);
         }
-        // One request for writing also serves the read that precedes it.
-        followers.sort_by_key(|it| it.1 == Access::Read);
+
+        // Writes come first, because one request for writing also serves a read of the page.
+        followers.sort_by_key(|(_, access)| *access == Access::Read);
         for (page, access) in followers {
             self.prefetch(page, access.into());
         }
@@ -113,60 +112,111 @@ impl Cache {
         Ok(())
     }
 
+    /// Lets the thread of `fault` wait, and requests the `used` pages of its `mapping` unless its
+    /// page is already on its way.
+    fn wait_for_page(&mut self, fault: Fault, used: Pages, mapping: &Range<u64>, now: Micros) {
+        self.waiting.insert(fault.thread, fault);
+        self.hold_windows.close(fault.thread);
+        let page = Pages::at(fault.address);
+        let phase = self.phase;
+        let block = self.block(page);
+        let permitted = block.permitted(fault.access);
+        let coming = block.requested | block.history.expected(phase);
+
+        if permitted & page.mask != 0 {
+            // The node owns the page, and has only write-protected it. After a snapshot, one fault
+            // per block suffices to find the modified pages.
+            let unobserved = permitted & !block.history.unused(fault.access) & !block.writable;
+            let mask = used.mask | (unobserved & Pages::within(page.block, mapping).mask);
+            self.request(page.with(mask), Claim::Write, 0);
+        } else if coming & page.mask == 0 {
+            self.detect_contention(fault, now);
+            self.fetch(fault, used, mapping, now);
+        }
+    }
+
     /// Requests those `pages` that are neither present, on their way, nor contended.
     pub(super) fn prefetch(&mut self, pages: Pages, claim: Claim) {
-        let (phase, block) = (self.phase, self.block(pages));
+        let phase = self.phase;
+        let block = self.block(pages);
         let present = block.permitted(claim.into()) | block.requested;
         let missing = !present & !block.history.expected(phase) & !block.contended;
         self.request(pages.with(pages.mask & missing), claim, 0);
     }
 
-    /// Records a fault on a page that the node has lost, which stands for the `used` pages. Returns
-    /// the faults that probably follow.
+    /// If the node has lost the page of `fault`, teaches the update push and the Markov prefetcher
+    /// that the `used` pages were needed again. Returns the faults that probably follow.
     fn learn(&mut self, fault: Fault, used: Pages, now: Micros) -> Vec<(Pages, Access)> {
-        let (page, access, phase) = (Pages::at(fault.address), fault.access, self.phase);
-        let gap = now.saturating_sub(self.stalled_at);
+        let page = Pages::at(fault.address);
+        let access = fault.access;
+        let phase = self.phase;
+        let computed = now.saturating_sub(self.stalled_at);
         if self.waiting.is_empty() {
             self.stalled_at = now;
         }
         let was_lost = self.block(page).history.unused(access) & page.mask != 0;
-        let Some(position) = self.arrivals.position(phase).filter(|_| was_lost) else {
+        let Some(position) = self.arrivals.position(phase) else {
             return Vec::new();
         };
-        let followers = self.sequences.on_fault(position, (page, access), gap);
-        let is_late =
-            access == Access::Write && !self.is_bulk() && !self.sequences.has_just_read(page);
+        if !was_lost {
+            return Vec::new();
+        }
+
+        let followers = self.markov.on_fault(position, page, access, computed);
+        let is_late_write =
+            access == Access::Write && !self.is_bulk() && !self.markov.has_just_read(page);
+        let timing = if is_late_write {
+            Timing::LateWrite
+        } else {
+            Timing::Prompt
+        };
         let history = &mut self.block(page).history;
         for address in used.addresses() {
-            history.on_fault(Pages::at(address).mask, access, phase, is_late);
+            history.on_fault(Pages::at(address).mask, access, phase, timing);
         }
         followers
     }
 
-    /// Detects contended pages and thrashing.
-    fn classify(&mut self, fault: Fault, now: Micros) {
+    /// Marks the page of `fault` as contended if the node has only just lost it, and begins a time
+    /// slice if the node is thrashing.
+    fn detect_contention(&mut self, fault: Fault, now: Micros) {
         self.thrashing.on_message(now);
-        let (page, barriers, phase) = (Pages::at(fault.address), self.barriers, self.phase);
-        let recent = self.thrashing.useful().saturating_sub(REFAULT);
-        let is_recent = |(pages, at): &(Pages, Micros)| pages.overlap(page) != 0 && *at >= recent;
-        let is_contended = self.losses.iter().any(is_recent);
+        let page = Pages::at(fault.address);
+        let recently = self.thrashing.useful().saturating_sub(REFAULT);
+        let was_just_lost = self
+            .losses
+            .iter()
+            .any(|(lost, time)| lost.overlap(page) != 0 && *time >= recently);
+
+        let barriers = self.barriers;
+        let phase = self.phase;
         let block = self.block(page);
-        block.contended &= !page.mask;
-        if is_contended {
+        if was_just_lost {
             block.contended |= page.mask;
-            block.lazy |= page.mask * u64::from(fault.access == Access::Read);
+            if fault.access == Access::Read {
+                block.lazy |= page.mask;
+            }
+        } else {
+            block.contended &= !page.mask;
         }
+
+        // A refault is on a page that a fault has already fetched in this phase.
         let is_refault = block.lost.get(barriers) & block.faulted.get(phase) & page.mask != 0;
         block.faulted.insert(phase, page.mask);
-        if self.thrashing.on_fault(is_refault) {
+        if !is_refault {
+            self.thrashing.on_first_fault();
+        } else if self.thrashing.on_refault() {
             self.slice_age = self.new_age();
         }
     }
 
+    /// Returns a unique [age](Request::age): the Lamport time, with the node's id to break ties.
     fn new_age(&mut self) -> u64 {
         self.tick() << NodeId::BITS | u64::from(self.id)
     }
 
+    /// Records that the threads have lost access to `pages`, so that a later fault can tell whether
+    /// they are contended.
     pub(super) fn note_loss(&mut self, pages: Pages) {
         let barriers = self.barriers;
         let block = self.block(pages);
@@ -176,67 +226,125 @@ impl Cache {
         self.losses.truncate(LOSSES);
     }
 
-    /// Requests the `used` pages of `fault`, together with the predicted pages in its `mapping`.
+    /// Requests the `used` pages of `fault`, together with the predicted pages in its `mapping`. A
+    /// contended page is requested alone, except in a long time slice.
     fn fetch(&mut self, fault: Fault, used: Pages, mapping: &Range<u64>, now: Micros) {
-        let (page, phase) = (Pages::at(fault.address), self.phase);
-        let block = &self.blocks[&page.block];
-        let (seen, written, faulted) = (block.seen, block.written, block.faulted.get(phase));
-        let mut access = (self.migratory).on_fault(fault, block.valid & page.mask != 0, now);
-        let is_exclusive = self.thrashing.slice().is_some_and(|it| it >= LONG_SLICE);
-        let is_contended = !is_exclusive && block.contended & page.mask != 0;
-        if is_exclusive && written & page.mask != 0 {
-            access = Access::Write;
-        }
+        let page = Pages::at(fault.address);
+        let phase = self.phase;
+        let is_long_slice = self.is_long_slice();
+        let access = self.access_to_request(fault, now);
         let block = self.block(page);
-        block.history.on_fault(page.mask, access, phase, false);
-        // Pages that the node has never had are taken in bulk once a block has had two faults.
-        let is_busy = std::mem::replace(&mut block.has_faulted[access as usize], true);
-        if is_contended {
+        block
+            .history
+            .on_fault(page.mask, access, phase, Timing::Prompt);
+        let has_faulted_before = std::mem::replace(&mut block.has_faulted[access], true);
+        if !is_long_slice && block.contended & page.mask != 0 {
             return self.request(page, access.into(), 0);
         }
-        let mut wanted = vec![used];
-        if is_exclusive {
-            wanted[0].mask |= faulted & [!0, written][access as usize];
-        }
-        let gap = self.gap(page, access);
-        let sweep = self.prefetcher.on_fault(fault.address, access, gap);
-        // The faults of a long sweep are equally spaced too.
-        let is_sweep = sweep.window.max(used.mask.count_ones()) >= SWEEP_MIN;
-        let strided = (!is_sweep).then(|| self.strides.on_fault(fault.address, access));
-        let sweep = sweep
-            .positions()
-            .flat_map(u64::try_from)
-            .map(|it| it * PAGE_BYTES);
-        for next in sweep.chain(strided.into_iter().flatten()).map(Pages::at) {
-            match wanted.last_mut().filter(|it| it.block == next.block) {
-                Some(last) => last.mask |= next.mask,
-                None => wanted.push(next),
-            }
-        }
-        let mut optional = if is_busy { !seen } else { 0 };
+
+        // Pages that the node has never had are taken in bulk once a block has had two faults.
+        let mut optional = if has_faulted_before { !block.seen } else { 0 };
+        // In a long slice, one fault takes back the block's whole working set.
+        let working_set = match access {
+            _ if !is_long_slice => 0,
+            Access::Read => block.faulted.get(phase),
+            Access::Write => block.faulted.get(phase) & block.written,
+        };
+        let mut wanted = vec![used.with(used.mask | working_set)];
+        self.add_predictions(&mut wanted, fault.address, used, access);
+
         for pages in wanted {
-            let mut allowed = Pages::within(pages.block, mapping).mask;
-            if let Some(block) = self.blocks.get(&pages.block) {
-                allowed &= !(block.requested | block.permitted(access));
-                let pushed = block.pushed.get(phase) & !pages.overlap(used);
-                allowed &= !(block.history.expected(phase) | pushed);
-                allowed &= if is_exclusive { !0 } else { !block.contended };
-            }
-            let pages = pages.with(pages.mask & allowed | pages.overlap(page));
-            let optional = std::mem::take(&mut optional) & allowed & !pages.mask;
-            self.request(pages, access.into(), optional);
+            let allowed =
+                Pages::within(pages.block, mapping).mask & !self.unfetchable(pages, used, access);
+            let required = pages.with((pages.mask & allowed) | pages.overlap(page));
+            self.request(required, access.into(), optional & allowed & !required.mask);
+            // Only the first request is for the block of the fault.
+            optional = 0;
         }
     }
 
-    /// Returns the number of pages directly in front of `page` that permit `access`, up to a block.
-    fn gap(&self, page: Pages, access: Access) -> u32 {
-        let permitted = |block| self.blocks.get(&block).map_or(0, |it| it.permitted(access));
-        let [previous, own] = [page.block.wrapping_sub(1), page.block].map(permitted);
-        let before = (u128::from(own) << 64 | u128::from(previous)) >> page.mask.trailing_zeros();
-        (before as u64).leading_ones()
+    fn is_long_slice(&self) -> bool {
+        self.thrashing
+            .slice()
+            .is_some_and(|length| length >= LONG_SLICE)
     }
 
-    /// Requests pages for the current phase.
+    /// Returns the access to request for `fault`. A read asks for write access if a write will
+    /// probably follow, which saves a second round trip.
+    fn access_to_request(&mut self, fault: Fault, now: Micros) -> Access {
+        let page = Pages::at(fault.address);
+        let block = &self.blocks[&page.block];
+        let kind = match fault.access {
+            Access::Read => FaultKind::ReadMiss,
+            Access::Write if block.valid & page.mask != 0 => FaultKind::Upgrade,
+            Access::Write => FaultKind::WriteMiss,
+        };
+        let predicted = self.migratory.on_fault(page, kind, now);
+        if self.is_long_slice() && block.written & page.mask != 0 {
+            Access::Write
+        } else {
+            predicted
+        }
+    }
+
+    /// Appends the pages that the sequential and the stride prefetcher predict to `wanted`, after a
+    /// fault at `address` that stands for the `used` pages.
+    fn add_predictions(
+        &mut self,
+        wanted: &mut Vec<Pages>,
+        address: u64,
+        used: Pages,
+        access: Access,
+    ) {
+        let mut add = |address: u64| {
+            let page = Pages::at(address);
+            match wanted.last_mut() {
+                Some(last) if last.block == page.block => last.mask |= page.mask,
+                _ => wanted.push(page),
+            }
+        };
+        let gap = self.gap(Pages::at(address), access);
+        let sweep = self.sequential.on_fault(address, access, gap);
+        for page_number in sweep.positions().flat_map(u64::try_from) {
+            add(page_number * PAGE_BYTES);
+        }
+        // The faults of a long sweep are equally spaced too, but are no evidence of a stride.
+        if sweep.window.max(used.mask.count_ones()) < SWEEP_MIN {
+            self.strides.on_fault(address, access).for_each(add);
+        }
+    }
+
+    /// Returns the mask of the pages in the block of `pages` that a fault on the `used` pages does
+    /// not prefetch: those that are present, on their way, pushed to another node, or contended.
+    fn unfetchable(&self, pages: Pages, used: Pages, access: Access) -> u64 {
+        let Some(block) = self.blocks.get(&pages.block) else {
+            return 0;
+        };
+        let coming = block.requested | block.history.expected(self.phase);
+        let pushed_away = block.pushed.get(self.phase) & !pages.overlap(used);
+        let contended = if self.is_long_slice() {
+            0
+        } else {
+            block.contended
+        };
+        block.permitted(access) | coming | pushed_away | contended
+    }
+
+    /// Returns the number of consecutive pages directly below `page` that permit `access`, up to
+    /// 64.
+    fn gap(&self, page: Pages, access: Access) -> u32 {
+        let permitted = |number| {
+            let block = self.blocks.get(&number);
+            u128::from(block.map_or(0, |it| it.permitted(access)))
+        };
+        let two_blocks = permitted(page.block) << u64::BITS | permitted(page.block.wrapping_sub(1));
+        // The highest bit of this mask is the page directly below.
+        let pages_below = (two_blocks >> page.mask.trailing_zeros()) as u64;
+        pages_below.leading_ones()
+    }
+
+    /// Requests `pages` for the current phase, and those in the mask `optional` if that is cheap.
+    /// All requests of a time slice have the slice's age, so that the older of two slices wins.
     pub(super) fn request(&mut self, pages: Pages, claim: Claim, optional: u64) {
         if pages.mask == 0 {
             return;
@@ -245,7 +353,7 @@ impl Cache {
         block.requested |= pages.mask;
         block.seen |= pages.mask | optional;
         let age = match self.thrashing.slice() {
-            _ if self.id == MEMORY => 0,
+            _ if self.id == MEMORY => Request::OLDEST_AGE,
             Some(_) => self.slice_age,
             None => self.new_age(),
         };
@@ -259,7 +367,8 @@ impl Cache {
         });
     }
 
-    /// Maps `pages`, which now permit `access`, and ends the waits for them.
+    /// Maps `pages`, which now permit `access`, and ends the waits for them. Pages whose use is to
+    /// be observed stay unmapped, unless a thread waits for them.
     pub(super) fn on_permitted<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -268,21 +377,30 @@ impl Cache {
         now: Micros,
     ) -> Result<(), F::Error> {
         let is_served = |_: &ThreadId, it: &mut Fault| Pages::at(it.address).overlap(pages) != 0;
-        let served = Vec::from_iter(self.waiting.extract_if(.., is_served).map(|it| it.1));
-        let awaited = (served.iter()).fold(0, |all, it| all | Pages::at(it.address).mask);
+        let served = Vec::from_iter(
+            self.waiting
+                .extract_if(.., is_served)
+                .map(|(_, fault)| fault),
+        );
+        let awaited = served
+            .iter()
+            .fold(0, |mask, fault| mask | Pages::at(fault.address).mask);
+
         let block = self.block(pages);
         block.requested &= !pages.mask;
         block.history.set_used(awaited, access);
-        let mask = block.history.on_supply(pages.mask, access);
-        block.map(frames, pages.with(mask), access)?;
+        let mappable = block.history.on_supply(pages.mask, access);
+        block.map(frames, pages.with(mappable), access)?;
+
         for fault in served {
             self.stalled_at = now;
+            let page = Pages::at(fault.address);
             if fault.access <= access {
-                self.held
-                    .insert(fault.thread, (Fault { access, ..fault }, None));
+                self.hold_windows.open(fault.thread, page, access);
             } else {
+                // Only a copy has arrived, but the thread writes.
                 self.waiting.insert(fault.thread, fault);
-                self.request(Pages::at(fault.address), Claim::Write, 0);
+                self.request(page, Claim::Write, 0);
             }
         }
         Ok(())

@@ -4,12 +4,23 @@
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 
-use super::Fault;
 use crate::{Access, Contents, Micros, PAGE_BYTES, Pages};
 
 /// Maximum time from a read fault to the write fault that belongs to it.
 const UPGRADE_DELAY: Micros = 500;
+/// Each pair of consecutive upgrades lets this many further read faults ask for write access,
+/// up to a maximum.
+const CREDIT_PER_PAIR: u64 = 4;
 const CREDIT_MAX: u64 = 16;
+
+/// What a fault lacks.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum FaultKind {
+    ReadMiss,
+    WriteMiss,
+    /// A write to a page that is readable.
+    Upgrade,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Migratory {
@@ -26,24 +37,38 @@ pub(super) struct Migratory {
 }
 
 impl Migratory {
-    /// Returns the access to request. `is_upgrade` is set if the page is readable.
-    pub(super) fn on_fault(&mut self, fault: Fault, is_upgrade: bool, now: Micros) -> Access {
-        let page = Pages::at(fault.address);
-        let migratory = self.blocks.entry(page.block).or_default();
+    /// Learns from a fault on `page`, and returns the access to request for it.
+    pub(super) fn on_fault(&mut self, page: Pages, kind: FaultKind, now: Micros) -> Access {
         let last_read = self.last_read.take();
-        if fault.access == Access::Write {
-            let follows = |(read, at)| read == page && now < at + UPGRADE_DELAY;
-            if is_upgrade && last_read.is_some_and(follows) {
-                *migratory |= page.mask;
-                self.streak += 1;
-                self.credit = (self.streak / 2 * 4).min(CREDIT_MAX);
+        match kind {
+            FaultKind::ReadMiss => {
+                // No write has followed the previous read.
+                if last_read.is_some() {
+                    self.streak = 0;
+                }
+                return self.predict(page, now);
             }
-            return Access::Write;
+            FaultKind::Upgrade => {
+                if last_read.is_some_and(|(read, time)| read == page && now < time + UPGRADE_DELAY)
+                {
+                    *self.blocks.entry(page.block).or_default() |= page.mask;
+                    self.streak += 1;
+                    self.credit = (self.streak / 2 * CREDIT_PER_PAIR).min(CREDIT_MAX);
+                }
+            }
+            FaultKind::WriteMiss => {}
         }
-        if last_read.is_some() {
-            self.streak = 0;
-        }
-        if *migratory & page.mask == 0 {
+        Access::Write
+    }
+
+    /// Returns the access to request for a read fault. It is a write if `page` is known to be
+    /// migratory, or if recent upgrades of other pages have left credit.
+    fn predict(&mut self, page: Pages, now: Micros) -> Access {
+        let is_migratory = self
+            .blocks
+            .get(&page.block)
+            .is_some_and(|mask| mask & page.mask != 0);
+        if !is_migratory {
             if self.credit == 0 {
                 self.last_read = Some((page, now));
                 return Access::Read;
@@ -54,6 +79,7 @@ impl Migratory {
         Access::Write
     }
 
+    /// Stores the checksums of the arriving pages for which a write was predicted.
     pub(super) fn on_install(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
             for (address, checksum) in self.predicted.range_mut(range.clone()) {
@@ -62,25 +88,28 @@ impl Migratory {
         }
     }
 
-    /// Withdraws the predictions for pages that have not changed.
+    /// Checks the pages that the node gives up, and withdraws the predictions for those that the
+    /// threads have not changed.
     pub(super) fn on_release(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
-            for (address, old) in
-                Vec::from_iter(self.predicted.extract_if(range.clone(), |_, _| true))
-            {
-                if old == Some(checksum_at(bytes, address - range.start)) {
+            let released = Vec::from_iter(self.predicted.extract_if(range.clone(), |_, _| true));
+            for (address, initial_checksum) in released {
+                if initial_checksum == Some(checksum_at(bytes, address - range.start)) {
                     self.forget(Pages::at(address));
                 }
             }
         }
     }
 
+    /// Stops treating `page` as migratory, and cancels the credit.
     pub(super) fn forget(&mut self, page: Pages) {
-        (self.streak, self.credit) = (0, 0);
+        self.streak = 0;
+        self.credit = 0;
         *self.blocks.entry(page.block).or_default() &= !page.mask;
     }
 }
 
+/// Returns the checksum of the page at `offset` in `bytes`.
 fn checksum_at(bytes: &[u8], offset: u64) -> u64 {
     let mut hasher = std::hash::DefaultHasher::new();
     hasher.write(&bytes[offset as usize..][..PAGE_BYTES as usize]);

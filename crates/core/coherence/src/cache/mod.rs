@@ -9,15 +9,17 @@ mod block;
 mod bulk;
 mod eviction;
 mod fault;
+mod hold_window;
 mod migratory;
 mod pin;
 mod prefetch;
-mod push;
 mod relay;
-mod sequence;
+mod update_push;
+
 mod serve;
 mod snapshot;
-mod stride;
+
+mod supply;
 mod thrashing;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -30,21 +32,19 @@ use crate::{
     Access, Claim, Contents, Message, Micros, NodeId, Pages, Phase, Request, Supply, ThreadId,
 };
 use block::Block;
+use hold_window::HoldWindows;
 use migratory::Migratory;
-use pin::Pin;
 pub use pin::PinId;
-use prefetch::Prefetcher;
-use push::Arrivals;
+use pin::Pins;
+use prefetch::{Markov, Sequential, Strides};
 use relay::Relay;
-use sequence::Sequences;
-pub use snapshot::Ownership;
+use update_push::Arrivals;
+
 use snapshot::Snapshot;
-use stride::Strides;
+pub use snapshot::{OwnedPages, Ownership};
+
 use thrashing::Thrashing;
 
-/// A node retains a page for this long after a thread has waited for it, so that the thread can
-/// repeat its access. The second value is for writing.
-const HOLD_WINDOW: [Micros; 2] = [20, 30];
 /// A time slice defers no requests while the node has waited this long for a page. That breaks the
 /// cycles which the order of slices does not prevent.
 const SLICE_STALL_MAX: Micros = 2000;
@@ -116,6 +116,22 @@ pub struct Fault {
     pub access: Access,
 }
 
+/// Pages that the node has given up, but that its threads can read `until` a time.
+#[derive(Debug)]
+struct Outdated {
+    pages: Pages,
+    until: Micros,
+}
+
+/// Identifies the requests for a later phase that can be merged. Earlier phases sort first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct EarlyKey {
+    phase: Phase,
+    block: u64,
+    requester: NodeId,
+    claim: Claim,
+}
+
 /// The cache of one node, or that of [`MEMORY`](crate::MEMORY).
 #[derive(Debug, Default)]
 pub struct Cache {
@@ -128,18 +144,17 @@ pub struct Cache {
     queue: Vec<Request>,
     /// The requests for phases that the node has not arrived at. Those with the same phase, block,
     /// requester and claim are merged, or a transfer would stay as fragmented as it was learned.
-    early: BTreeMap<(Phase, u64, NodeId, Claim), Request>,
+    early: BTreeMap<EarlyKey, Request>,
     /// The invalidations that have not been performed, each with its sender.
     invalidations: Vec<(NodeId, Request)>,
     relay: Relay,
     /// The fault of each thread that waits, and when such a wait has last begun or ended.
     waiting: BTreeMap<ThreadId, Fault>,
     stalled_at: Micros,
-    /// For each thread that has just received a page: its fault, and the end of its hold window.
-    held: BTreeMap<ThreadId, (Fault, Option<Micros>)>,
-    pins: BTreeMap<PinId, Pin>,
-    /// The pages that the node has given up but can still read, and until when.
-    outdated: Vec<(Pages, Micros)>,
+    hold_windows: HoldWindows,
+    pins: Pins,
+    /// The pages whose invalidation is delayed, oldest first.
+    outdated: Vec<Outdated>,
     /// The latest losses of pages, each with the [useful time](Thrashing::useful) at which it was.
     losses: VecDeque<(Pages, Micros)>,
     /// Number of calls to [`on_barrier`](Self::on_barrier).
@@ -159,9 +174,9 @@ pub struct Cache {
     snapshot: Snapshot,
     thrashing: Thrashing,
     migratory: Migratory,
-    prefetcher: Prefetcher,
+    sequential: Sequential,
     strides: Strides,
-    sequences: Sequences,
+    markov: Markov,
     messages: VecDeque<(NodeId, Message)>,
 }
 
@@ -176,11 +191,15 @@ impl Cache {
         }
     }
 
+    /// Returns the state of the block of `pages`, which is created at its first use.
     fn block(&mut self, pages: Pages) -> &mut Block {
         let id = self.id;
-        (self.blocks.entry(pages.block)).or_insert_with(|| Block::new(id))
+        self.blocks
+            .entry(pages.block)
+            .or_insert_with(|| Block::new(id))
     }
 
+    /// Advances the Lamport clock, and returns its time.
     fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
@@ -228,8 +247,9 @@ impl Cache {
     /// `None` means that they do not take part in the barrier.
     pub fn set_arrived(&mut self, phase: Option<Phase>) {
         self.arrived = phase;
+        // The requests that have waited for this phase can now be served.
         while let Some(first) = self.early.first_entry()
-            && phase.is_none_or(|it| it >= first.key().0)
+            && phase.is_none_or(|it| it >= first.key().phase)
         {
             self.queue.push(first.remove());
         }
@@ -237,14 +257,15 @@ impl Cache {
 
     /// Notes that all nodes have arrived at `phase`. Call this before the threads continue.
     pub fn on_release<F: Frames>(&mut self, frames: &mut F, phase: Phase) -> Result<(), F::Error> {
-        (self.phase, self.phase_faults) = (phase, 0);
+        self.phase = phase;
+        self.phase_faults = 0;
         self.synchronize(frames)
     }
 
     /// Evicts the pages whose invalidation was delayed. The driver must call this before a thread
     /// learns anything from another node by other means, such as the result of a system call.
     pub fn synchronize<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
-        for (pages, _) in std::mem::take(&mut self.outdated) {
+        for Outdated { pages, .. } in std::mem::take(&mut self.outdated) {
             frames.evict(pages)?;
             self.note_loss(pages);
         }
@@ -255,7 +276,8 @@ impl Cache {
     pub fn receive<F: Frames>(
         &mut self,
         frames: &mut F,
-        (sender, message): (NodeId, Message),
+        sender: NodeId,
+        message: Message,
         now: Micros,
     ) -> Result<(), F::Error> {
         self.thrashing.on_message(now);
@@ -285,10 +307,12 @@ impl Cache {
         Ok(())
     }
 
+    /// Advances the Lamport clock to the time of another node's `request`.
     fn observe_age(&mut self, request: Request) {
         self.clock = self.clock.max(request.age >> NodeId::BITS);
     }
 
+    /// Takes the copies or the ownership that `sender` has supplied, and ends the waits for them.
     fn on_supply<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -296,31 +320,44 @@ impl Cache {
         supply: &Supply,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let (pages, time) = (supply.pages, self.tick());
-        self.migratory.on_install(&supply.contents);
-        self.snapshot.in_transit -= i64::from(supply.ownership.is_some());
-        self.gained_pages += i64::from((pages.mask & !self.block(pages).valid).count_ones());
+        let pages = supply.pages;
+        let time = self.tick();
         self.observe_supply(supply);
-        let block = self.block(pages);
-        let pushed = supply.contents.pages.mask & block.ever_lost & !block.requested;
-        self.pushed_pages += u64::from(pushed.count_ones());
+        self.count_supply(supply);
+
         let block = self.block(pages);
         block.stage(supply.contents.pages.mask & !block.valid, &supply.contents);
-        block.set_source(sender, pages.mask, supply.ownership.is_none());
-        (block.valid, block.supplied_at) = (block.valid | pages.mask, time);
+        block.valid |= pages.mask;
         block.seen |= pages.mask;
-        match supply.ownership {
-            Some(modified) => {
-                block.owned |= pages.mask;
-                block.modified |= modified;
+        block.supplied_at = time;
+        if let Some(modified) = supply.ownership {
+            block.remove_source(sender, pages.mask);
+            block.owned |= pages.mask;
+            block.modified |= modified;
+        } else {
+            block.add_source(sender, pages.mask);
+            if !supply.is_relayed {
+                block.set_owner(sender, pages.mask);
             }
-            None if supply.is_relayed => {}
-            None => block.set_owner(sender, pages.mask),
         }
+
         // A relay that becomes the owner must still invalidate the copies of its children.
         let permitted = pages.mask & block.permitted(supply.access);
         self.request(pages.with(pages.mask & !permitted), Claim::Write, 0);
         self.on_permitted(frames, pages.with(permitted), supply.access, now)
+    }
+
+    /// Updates the counters and the migratory predictor, before the pages of `supply` become valid.
+    fn count_supply(&mut self, supply: &Supply) {
+        self.migratory.on_install(&supply.contents);
+        if supply.ownership.is_some() {
+            self.snapshot.in_transit -= 1;
+        }
+        let block = self.block(supply.pages);
+        let gained = supply.pages.mask & !block.valid;
+        let pushed = supply.contents.pages.mask & block.ever_lost & !block.requested;
+        self.gained_pages += i64::from(gained.count_ones());
+        self.pushed_pages += u64::from(pushed.count_ones());
     }
 
     /// Does the work that is due, and returns when to call this again. Also call it whenever the
@@ -334,33 +371,45 @@ impl Cache {
     ) -> Result<Option<Micros>, F::Error> {
         self.thrashing.observe(node_state, now);
         self.thrashing.try_to_end_slice();
-        self.held.retain(|_, (fault, end)| {
-            *end.get_or_insert(now + HOLD_WINDOW[fault.access as usize]) > now
-                && node_state != NodeState::Idle
-        });
+        self.hold_windows.expire(node_state, now);
+
         self.advance_pins();
-        let has_more = self.serve(frames, now, credit)?;
+        let can_serve_more = self.serve(frames, now, credit)? && credit > 0;
+        // Serving may have completed a pin, so that the next one makes its requests.
         let queued = self.queue.len();
         self.advance_pins();
-        let has_more = has_more && credit > 0 || self.queue.len() > queued;
-        if node_state == NodeState::Idle || self.outdated.first().is_some_and(|it| it.1 <= now) {
+        let has_more = can_serve_more || self.queue.len() > queued;
+
+        let is_delay_over = self.outdated.first().is_some_and(|it| it.until <= now);
+        if is_delay_over || node_state == NodeState::Idle {
             self.synchronize(frames)?;
         }
-        let mut deadlines = Vec::from_iter(self.thrashing.deadline());
-        deadlines.extend(self.outdated.first().map(|it| it.1));
-        deadlines.extend(has_more.then_some(now));
-        if !self.queue.is_empty() || !self.invalidations.is_empty() {
-            for (fault, end) in self.held.values_mut() {
-                deadlines.push(*end.get_or_insert(now + HOLD_WINDOW[fault.access as usize]));
-            }
-            let is_stalled = self.is_in_slice(now) && !self.waiting.is_empty();
-            deadlines.extend(
-                Some(self.stalled_at + SLICE_STALL_MAX).filter(|it| is_stalled && *it > now),
-            );
-        }
-        Ok(deadlines.into_iter().min())
+        let deadlines = [
+            has_more.then_some(now),
+            self.thrashing.deadline(),
+            self.outdated.first().map(|it| it.until),
+            self.retention_deadline(now),
+        ];
+        Ok(deadlines.into_iter().flatten().min())
     }
 
+    /// If requests or invalidations wait, returns when the node may stop retaining their pages: at
+    /// the end of a hold window, or when its own wait suspends its time slice.
+    fn retention_deadline(&mut self, now: Micros) -> Option<Micros> {
+        if self.queue.is_empty() && self.invalidations.is_empty() {
+            return None;
+        }
+        let window_end = self.hold_windows.deadline(now);
+        let is_stalled_in_slice = self.is_in_slice(now) && !self.waiting.is_empty();
+        let suspension = self.stalled_at + SLICE_STALL_MAX;
+        if is_stalled_in_slice && suspension > now {
+            return Some(window_end.map_or(suspension, |end| end.min(suspension)));
+        }
+        window_end
+    }
+
+    /// Returns whether a time slice defers younger requests now. It does not once the node itself
+    /// has waited long for a page.
     fn is_in_slice(&self, now: Micros) -> bool {
         let is_stalled = !self.waiting.is_empty() && now >= self.stalled_at + SLICE_STALL_MAX;
         self.thrashing.slice().is_some()

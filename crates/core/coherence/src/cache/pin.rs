@@ -8,7 +8,8 @@ use std::ops::Range;
 use plurix_wire::mutant::{self, Mutant};
 
 use super::Cache;
-use crate::{Access, BLOCK_BYTES, Claim, Pages};
+use super::block::Block;
+use crate::{Access, BLOCK_BYTES, ByAccess, Claim, Pages};
 
 /// Maximum number of blocks that are in transit for one pin.
 const WINDOW: usize = 16;
@@ -18,44 +19,90 @@ const WINDOW: usize = 16;
 pub struct PinId(u64);
 
 #[derive(Debug, Default)]
-pub(super) struct Pin {
+struct Pin {
     /// By block, the masks of the pages to read, and of those to write.
-    masks: BTreeMap<u64, [u64; 2]>,
+    masks: BTreeMap<u64, ByAccess<u64>>,
     /// The claims that may not be satisfied yet.
     missing: VecDeque<(Pages, Claim)>,
+}
+
+/// The pins of a cache, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Pins(BTreeMap<PinId, Pin>);
+
+impl Pins {
+    /// Returns the mask of those `pages` of `block` to which a pin that passes `filter` denies
+    /// other caches `access`. A pin for reading only denies writes.
+    pub(super) fn denied(
+        &self,
+        block: &Block,
+        pages: Pages,
+        access: Access,
+        filter: impl Fn(PinId) -> bool,
+    ) -> u64 {
+        let mut denied = 0;
+        for (id, pin) in &self.0 {
+            if let Some(masks) = pin.masks.get(&pages.block)
+                && filter(*id)
+            {
+                denied |= masks.write & block.permitted(Access::Write);
+                if access == Access::Write {
+                    denied |= masks.read & !masks.write & block.valid;
+                }
+            }
+            // The pins after the oldest incomplete one retain nothing yet.
+            if !pin.missing.is_empty() {
+                break;
+            }
+        }
+        if denied != 0 && mutant::triggers(Mutant::IgnorePin) {
+            return 0;
+        }
+        denied & pages.mask
+    }
+
+    fn oldest_incomplete(&mut self) -> Option<(PinId, &mut Pin)> {
+        let (id, pin) = self.0.iter_mut().find(|(_, pin)| !pin.missing.is_empty())?;
+        Some((*id, pin))
+    }
 }
 
 impl Cache {
     /// Acquires `pages`, and retains them until [`unpin`](Self::unpin) is called. Pins do not
     /// exclude each other. A caller that has a pin must not wait for another one.
     pub fn pin(&mut self, pages: impl IntoIterator<Item = (Pages, Claim)>) -> PinId {
-        let (id, mut pin) = (PinId(self.tick()), Pin::default());
+        let id = PinId(self.tick());
+        let mut pin = Pin::default();
         for (pages, claim) in pages {
-            pin.masks.entry(pages.block).or_default()[Access::from(claim) as usize] |= pages.mask;
+            pin.masks.entry(pages.block).or_default()[claim.into()] |= pages.mask;
             pin.missing.push_back((pages, claim));
         }
-        self.pins.insert(id, pin);
+        self.pins.0.insert(id, pin);
         id
     }
 
     /// Releases or cancels a pin. Call [`advance`](Self::advance) afterwards.
     pub fn unpin(&mut self, id: PinId) {
-        self.pins.remove(&id);
+        self.pins.0.remove(&id);
     }
 
     /// Returns whether all pages of a pin have arrived.
     #[must_use]
     pub fn is_pinned(&self, id: PinId) -> bool {
-        self.pins.get(&id).is_some_and(|it| it.missing.is_empty())
+        self.pins.0.get(&id).is_some_and(|it| it.missing.is_empty())
     }
 
     /// Returns whether another cache waits for the release of a pin.
     #[must_use]
     pub fn is_awaited(&self, id: PinId) -> bool {
-        let invalidations = self.invalidations.iter().map(|it| &it.1);
-        let others = self.queue.iter().filter(|it| it.requester != self.id);
-        (others.chain(invalidations))
-            .any(|it| self.pinned(it.pages, it.claim.into(), |pin| pin == id) != 0)
+        let requests = self.queue.iter().filter(|it| it.requester != self.id);
+        let invalidations = self.invalidations.iter().map(|(_, request)| request);
+        requests.chain(invalidations).any(|request| {
+            let block = &self.blocks[&request.pages.block];
+            self.pins
+                .denied(block, request.pages, request.claim.into(), |pin| pin == id)
+                != 0
+        })
     }
 
     /// Returns whether pages in the address `range` have been requested and not supplied.
@@ -77,46 +124,35 @@ impl Cache {
         all.filter(|it| it.mask != 0)
     }
 
-    /// Returns the mask of those `pages` to which a pin that passes `filter` denies others
-    /// `access`.
-    pub(super) fn pinned(
-        &self,
-        pages: Pages,
-        access: Access,
-        filter: impl Fn(PinId) -> bool,
-    ) -> u64 {
-        let (block, mut denied) = (&self.blocks[&pages.block], 0);
-        for (id, pin) in &self.pins {
-            if let Some(&[read, write]) = pin.masks.get(&pages.block).filter(|_| filter(*id)) {
-                denied |= write & block.permitted(Access::Write);
-                denied |= [0, read & !write & block.valid][access as usize];
+    /// Requests the pages that the oldest incomplete pin lacks. If it lacks none, continues with
+    /// the next pin.
+    pub(super) fn advance_pins(&mut self) {
+        while let Some((id, pin)) = self.pins.oldest_incomplete() {
+            let mut missing = std::mem::take(&mut pin.missing);
+            self.request_missing(&mut missing);
+            let is_complete = missing.is_empty();
+            self.pins.0.entry(id).and_modify(|it| it.missing = missing);
+            if !is_complete {
+                return;
             }
-            if !pin.missing.is_empty() {
-                break;
-            }
-        }
-        match denied != 0 && mutant::triggers(Mutant::IgnorePin) {
-            true => 0,
-            false => denied & pages.mask,
         }
     }
 
-    pub(super) fn advance_pins(&mut self) {
-        while let Some((&id, pin)) = self.pins.iter_mut().find(|it| !it.1.missing.is_empty()) {
-            let (mut missing, mut index) = (std::mem::take(&mut pin.missing), 0);
-            while let Some(&(pages, claim)) = missing.get(index).filter(|_| index < WINDOW) {
-                let block = self.block(pages);
-                let lacking = pages.mask & !block.permitted(claim.into());
+    /// Removes the satisfied claims from the front of `missing`, and requests the pages of the
+    /// first [`WINDOW`] others.
+    fn request_missing(&mut self, missing: &mut VecDeque<(Pages, Claim)>) {
+        let mut in_transit = 0;
+        while in_transit < WINDOW
+            && let Some(&(pages, claim)) = missing.get(in_transit)
+        {
+            let block = self.block(pages);
+            let lacking = pages.mask & !block.permitted(claim.into());
+            if lacking == 0 {
+                missing.remove(in_transit);
+            } else {
                 let unrequested = pages.with(lacking & !block.requested);
                 self.request(unrequested, claim, 0);
-                match lacking {
-                    0 => _ = missing.remove(index),
-                    _ => index += 1,
-                }
-            }
-            self.pins.entry(id).and_modify(|it| it.missing = missing);
-            if index > 0 {
-                return;
+                in_transit += 1;
             }
         }
     }

@@ -25,50 +25,97 @@ const POPULAR_BARRIERS: u64 = 512;
 /// The work of a node as a relay.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    /// The requests of children, each with the mask of the pages that are on their way here.
-    requests: Vec<(Request, u64)>,
+    requests: Vec<ChildRequest>,
     /// The invalidations that wait for children, each with its sender.
     unconfirmed: Vec<(NodeId, Pages)>,
+}
+
+/// The part of a child's request that has not been served.
+#[derive(Debug, Clone, Copy)]
+struct ChildRequest {
+    request: Request,
+    /// The mask of the pages that are on their way to the relay.
+    ordered: u64,
+}
+
+impl Relay {
+    /// Returns the mask of the pages of `request` that will arrive in time for other children.
+    fn ordered_for_siblings(&self, request: Request) -> u64 {
+        let in_time = self
+            .requests
+            .iter()
+            .filter(|it| it.request.phase <= request.phase);
+        in_time.fold(0, |mask, sibling| {
+            mask | (sibling.request.pages.overlap(request.pages) & sibling.ordered)
+        })
+    }
+
+    /// Delays the confirmation to `source` until the children have confirmed `pages`.
+    fn await_children(&mut self, source: NodeId, pages: Pages) {
+        if pages.mask != 0 {
+            self.unconfirmed.push((source, pages));
+        }
+    }
+}
+
+/// Returns the node that relays copies to `node`, which is its parent in the tree.
+fn relay_of(node: NodeId) -> Option<NodeId> {
+    if node == MEMORY {
+        return None;
+    }
+    parent(node.into()).map(|index| index as NodeId)
 }
 
 impl Cache {
     /// Sends the part of a read `request` for widely read pages to the requester's parent, if this
     /// is the requester or the owner. Returns the rest.
     pub(super) fn redirect(&mut self, request: Request) -> Request {
-        let (id, period, requester) =
-            (self.id, self.barriers / POPULAR_BARRIERS, request.requester);
-        let relay = (requester != MEMORY).then(|| parent(requester.into()));
-        let relay = relay.flatten().map(|it| it as NodeId);
-        let Some(relay) = relay.filter(|it| *it != id && request.claim == Claim::Read) else {
+        let requester = request.requester;
+        let Some(relay) = relay_of(requester) else {
             return request;
         };
+        if relay == self.id || request.claim != Claim::Read {
+            return request;
+        }
+
+        let is_own = requester == self.id;
+        let period = self.barriers / POPULAR_BARRIERS;
         let block = self.block(request.pages);
         block.popular.insert(period, block.owned & block.crowded());
-        let eligible = match requester == id {
-            true => !block.owned,
-            false => block.owned & !block.copies(|it| it == requester),
+        let eligible = if is_own {
+            !block.owned
+        } else {
+            block.owned & !block.copies(|it| it == requester)
         };
-        let mask = request.pages.mask & eligible & block.popular.get(period);
-        let message = (relay, Message::Relay(request.with(mask)));
-        self.messages.extend((mask != 0).then_some(message));
-        request.with(request.pages.mask & !mask)
+        let redirected = request.pages.mask & eligible & block.popular.get(period);
+        if redirected != 0 {
+            self.messages
+                .push_back((relay, Message::Relay(request.with(redirected))));
+        }
+        request.with(request.pages.mask & !redirected)
     }
 
     /// Handles a [`Message::Relay`].
     pub(super) fn on_relay_request(&mut self, request: Request) {
-        self.relay.requests.push((request, 0));
+        self.relay.requests.push(ChildRequest {
+            request,
+            ordered: 0,
+        });
     }
 
-    /// Notes that `supply` has arrived.
+    /// Notes that the pages of `supply` are no longer on their way. They count as widely read if
+    /// they were relayed, and no longer do if this node becomes their owner.
     pub(super) fn observe_supply(&mut self, supply: &Supply) {
-        let (pages, period) = (supply.pages, self.barriers / POPULAR_BARRIERS);
-        for (request, ordered) in &mut self.relay.requests {
-            *ordered &= !request.pages.overlap(pages);
+        let pages = supply.pages;
+        for child in &mut self.relay.requests {
+            child.ordered &= !child.request.pages.overlap(pages);
         }
+        let period = self.barriers / POPULAR_BARRIERS;
         let popular = &mut self.block(pages).popular;
-        match supply.ownership {
-            Some(_) => popular.remove(pages.mask),
-            None => popular.insert(period, pages.mask * u64::from(supply.is_relayed)),
+        if supply.ownership.is_some() {
+            popular.remove(pages.mask);
+        } else if supply.is_relayed {
+            popular.insert(period, pages.mask);
         }
     }
 
@@ -80,39 +127,49 @@ impl Cache {
         credit: &mut usize,
     ) -> Result<bool, F::Error> {
         let mut has_more = false;
-        for (request, mut ordered) in std::mem::take(&mut self.relay.requests) {
+        for ChildRequest { request, ordered } in std::mem::take(&mut self.relay.requests) {
+            // The pages that this node owns are served like those of any other request.
             let owned = request.pages.mask & self.block(request.pages).owned;
             self.submit(request.with(owned));
+
             let block = self.block(request.pages);
-            let (valid, mut rest) = (block.valid, request.pages.mask & !owned);
+            let valid = block.valid;
             let available = valid & !block.owned & !block.invalidating();
-            let coming = block.requested | block.history.expected(request.phase);
-            if rest & available != 0 && *credit > 0 {
-                let mask = (rest | request.optional) & available;
+            let requested = block.requested | block.history.expected(request.phase);
+            let mut unserved = request.pages.mask & !owned;
+            if unserved & available != 0 && *credit > 0 {
+                let mask = (unserved | request.optional) & available;
                 *credit = credit.saturating_sub(self.copy_to(frames, request.with(mask))?);
-                rest &= !available;
+                unserved &= !available;
             }
-            has_more |= rest & available != 0;
-            let siblings = self.relay.requests.iter();
-            let siblings = siblings.filter(|it| it.0.phase <= request.phase);
-            let coming = siblings.fold(coming, |all, (it, ordered)| {
-                all | it.pages.overlap(request.pages) & ordered
-            });
+            has_more |= unserved & available != 0;
+
+            // The relay needs its own copies of the other pages first.
+            let missing = unserved & !valid;
+            let coming = requested | ordered | self.relay.ordered_for_siblings(request);
             self.submit(Request {
                 requester: self.id,
                 optional: request.optional & !valid,
-                ..request.with(rest & !valid & !ordered & !coming)
+                ..request.with(missing & !coming)
             });
-            ordered |= rest & !valid;
-            (self.relay.requests).extend((rest != 0).then_some((request.with(rest), ordered)));
+            if unserved != 0 {
+                self.relay.requests.push(ChildRequest {
+                    request: request.with(unserved),
+                    ordered: ordered | missing,
+                });
+            }
         }
         Ok(has_more)
     }
 
-    /// Sends copies of the copies that `request` asks for, and returns the size of their contents.
+    /// Supplies a child with the pages of `request` that it lacks, from this node's own copies.
+    /// Returns the size of their contents.
     fn copy_to<F: Frames>(&mut self, frames: &mut F, request: Request) -> Result<usize, F::Error> {
-        let (child, block) = (request.requester, self.block(request.pages));
-        let pages = (request.pages).with(request.pages.mask & !block.copies(|it| it == child));
+        let child = request.requester;
+        let block = self.block(request.pages);
+        let pages = request
+            .pages
+            .with(request.pages.mask & !block.copies(|it| it == child));
         if pages.mask != 0 {
             let supply = Supply {
                 pages,
@@ -136,7 +193,7 @@ impl Cache {
         if waiting != 0 && mutant::triggers(Mutant::ConfirmForChildren) {
             waiting = 0;
         }
-        (self.relay.unconfirmed).extend((waiting != 0).then_some((source, pages.with(waiting))));
+        self.relay.await_children(source, pages.with(waiting));
         self.confirm(source, pages.with(pages.mask & !waiting));
     }
 
@@ -144,13 +201,16 @@ impl Cache {
     pub(super) fn relay_confirmations(&mut self) {
         for (source, pages) in std::mem::take(&mut self.relay.unconfirmed) {
             let waiting = pages.with(pages.mask & self.block(pages).invalidating());
-            (self.relay.unconfirmed).extend((waiting.mask != 0).then_some((source, waiting)));
+            self.relay.await_children(source, waiting);
             self.confirm(source, pages.with(pages.mask & !waiting.mask));
         }
     }
 
+    /// Confirms to `source` that neither this node nor its children have copies of `pages`.
     fn confirm(&mut self, source: NodeId, pages: Pages) {
-        let message = (source, Message::Invalidated(pages));
-        self.messages.extend((pages.mask != 0).then_some(message));
+        if pages.mask != 0 {
+            self.messages
+                .push_back((source, Message::Invalidated(pages)));
+        }
     }
 }

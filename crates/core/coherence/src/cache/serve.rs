@@ -7,64 +7,67 @@ use std::collections::BTreeMap;
 
 use plurix_wire::mutant::{self, Mutant};
 
-use super::eviction::EVICTION_AGE;
-use super::{Cache, Frames, Invalidation};
-use crate::{Access, Claim, MEMORY, Message, Micros, NodeId, Pages, Request, Supply};
-
-/// Maximum time for which a node reads a page that it has given up.
-const INVALIDATION_DELAY: Micros = 1000;
-
-impl Request {
-    pub(super) fn with(self, mask: u64) -> Self {
-        let pages = self.pages.with(mask);
-        Self { pages, ..self }
-    }
-}
+use super::{Cache, EarlyKey, Frames};
+use crate::{Access, Claim, Message, Micros, NodeId, Request};
 
 impl Cache {
-    /// Queues the part of `request` that concerns owned pages.
-    pub(super) fn submit(&mut self, request: Request) {
-        let request = match request.requester == self.id {
-            true => self.redirect(request),
-            false => request,
-        };
+    /// Queues the part of `request` that concerns owned pages, and sends the rest towards its
+    /// owners. A request for a phase that the node has not arrived at is set aside until then.
+    pub(super) fn submit(&mut self, mut request: Request) {
+        if request.requester == self.id {
+            request = self.redirect(request);
+        }
         let request = self.forward(request);
-        match self.arrived {
-            _ if request.pages.mask == 0 => {}
-            Some(arrived) if request.phase > arrived => {
-                let Request { pages, claim, .. } = request;
-                let key = (request.phase, pages.block, request.requester, claim);
-                self.early.entry(key).or_insert(request).pages.mask |= pages.mask;
-            }
-            _ => self.queue.push(request),
+        if request.pages.mask == 0 {
+            return;
+        }
+        if self.arrived.is_some_and(|arrived| request.phase > arrived) {
+            let key = EarlyKey {
+                phase: request.phase,
+                block: request.pages.block,
+                requester: request.requester,
+                claim: request.claim,
+            };
+            self.early.entry(key).or_insert(request).pages.mask |= request.pages.mask;
+        } else {
+            self.queue.push(request);
         }
     }
 
-    /// Forwards `request` for the pages that are not owned, and returns the rest.
+    /// Forwards `request` to the probable owners of the pages that are not owned, and returns the
+    /// rest. An eviction is not forwarded, because those pages have left already.
     fn forward(&mut self, request: Request) -> Request {
         let owned = self.block(request.pages).owned;
-        let foreign = match request.age {
-            EVICTION_AGE => 0,
-            _ => request.pages.mask & !owned,
+        let foreign = if request.is_eviction() {
+            0
+        } else {
+            request.pages.mask & !owned
         };
-        for (owner, mask) in self.blocks[&request.pages.block].owners(foreign) {
-            let message = Message::Request(request.with(mask));
-            self.messages.push_back((owner, message));
+        for owner in self.blocks[&request.pages.block].owners(foreign) {
+            let message = Message::Request(request.with(owner.mask));
+            self.messages.push_back((owner.node, message));
         }
         request.with(request.pages.mask & owned)
     }
 
-    /// Returns the mask of the pages of `request` that the node does not give up for it now.
-    fn retained(&self, request: Request, now: Micros) -> u64 {
-        let (pages, access) = (request.pages, Access::from(request.claim));
-        let held = self.held.values().map(|it| Pages::at(it.0.address));
-        let in_use = match self.is_in_slice(now) && request.age > self.slice_age {
-            true => pages.mask,
-            false => held.fold(0, |all, it| all | pages.overlap(it)),
+    /// Returns the mask of the pages of `request` that the node does not give up for it now, due to
+    /// an older time slice, a hold window or a pin.
+    pub(super) fn retained(&self, request: Request, now: Micros) -> u64 {
+        let pages = request.pages;
+        let access = Access::from(request.claim);
+        let is_deferred = self.is_in_slice(now) && request.age > self.slice_age;
+        let in_use = if is_deferred {
+            pages.mask
+        } else {
+            self.hold_windows.held(pages)
         };
         let block = &self.blocks[&pages.block];
-        let conflicts = [block.writable, !0][access as usize];
-        in_use & conflicts | self.pinned(pages, access, |_| true)
+        // Another reader disturbs the threads only if they can write the page.
+        let disturbed = match access {
+            Access::Read => in_use & block.writable,
+            Access::Write => in_use,
+        };
+        disturbed | self.pins.denied(block, pages, access, |_| true)
     }
 
     /// Performs the invalidations, and serves requests until `credit` bytes have been supplied.
@@ -75,53 +78,93 @@ impl Cache {
         now: Micros,
         mut credit: usize,
     ) -> Result<bool, F::Error> {
-        let mut has_more = self.relay_copies(frames, &mut credit)?;
-        let has_invalidations = !self.invalidations.is_empty();
-        for (source, request) in std::mem::take(&mut self.invalidations) {
-            let block = self.block(request.pages);
-            let lost = request.pages.mask & !block.owned & !block.sourced(|it| it != source);
-            let retained = self.retained(request.with(lost), now);
-            let rest = (retained != 0).then_some((source, request.with(retained)));
-            self.invalidations.extend(rest);
-            let (request, lost) = (
-                request.with(request.pages.mask & !retained),
-                lost & !retained,
-            );
-            (self.block(request.pages)).set_source(source, request.pages.mask, false);
-            self.relay_invalidation(source, request, lost);
-            self.give_up(frames, request.with(lost), now)?;
-        }
-        if has_invalidations {
+        let mut can_relay_more = self.relay_copies(frames, &mut credit)?;
+        let invalidations = std::mem::take(&mut self.invalidations);
+        if !invalidations.is_empty() {
+            for (source, request) in invalidations {
+                self.perform_invalidation(frames, source, request, now)?;
+            }
             // The children may still wait for pages that have just been lost.
-            has_more = self.relay_copies(frames, &mut credit)?;
+            can_relay_more = self.relay_copies(frames, &mut credit)?;
         }
+        let can_serve_more = self.serve_queue(frames, now, credit)?;
+        Ok(can_relay_more || can_serve_more)
+    }
+
+    /// Gives up the copies that `source` invalidates for `request`. The invalidation of those that
+    /// the node retains is queued again.
+    fn perform_invalidation<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        source: NodeId,
+        request: Request,
+        now: Micros,
+    ) -> Result<(), F::Error> {
+        // A page stays valid if the node has become its owner, or has another source for it.
+        let block = self.block(request.pages);
+        let affected = request.pages.mask & !block.owned & !block.sourced(|it| it != source);
+        let retained = self.retained(request.with(affected), now);
+        if retained != 0 {
+            self.invalidations.push((source, request.with(retained)));
+        }
+
+        let performed = request.with(request.pages.mask & !retained);
+        let lost = affected & !retained;
+        self.block(request.pages)
+            .remove_source(source, performed.pages.mask);
+        self.relay_invalidation(source, performed, lost);
+        self.give_up(frames, request.with(lost), now)
+    }
+
+    /// Serves the queued requests oldest first, as far as possible. Those of other caches need
+    /// `credit`, and wait while the cache is frozen. Returns whether more could be served.
+    fn serve_queue<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        now: Micros,
+        mut credit: usize,
+    ) -> Result<bool, F::Error> {
         let is_frozen = self.snapshot.is_frozen && !mutant::triggers(Mutant::ServeWhileFrozen);
-        let (mut reserved, mut rest) = (BTreeMap::new(), Vec::new());
+        let mut lacks_credit = false;
+        // By block, the pages that an earlier request waits for, which later ones must not take.
+        let mut reserved = BTreeMap::new();
+        let mut unserved = Vec::new();
         for request in std::mem::take(&mut self.queue) {
             let is_own = request.requester == self.id;
             if !is_own && (credit == 0 || is_frozen) {
-                has_more |= !is_frozen;
-                rest.push(request);
+                lacks_credit |= !is_frozen;
+                unserved.push(request);
                 continue;
             }
+
             let request = self.forward(request);
             let reserved = reserved.entry(request.pages.block).or_insert(0);
-            let startable = match is_own {
-                true => request.pages.mask,
-                false => request.pages.mask & !*reserved & !self.retained(request, now),
+            let blocked = if is_own {
+                0
+            } else {
+                *reserved | self.retained(request, now)
             };
-            let ready = self.prepare(frames, request.with(startable), reserved)?;
-            match is_own {
-                _ if ready.pages.mask == 0 => {}
-                true => self.on_permitted(frames, ready.pages, ready.claim.into(), now)?,
-                false => credit = credit.saturating_sub(self.supply(frames, ready, now)?),
+            let ready = self.prepare(
+                frames,
+                request.with(request.pages.mask & !blocked),
+                reserved,
+            )?;
+            if ready.pages.mask != 0 {
+                if is_own {
+                    self.on_permitted(frames, ready.pages, ready.claim.into(), now)?;
+                } else {
+                    credit = credit.saturating_sub(self.supply(frames, ready, now)?);
+                }
             }
             let waiting = request.pages.mask & !ready.pages.mask;
-            rest.extend((waiting != 0).then_some(request.with(waiting)));
+            if waiting != 0 {
+                unserved.push(request.with(waiting));
+            }
         }
-        has_more |= !self.queue.is_empty();
-        self.queue.splice(..0, rest);
-        Ok(has_more)
+        // Serving may have queued new requests, which come after the old ones.
+        let has_new_requests = !self.queue.is_empty();
+        self.queue.splice(..0, unserved);
+        Ok(lacks_credit || has_new_requests)
     }
 
     /// Invalidates the copies that prevent `request`, and adds their pages to `reserved`. Returns
@@ -134,178 +177,44 @@ impl Cache {
     ) -> Result<Request, F::Error> {
         // Other nodes may still use their copies if only this one is known to have arrived.
         let is_early = request.phase > self.phase && self.arrived == Some(request.phase);
-        let (block, requester) = (self.block(request.pages), request.requester);
+        let requester = request.requester;
+        let block = self.block(request.pages);
         let invalidating = block.invalidating();
         if request.claim == Claim::Read {
             return Ok(request.with(request.pages.mask & !invalidating));
         }
+
         let mut copies = block.copies(|it| it != requester);
         if is_early {
             request.pages.mask &= !copies;
         } else if mutant::triggers(Mutant::SkipInvalidation) {
-            (block.holders).retain(|it| it.node == requester || it.invalidating != 0);
+            block
+                .holders
+                .retain(|it| it.node == requester || it.invalidating != 0);
             copies = block.copies(|it| it != requester);
         }
         self.invalidate_copies(request, |it| it != requester);
         *reserved |= request.pages.mask & (copies | invalidating);
+
+        // A snapshot must copy its pages before they change.
         let ready = request.with(request.pages.mask & !copies & !invalidating);
         let unsaved = self.save(frames, ready.pages)?;
         Ok(ready.with(ready.pages.mask & !unsaved))
     }
 
-    /// Invalidates the copies of the pages of `request` at the nodes that pass `filter`.
+    /// Sends an invalidation for the pages of `request` to each holder that passes `filter`, unless
+    /// one is already on its way.
     pub(super) fn invalidate_copies(&mut self, request: Request, filter: impl Fn(NodeId) -> bool) {
-        let block = self.blocks.get_mut(&request.pages.block);
-        let holders = block.into_iter().flat_map(|it| &mut it.holders);
-        for holder in holders.filter(|it| filter(it.node)) {
+        let Some(block) = self.blocks.get_mut(&request.pages.block) else {
+            return;
+        };
+        for holder in block.holders.iter_mut().filter(|it| filter(it.node)) {
             let mask = request.pages.mask & holder.copies & !holder.invalidating;
-            holder.invalidating |= mask;
-            let message = (holder.node, Message::Invalidate(request.with(mask)));
-            self.messages.extend((mask != 0).then_some(message));
-        }
-    }
-
-    /// Sends the pages of a prepared `request`, and returns the size of their contents.
-    fn supply<F: Frames>(
-        &mut self,
-        frames: &mut F,
-        request: Request,
-        now: Micros,
-    ) -> Result<usize, F::Error> {
-        let request = self.redirect(request);
-        if request.pages.mask == 0 {
-            return Ok(0);
-        }
-        let (block, requester) = (&self.blocks[&request.pages.block], request.requester);
-        let optional = request.with(request.optional & block.owned & !block.invalidating());
-        let optional = optional.pages.mask & !self.retained(optional, now) & !block.contended;
-        let all = request.pages.with(request.pages.mask | optional);
-        let unneeded = frames.unneeded(all) & block.permitted(Access::Write);
-        let unneeded = unneeded & !self.pinned(all, Access::Write, |_| true);
-        let has_copy = block.copies(|it| it == requester);
-        let (copied, moved) = match request.claim {
-            Claim::Read => (all.mask & !unneeded & !has_copy, unneeded),
-            Claim::Write | Claim::Discard => (0, request.pages.mask | unneeded),
-        };
-        let lacking = match request.claim {
-            Claim::Discard => 0,
-            Claim::Read | Claim::Write => !has_copy,
-        };
-        // Evicted pages must not count as modified.
-        let access = match request.age {
-            EVICTION_AGE => Access::Read,
-            _ => request.claim.into(),
-        };
-        let mut size = 0;
-        for (mask, is_moved) in [(copied, false), (moved, true)] {
-            let (pages, id) = (all.with(mask), self.id);
-            let block = self.block(pages);
-            let needed = pages.with(mask & lacking);
-            if mask == 0 {
-                continue;
+            if mask != 0 {
+                holder.invalidating |= mask;
+                self.messages
+                    .push_back((holder.node, Message::Invalidate(request.with(mask))));
             }
-            let is_early = mutant::triggers(Mutant::CopyBeforeProtect);
-            let early = is_early.then(|| block.read(frames, needed));
-            let (written, used) = (mask & block.writable, block.mapped(Access::Read));
-            // Stop the writers before the pages are copied, or their last stores would be lost.
-            block.protect(frames, pages)?;
-            let contents = early.unwrap_or_else(|| block.read(frames, needed))?;
-            // Memory does not observe its modifications.
-            let modified = mask & if id == MEMORY { !0 } else { block.modified };
-            if is_moved {
-                block.remove_copies(requester, mask);
-                block.set_owner(requester, mask);
-                block.popular.remove(mask);
-                (block.owned, block.modified) = (block.owned & !mask, block.modified & !mask);
-            } else {
-                block.add_copies(requester, mask);
-                block.history.set_used(mask & !used, Access::Read);
-            }
-            // The new owner may list this cache, because it has relayed a copy meanwhile.
-            let lost = mask & !block.sourced(|_| true);
-            size += contents.pages.bytes();
-            self.migratory.on_release(&contents);
-            self.snapshot.in_transit += i64::from(is_moved);
-            let supply = Supply {
-                pages,
-                access,
-                ownership: is_moved.then_some(modified),
-                is_relayed: false,
-                contents,
-            };
-            (self.messages).push_back((requester, Message::Supply(supply)));
-            if is_moved {
-                self.evict(frames, pages.with(lost), now)?;
-                self.on_loss(request.with(lost & used), Access::Read);
-            } else {
-                self.on_loss(request.with(written), Access::Write);
-            }
-        }
-        Ok(size)
-    }
-
-    /// Gives up the copies that `request` invalidates.
-    fn give_up<F: Frames>(
-        &mut self,
-        frames: &mut F,
-        request: Request,
-        now: Micros,
-    ) -> Result<(), F::Error> {
-        let used = request.pages.mask & self.block(request.pages).mapped(Access::Read);
-        self.evict(frames, request.pages, now)?;
-        self.on_loss(request.with(used), Access::Read);
-        Ok(())
-    }
-
-    /// Makes read-only `pages` invalid, and frees their frames now or soon.
-    fn evict<F: Frames>(
-        &mut self,
-        frames: &mut F,
-        pages: Pages,
-        now: Micros,
-    ) -> Result<(), F::Error> {
-        let invalidation = self.invalidation;
-        self.gained_pages -= i64::from(pages.mask.count_ones());
-        let block = self.block(pages);
-        let mapped = pages.mask & block.mapped(Access::Read);
-        let lazy = match invalidation {
-            Invalidation::Adaptive => block.lazy,
-            Invalidation::Immediate => 0,
-            Invalidation::Delayed => !0,
-        };
-        block.invalidate(pages.mask);
-        let [lazy, eager] = [lazy, !lazy].map(|it| pages.with(mapped & it));
-        (self.outdated).extend((lazy.mask != 0).then_some((lazy, now + INVALIDATION_DELAY)));
-        frames.evict(eager)
-    }
-
-    /// Records that pages which the threads have used no longer permit `access`, due to `cause`.
-    /// Requests those whose next use is predictable.
-    fn on_loss(&mut self, cause: Request, access: Access) {
-        let (pages, phase) = (cause.pages, cause.phase.max(self.phase));
-        if pages.mask == 0 {
-            return;
-        }
-        self.note_loss(pages);
-        if cause.age == 0 && cause.requester != MEMORY {
-            self.block(pages).pushed.insert(phase, pages.mask);
-        }
-        // Pages that are unmapped, or evicted for lack of memory, are not requested again.
-        let is_shared = cause.claim != Claim::Discard && cause.age != EVICTION_AGE;
-        let position = self.arrived.and(self.arrivals.position(phase));
-        let Some(position) = position.filter(|_| is_shared) else {
-            return;
-        };
-        let history = &mut self.block(pages).history;
-        for it in history.on_loss(pages.mask, access, position, phase) {
-            self.submit(Request {
-                requester: self.id,
-                pages: pages.with(it.mask),
-                optional: 0,
-                claim: it.access.into(),
-                phase: it.phase,
-                age: 0,
-            });
         }
     }
 }

@@ -34,18 +34,31 @@ pub struct Ownership {
     /// Number of ownership transfers that the cache has sent, minus those that it has received. If
     /// the sum over all caches is zero, each page is in exactly one of their lists.
     pub in_transit: i64,
-    /// The owned pages, each with the mask of those that may have changed since the last snapshot.
-    pub pages: Vec<(Pages, u64)>,
+    /// The owned pages.
+    pub pages: Vec<OwnedPages>,
+}
+
+/// The pages of one block that a cache owns.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct OwnedPages {
+    /// The pages.
+    pub pages: Pages,
+    /// The mask of those that may have changed since the last snapshot.
+    pub modified: u64,
 }
 
 impl Cache {
-    /// Stops serving other caches until [`thaw`](Self::thaw) is called. This may be repeated.
+    /// Stops serving other caches until [`thaw`](Self::thaw) is called, and returns the owned
+    /// pages. This may be repeated.
     pub fn freeze(&mut self) -> Ownership {
         self.snapshot.is_frozen = true;
-        let blocks = self.blocks.iter().filter(|it| it.1.owned != 0);
+        let blocks = self.blocks.iter().filter(|(_, it)| it.owned != 0);
         let pages = blocks.map(|(&block, it)| {
             let mask = it.owned;
-            (Pages { block, mask }, it.modified)
+            OwnedPages {
+                pages: Pages { block, mask },
+                modified: it.modified,
+            }
         });
         Ownership {
             in_transit: self.snapshot.in_transit,
@@ -66,6 +79,7 @@ impl Cache {
         pages: impl IntoIterator<Item = Pages>,
         capacity: usize,
     ) -> Result<(), F::Error> {
+        // The next write to each page faults, which saves the page and marks it as modified.
         for (&block, it) in &mut self.blocks {
             it.protect(frames, Pages { block, mask: !0 })?;
             it.modified = 0;
@@ -73,8 +87,9 @@ impl Cache {
         for pages in pages {
             let block = self.block(pages);
             block.unsaved |= pages.mask & block.owned;
-            let number = (block.unsaved != 0).then_some(pages.block);
-            self.snapshot.blocks.extend(number);
+            if block.unsaved != 0 {
+                self.snapshot.blocks.insert(pages.block);
+            }
         }
         self.snapshot.capacity = capacity;
         Ok(())
@@ -97,7 +112,8 @@ impl Cache {
         for number in std::mem::take(&mut self.snapshot.blocks) {
             self.blocks.entry(number).and_modify(|it| it.unsaved = 0);
         }
-        (self.snapshot.buffer, self.snapshot.buffered) = Default::default();
+        self.snapshot.buffer = VecDeque::new();
+        self.snapshot.buffered = 0;
     }
 
     /// Returns the number of owned pages that may have changed since the last snapshot.

@@ -65,43 +65,61 @@ pub(super) struct Thrashing {
 }
 
 impl Thrashing {
-    /// Advances the clock, and records the state from `now` on.
+    /// Accounts for the time since the last call, and records the state from `now` on.
     pub(super) fn observe(&mut self, node_state: NodeState, now: Micros) {
-        let elapsed = now - std::mem::replace(&mut self.observed_at, now);
-        let previous = std::mem::replace(&mut self.node_state, node_state);
-        let short = elapsed.min(WAIT_MAX.saturating_sub(self.duration));
-        let (wasted, useful) = match previous {
-            NodeState::Stalled if elapsed > WAIT_MAX => (0, 0),
-            NodeState::Stalled => (elapsed, 0),
-            NodeState::Idle => (0, elapsed - short),
-            NodeState::Running => {
-                let overhead = elapsed.min(self.overhead);
-                self.overhead -= overhead;
-                (overhead, elapsed - overhead)
-            }
-        };
-        self.duration = if previous == node_state {
+        let elapsed = now - self.observed_at;
+        let spent = self.divide(elapsed);
+        self.clock.wasted += spent.wasted;
+        self.clock.useful += spent.useful;
+        self.update_buckets(spent);
+
+        self.duration = if node_state == self.node_state {
             self.duration + elapsed
         } else {
             0
         };
-        self.clock.wasted += wasted;
-        self.clock.useful += useful;
+        self.node_state = node_state;
+        self.observed_at = now;
+    }
+
+    /// Divides the time that has `elapsed` in the current state into wasted and useful time. Long
+    /// waits for pages and short sleeps count as neither.
+    fn divide(&mut self, elapsed: Micros) -> Clock {
+        let mut spent = Clock::default();
+        match self.node_state {
+            NodeState::Stalled if elapsed > WAIT_MAX => {}
+            NodeState::Stalled => spent.wasted = elapsed,
+            NodeState::Idle => {
+                let short_sleep = WAIT_MAX.saturating_sub(self.duration);
+                spent.useful = elapsed.saturating_sub(short_sleep);
+            }
+            NodeState::Running => {
+                spent.wasted = elapsed.min(self.overhead);
+                spent.useful = elapsed - spent.wasted;
+                self.overhead -= spent.wasted;
+            }
+        }
+        spent
+    }
+
+    /// Fills the two leaky buckets with the time wasted on refaults, and drains them in proportion
+    /// to the useful time.
+    fn update_buckets(&mut self, spent: Clock) {
         let avoidable = if self.is_refault || self.slice.is_some() {
-            wasted
+            spent.wasted
         } else {
             0
         };
-        let relief = match (previous, self.slice) {
+        let relief = match (self.node_state, self.slice) {
             (NodeState::Idle, _) => 0,
-            (_, Some(_)) => useful / AMORTIZATION,
-            (_, None) => useful / 2,
+            (_, Some(_)) => spent.useful / AMORTIZATION,
+            (_, None) => spent.useful / 2,
         };
         self.pressure = (self.pressure + avoidable)
             .saturating_sub(relief)
             .min(SLICE_MAX);
         self.score = (self.score + avoidable)
-            .saturating_sub(useful * 3 / 2)
+            .saturating_sub(spent.useful * 3 / 2)
             .min(SCORE_MAX);
     }
 
@@ -113,21 +131,30 @@ impl Thrashing {
     /// Counts the time until the next observation as wasted.
     pub(super) fn on_message(&mut self, now: Micros) {
         self.observe(NodeState::Stalled, now);
-        (self.overhead, self.duration) = (SWITCH_COST, 0);
+        self.overhead = SWITCH_COST;
+        self.duration = 0;
     }
 
-    /// Records a fault, and returns whether it begins a slice.
-    pub(super) fn on_fault(&mut self, is_refault: bool) -> bool {
-        self.is_refault = is_refault;
-        if self.slice.is_some() || !is_refault || self.score < THRESHOLD {
+    /// Records a fault that is not a refault, so that its wait is no sign of thrashing.
+    pub(super) fn on_first_fault(&mut self) {
+        self.is_refault = false;
+    }
+
+    /// Records a fault on a page that the node has fetched and lost since the latest barrier.
+    /// Begins a slice and returns `true` if such faults have wasted enough time.
+    pub(super) fn on_refault(&mut self) -> bool {
+        self.is_refault = true;
+        if self.slice.is_some() || self.score < THRESHOLD {
             return false;
         }
-        let previous = std::mem::replace(&mut self.slice_start, self.clock);
-        self.transfer_cost = (self.clock.wasted - previous.wasted).max(self.transfer_cost / 2);
-        let phase = self.clock.total() - self.phase_start.total();
+        let wasted_since_last_slice = self.clock.wasted - self.slice_start.wasted;
+        self.transfer_cost = wasted_since_last_slice.max(self.transfer_cost / 2);
+        self.slice_start = self.clock;
+
+        let time_in_phase = self.clock.total() - self.phase_start.total();
         let length = self
             .pressure
-            .min(phase)
+            .min(time_in_phase)
             .min(AMORTIZATION * self.transfer_cost);
         self.slice = Some(length.max(SLICE_MIN));
         true
@@ -135,7 +162,9 @@ impl Thrashing {
 
     /// Records a barrier, which ends a slice.
     pub(super) fn on_barrier(&mut self) {
-        (self.score, self.is_refault, self.phase_start) = (0, false, self.clock);
+        self.score = 0;
+        self.is_refault = false;
+        self.phase_start = self.clock;
         self.slice = None;
     }
 
@@ -151,19 +180,21 @@ impl Thrashing {
             .is_some_and(|it| it == 0 || self.node_state == NodeState::Idle);
         if is_over {
             // If the thrashing continues, the next slice should begin soon.
-            (self.slice, self.score) = (None, self.score.max(THRESHOLD / 2));
+            self.score = self.score.max(THRESHOLD / 2);
+            self.slice = None;
         }
     }
 
+    /// Returns how much of the current slice is left, on the node's own clock.
     fn remaining(&self) -> Option<Micros> {
         Some((self.slice_start.total() + self.slice?).saturating_sub(self.clock.total()))
     }
 
     /// Returns when the slice ends. A node that waits for a page observes its arrival anyway.
     pub(super) fn deadline(&self) -> Option<Micros> {
-        let remaining = self
-            .remaining()
-            .filter(|_| self.node_state == NodeState::Running)?;
-        Some(self.observed_at + remaining)
+        if self.node_state != NodeState::Running {
+            return None;
+        }
+        Some(self.observed_at + self.remaining()?)
     }
 }

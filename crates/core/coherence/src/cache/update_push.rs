@@ -17,22 +17,24 @@
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use crate::{Access, Phase};
+use crate::{Access, ByAccess, Phase};
 
 /// Number of recent barriers whose call sites identify a position in the program.
 const CONTEXT: usize = 4;
 /// Maximum number of rules per block.
 const RULES_MAX: usize = 64;
-/// The uses of a rule that check it. After the last, it is checked at that interval.
-const CHECKS: [u64; 3] = [4, 32, 256];
+/// The early uses of a rule that check it, and the interval between later checks.
+const CHECKS: [u64; 2] = [4, 32];
+const CHECK_INTERVAL: u64 = 256;
 
 /// The barriers at which the node's threads have recently arrived, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals(VecDeque<(Phase, [u64; CONTEXT])>);
 
 impl Arrivals {
+    /// Records the arrival at `phase` with its call `site` and the previous sites, newest first.
     pub(super) fn push(&mut self, phase: Phase, site: u64) {
-        let mut sites = self.0.back().map_or([0; CONTEXT], |it| it.1);
+        let mut sites = self.0.back().map_or([0; CONTEXT], |(_, sites)| *sites);
         sites.rotate_right(1);
         sites[0] = site;
         self.0.drain(..self.0.len().saturating_sub(CONTEXT));
@@ -41,21 +43,23 @@ impl Arrivals {
 
     /// Identifies the position in the program at which `phase` begins.
     pub(super) fn position(&self, phase: Phase) -> Option<u64> {
-        let (arrived, sites) = self.0.iter().find(|it| it.0 >= phase)?;
+        let (arrived, sites) = self.0.iter().find(|(arrived, _)| *arrived >= phase)?;
         Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((arrived - phase, sites)))
     }
 }
 
+/// The pages that were lost in one phase, which began at a position in the program.
 #[derive(Debug)]
 struct Loss {
     position: u64,
     phase: Phase,
     /// The pages that have not been read since, and those that have not been written.
-    unused: [u64; 2],
+    unused: ByAccess<u64>,
     /// The pages that have become unreadable.
     invalidated: u64,
 }
 
+/// The pages in `mask` need `access` again `distance` phases after they are lost at `position`.
 #[derive(Debug)]
 struct Rule {
     position: u64,
@@ -66,8 +70,46 @@ struct Rule {
     /// Number of phases in which the rule has applied, and the latest of them.
     uses: u64,
     used_in: Phase,
-    /// The pages that are checked in that phase, and those that have failed the previous check.
-    probes: [u64; 2],
+    /// The ends of ranges that are checked in that phase, and those that have failed the previous
+    /// check.
+    probes: u64,
+    failed_probes: u64,
+}
+
+impl Rule {
+    /// Predicts the next use of the `lost` pages of this rule, which were lost in `phase`.
+    ///
+    /// The pages that are due for a check leave the rule. They rejoin it if a thread faults on
+    /// them.
+    fn apply(&mut self, lost: u64, phase: Phase) -> Prediction {
+        if self.used_in != phase {
+            self.used_in = phase;
+            self.uses += 1;
+            self.failed_probes = self.probes & !self.mask;
+            self.probes = 0;
+        }
+        let is_check_due = CHECKS.contains(&self.uses) || self.uses.is_multiple_of(CHECK_INTERVAL);
+        let inner_pages = lost << 1 & lost >> 1;
+        let ends = if is_check_due { lost & !inner_pages } else { 0 };
+        let checked = if self.failed_probes == 0 { ends } else { lost };
+        self.mask &= !checked;
+        self.probes |= ends;
+        Prediction {
+            phase: phase + self.distance,
+            access: self.access,
+            mask: lost,
+            checked,
+        }
+    }
+}
+
+/// When a fault occurs, relative to the first read of its page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Timing {
+    Prompt,
+    /// A write long after the first read. Other nodes may read the page in between, so one push
+    /// must not serve both.
+    LateWrite,
 }
 
 /// Pages that have been requested for a phase, and have not been supplied since.
@@ -91,8 +133,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records that the pages in `mask` have lost `access` in `phase`. Returns the requests to
-    /// make.
+    /// Records that the pages in `mask` have lost `access` in `phase`, at a `position` in the
+    /// program. Returns the requests that the rules for that position predict.
     pub(super) fn on_loss(
         &mut self,
         mask: u64,
@@ -100,89 +142,90 @@ impl History {
         position: u64,
         phase: Phase,
     ) -> Vec<Prediction> {
+        let lost = ByAccess {
+            read: if access == Access::Read { mask } else { 0 },
+            write: mask,
+        };
+        // Earlier losses of these pages no longer count.
         self.set_used(mask, Access::Write);
-        let unused = [if access == Access::Read { mask } else { 0 }, mask];
-        match self.losses.last_mut().filter(|it| it.phase == phase) {
-            Some(last) => {
-                last.unused = [0, 1].map(|it| last.unused[it] | unused[it]);
-                last.invalidated |= unused[0];
-            }
-            None => self.losses.push(Loss {
-                position,
-                phase,
-                unused,
-                invalidated: unused[0],
-            }),
-        }
-        let mut new = Vec::new();
+        self.record_loss(lost, position, phase);
+
+        let mut predictions = Vec::new();
         self.checked &= !mask;
-        for rule in self.rules.iter_mut().filter(|it| it.position == position) {
-            let mask = rule.mask & unused[rule.access as usize];
-            if mask == 0 {
-                continue;
+        for rule in &mut self.rules {
+            let lost_of_rule = rule.mask & lost[rule.access];
+            if rule.position == position && lost_of_rule != 0 {
+                let prediction = rule.apply(lost_of_rule, phase);
+                self.checked |= prediction.checked;
+                predictions.push(prediction);
             }
-            if std::mem::replace(&mut rule.used_in, phase) != phase {
-                rule.uses += 1;
-                rule.probes = [0, rule.probes[0] & !rule.mask];
-            }
-            let is_due = CHECKS.contains(&rule.uses) || rule.uses.is_multiple_of(CHECKS[2]);
-            let ends = if is_due {
-                mask & !(mask << 1 & mask >> 1)
-            } else {
-                0
-            };
-            let checked = if rule.probes[1] == 0 { ends } else { mask };
-            (rule.mask, rule.probes[0]) = (rule.mask & !checked, rule.probes[0] | ends);
-            self.checked |= checked;
-            new.push(Prediction {
-                phase: phase + rule.distance,
-                access: rule.access,
-                mask,
-                checked,
-            });
         }
-        for write in new.clone().iter().filter(|it| it.access == Access::Write) {
-            let later = |it: &&mut Prediction| it.access == Access::Read && it.phase >= write.phase;
-            (new.iter_mut().filter(later)).for_each(|it| it.mask &= !write.mask);
-        }
-        new.retain(|it| it.mask != 0);
-        self.predictions.extend(&new);
-        new
+        remove_covered_reads(&mut predictions);
+        self.predictions.extend(&predictions);
+        predictions
     }
 
-    /// Learns from a fault on the page in `mask`. A write that `is_late` is not predicted together
-    /// with the first read, because other nodes may read the page in between.
-    pub(super) fn on_fault(&mut self, mask: u64, access: Access, phase: Phase, is_late: bool) {
-        let is_first_use = |it: &&Loss| it.unused[access as usize] & mask != 0;
-        let Some(loss) = self.losses.iter().find(is_first_use) else {
+    /// Starts to observe the next use of the pages that were `lost` in `phase`.
+    fn record_loss(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) {
+        match self.losses.last_mut() {
+            Some(last) if last.phase == phase => {
+                last.unused.read |= lost.read;
+                last.unused.write |= lost.write;
+                last.invalidated |= lost.read;
+            }
+            _ => self.losses.push(Loss {
+                position,
+                phase,
+                unused: lost,
+                invalidated: lost.read,
+            }),
+        }
+    }
+
+    /// If a fault in `phase` is the first use of `page` since its loss, moves the page to the rule
+    /// for the distance between the two. A page that is needed in the same phase cannot be pushed.
+    pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
+        let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
             return;
         };
-        let (position, mut distance) = (loss.position, phase.saturating_sub(loss.phase));
-        let is_read = |it: &Rule| {
-            (it.position, it.distance, it.access) == (position, distance, Access::Read)
-                && it.mask & mask != 0
+        let position = loss.position;
+        let mut distance = phase.saturating_sub(loss.phase);
+        let pushes_for_reading = |rule: &Rule| {
+            rule.position == position
+                && rule.distance == distance
+                && rule.access == Access::Read
+                && rule.mask & page != 0
         };
-        if is_late && loss.invalidated & mask != 0 && self.rules.iter().any(is_read) {
+        if timing == Timing::LateWrite
+            && loss.invalidated & page != 0
+            && self.rules.iter().any(pushes_for_reading)
+        {
             distance = 0;
         }
-        self.set_used(mask, access);
-        let mut is_known = distance == 0;
-        let is_alike = |it: &&mut Rule| (it.position, it.access) == (position, access);
+        self.set_used(page, access);
+
+        let mut has_rule = false;
+        let is_alike = |rule: &&mut Rule| rule.position == position && rule.access == access;
         for rule in self.rules.iter_mut().filter(is_alike) {
-            is_known |= rule.distance == distance;
-            rule.mask = rule.mask & !mask | if rule.distance == distance { mask } else { 0 };
+            if rule.distance == distance {
+                rule.mask |= page;
+                has_rule = true;
+            } else {
+                rule.mask &= !page;
+            }
         }
-        if !is_known {
+        if !has_rule && distance > 0 {
             self.rules.truncate(RULES_MAX - 1);
             self.rules.push_front(Rule {
                 position,
                 distance,
                 access,
-                mask,
+                mask: page,
                 learned_in: phase,
                 uses: 0,
                 used_in: 0,
-                probes: [0; 2],
+                probes: 0,
+                failed_probes: 0,
             });
         }
     }
@@ -195,10 +238,13 @@ impl History {
     /// Notes that the pages in `mask` now permit `access`. Returns those that can be mapped,
     /// because their use need not be observed.
     pub(super) fn on_supply(&mut self, mask: u64, access: Access) -> u64 {
+        // A rule that is not being checked is trusted, so its pages count as used.
         let mut trusted = 0;
-        for it in self.predictions.iter_mut().filter(|it| it.access <= access) {
-            trusted |= (it.mask & !it.checked & mask) * u64::from(it.access == access);
-            it.mask &= !mask;
+        for prediction in self.predictions.iter_mut().filter(|it| it.access <= access) {
+            if prediction.access == access {
+                trusted |= prediction.mask & !prediction.checked & mask;
+            }
+            prediction.mask &= !mask;
         }
         self.predictions.retain(|it| it.mask != 0);
         self.set_used(trusted, access);
@@ -214,23 +260,46 @@ impl History {
 
     /// Returns the pages whose next `access` is to be observed.
     pub(super) fn unused(&self, access: Access) -> u64 {
-        (self.losses.iter()).fold(0, |all, it| all | it.unused[access as usize])
+        self.losses
+            .iter()
+            .fold(0, |all, it| all | it.unused[access])
     }
 
     /// Returns the pages that were lost in the same phase as the page in `mask`, if they have not
     /// had an `access` since.
     pub(super) fn lost_with(&self, mask: u64, access: Access) -> Option<u64> {
-        let mut unused = self.losses.iter().map(|it| it.unused[access as usize]);
+        let mut unused = self.losses.iter().map(|it| it.unused[access]);
         unused.find(|it| it & mask != 0)
     }
 
-    /// Stops observing the pages in `mask` for `access`.
+    /// Stops observing the pages in `mask` for `access`. Writing includes reading.
     pub(super) fn set_used(&mut self, mask: u64, access: Access) {
         for loss in &mut self.losses {
-            (loss.unused[..=access as usize].iter_mut()).for_each(|it| *it &= !mask);
+            loss.unused.read &= !mask;
+            if access == Access::Write {
+                loss.unused.write &= !mask;
+            }
         }
-        self.losses.retain(|it| it.unused != [0; 2]);
+        self.losses
+            .retain(|it| it.unused.read | it.unused.write != 0);
     }
+}
+
+/// Removes the pages from the predicted reads that a write in the same or an earlier phase fetches
+/// anyway.
+fn remove_covered_reads(predictions: &mut Vec<Prediction>) {
+    for index in 0..predictions.len() {
+        let write = predictions[index];
+        if write.access != Access::Write {
+            continue;
+        }
+        for read in predictions.iter_mut() {
+            if read.access == Access::Read && read.phase >= write.phase {
+                read.mask &= !write.mask;
+            }
+        }
+    }
+    predictions.retain(|it| it.mask != 0);
 }
 
 #[cfg(test)]
@@ -246,7 +315,7 @@ mod tests {
             assert!(predicted.iter().all(|it| it.phase == phase + 2));
             let faults = used & !history.on_supply(mask, Access::Read);
             for page in [1, 2, 4, 8].into_iter().filter(|it| it & faults != 0) {
-                history.on_fault(page, Access::Read, phase + 2, false);
+                history.on_fault(page, Access::Read, phase + 2, Timing::Prompt);
             }
             (mask, faults)
         };

@@ -22,17 +22,31 @@
 //! 3. A barrier releases exactly as many threads as its count. Its arrivals never share a queue
 //!    with ordinary waiters, which have entered the barrier through memory.
 
+mod manager;
+mod queues;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_wire::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use crate::{Micros, NodeId, PinId, ThreadId};
+use manager::Manager;
+use queues::Queues;
 
 /// One in this many wake-ups is left to the manager, so that other nodes' waiters do not starve.
 const FAIRNESS_PERIOD: u64 = 64;
 /// Maximum time for which an arrival at a barrier waits for the node's other threads.
 const COMBINING_TIME: Micros = 1000;
+
+/// Selects the waiters of a futex.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Futex {
+    /// The address of the futex word.
+    pub address: u64,
+    /// A wake-up applies to the waiters whose bitset shares a bit with its own.
+    pub bitset: u32,
+}
 
 /// One wait of a thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +59,13 @@ pub struct Waiter {
     address: u64,
     /// Only a wake-up that shares a bit with this mask applies. It is zero at a barrier.
     bitset: u32,
+}
+
+impl Waiter {
+    /// Returns whether the thread waits at a barrier instead of for a wake-up.
+    fn is_arrival(self) -> bool {
+        self.bitset == 0
+    }
 }
 
 /// How a futex call has ended.
@@ -61,8 +82,11 @@ pub enum Outcome {
     TimedOut,
     /// The call has woken this many waiters.
     Woke(usize),
-    /// The barrier has opened. The flag is set for one of its threads.
-    Passed(bool),
+    /// The barrier has opened.
+    Passed {
+        /// Set for exactly one of its threads.
+        is_serial: bool,
+    },
     /// The thread has not entered the barrier, because another one may have done so through memory.
     Refused,
 }
@@ -74,8 +98,8 @@ pub enum FutexMessage {
     Wait(Waiter),
     /// Wakes waiters in the manager's queue.
     Wake {
-        /// The address and the bitset that select the waiters.
-        futex: (u64, u32),
+        /// Selects the waiters.
+        futex: Futex,
         /// The waiters that the node has resumed itself.
         resumed: Vec<Waiter>,
         /// Maximum number of further waiters.
@@ -105,31 +129,30 @@ pub enum FutexCommand {
 enum Pending {
     Nothing,
     Unpin(PinId),
-    /// The thread has woken the first number of waiters, and may wake the second one.
-    Resume(ThreadId, usize, usize),
+    /// The wake call of `thread` returns. It has `woken` some waiters on its own node, and the
+    /// manager may wake the `remaining` number.
+    Resume {
+        thread: ThreadId,
+        woken: usize,
+        remaining: usize,
+    },
 }
 
-/// The waiters by address, oldest first.
-#[derive(Debug, Default)]
-struct Queues(BTreeMap<u64, Vec<Waiter>>);
+/// A wait that ends at its deadline.
+#[derive(Debug, Clone, Copy)]
+struct TimedWait {
+    waiter: Waiter,
+    deadline: Micros,
+}
 
-impl Queues {
-    fn push(&mut self, waiter: Waiter) {
-        self.0.entry(waiter.address).or_default().push(waiter);
-    }
-
-    /// Removes and returns up to `count` waiters at `address` that match `filter`.
-    fn take(&mut self, address: u64, count: usize, filter: impl Fn(Waiter) -> bool) -> Vec<Waiter> {
-        let mut queue = self.0.remove(&address).unwrap_or_default();
-        let taken = Vec::from_iter(queue.extract_if(.., |it| filter(*it)).take(count));
-        self.0
-            .extend((!queue.is_empty()).then_some((address, queue)));
-        taken
-    }
-
-    fn remove(&mut self, waiter: Waiter) -> bool {
-        !self.take(waiter.address, 1, |it| it == waiter).is_empty()
-    }
+/// Arrivals at one barrier, which the node collects to send them in one message.
+#[derive(Debug)]
+struct Combining {
+    address: u64,
+    /// Number of threads that the barrier waits for.
+    count: usize,
+    arrivals: Vec<Waiter>,
+    deadline: Micros,
 }
 
 /// One node's waiters, and the futexes that it manages. It lasts until the threads of all nodes
@@ -139,16 +162,16 @@ pub struct Futexes {
     id: NodeId,
     nodes: NodeId,
     local: Queues,
-    managed: Queues,
-    deadlines: BTreeMap<ThreadId, (Micros, Waiter)>,
+    managed: Manager,
+    deadlines: BTreeMap<ThreadId, TimedWait>,
     /// The unanswered requests to each manager, oldest first.
     pending: BTreeMap<NodeId, VecDeque<Pending>>,
     /// The latest wait of each thread that a request of this node has ended.
     ended: BTreeMap<(NodeId, ThreadId), (Waiter, Outcome)>,
-    /// The arrivals at a barrier that have not been sent, with its count and their deadline.
-    combining: Option<(Vec<Waiter>, usize, Micros)>,
+    combining: Option<Combining>,
     /// Number of the node's threads that have passed the latest barrier.
     participants: usize,
+    /// Numbers of calls so far, for the tickets and for fairness.
     waits: u64,
     wakes: u64,
     commands: VecDeque<FutexCommand>,
@@ -178,7 +201,8 @@ impl Futexes {
         self.commands.pop_front()
     }
 
-    fn add_waiter(&mut self, thread: ThreadId, (address, bitset): (u64, u32)) -> Waiter {
+    /// Adds a new wait of `thread` to this node's queue.
+    fn add_waiter(&mut self, thread: ThreadId, Futex { address, bitset }: Futex) -> Waiter {
         self.waits += 1;
         let waiter = Waiter {
             thread,
@@ -191,101 +215,126 @@ impl Futexes {
         waiter
     }
 
-    /// Lets `thread` wait on the `futex` with this address and nonzero bitset. The `pin` must hold
-    /// the page in which the driver has compared the word.
-    pub fn wait(
-        &mut self,
-        thread: ThreadId,
-        futex: (u64, u32),
-        deadline: Option<Micros>,
-        pin: PinId,
-    ) {
+    /// Lets `thread` wait on `futex`, whose bitset must not be zero. The `pin` must hold the page
+    /// in which the driver has compared the word, and is released once the manager knows the
+    /// waiter.
+    pub fn wait(&mut self, thread: ThreadId, futex: Futex, deadline: Option<Micros>, pin: PinId) {
         let waiter = self.add_waiter(thread, futex);
-        (self.deadlines).extend(deadline.map(|it| (thread, (it, waiter))));
-        self.request(futex.0, FutexMessage::Wait(waiter), Pending::Unpin(pin));
+        if let Some(deadline) = deadline {
+            self.deadlines
+                .insert(thread, TimedWait { waiter, deadline });
+        }
+        self.request(
+            futex.address,
+            FutexMessage::Wait(waiter),
+            Pending::Unpin(pin),
+        );
     }
 
-    /// Lets `thread` wake up to `count` waiters of the `futex` with this address and bitset.
-    pub fn wake(&mut self, thread: ThreadId, futex: (u64, u32), count: usize) {
+    /// Lets `thread` wake up to `count` waiters of `futex`, starting with those on this node. The
+    /// thread waits for the manager's answer only if this node has too few.
+    pub fn wake(&mut self, thread: ThreadId, futex: Futex, count: usize) {
         self.wakes += 1;
-        let is_local = !self.wakes.is_multiple_of(FAIRNESS_PERIOD);
-        let resumed = (self.local).take(futex.0, count, |it| is_local && it.bitset & futex.1 != 0);
-        let (is_lock, is_managed) = (count == 1, false);
-        for it in &resumed {
-            let woken = Outcome::Woken {
-                is_lock,
-                is_managed,
-            };
-            self.resume(it.thread, woken);
+        let prefers_local = !self.wakes.is_multiple_of(FAIRNESS_PERIOD);
+        let is_selected = |waiter: Waiter| prefers_local && waiter.bitset & futex.bitset != 0;
+        let resumed = self.local.take(futex.address, count, is_selected);
+        let outcome = Outcome::Woken {
+            is_lock: count == 1,
+            is_managed: false,
+        };
+        for waiter in &resumed {
+            self.resume(waiter.thread, outcome);
         }
-        let (remaining, mut pending) = (count - resumed.len(), Pending::Nothing);
-        match remaining {
-            0 => self.resume(thread, Outcome::Woke(count)),
-            _ => pending = Pending::Resume(thread, resumed.len(), remaining),
-        }
+
+        let woken = resumed.len();
+        let remaining = count - woken;
+        let pending = if remaining == 0 {
+            self.resume(thread, Outcome::Woke(count));
+            Pending::Nothing
+        } else {
+            Pending::Resume {
+                thread,
+                woken,
+                remaining,
+            }
+        };
         let wake = FutexMessage::Wake {
             futex,
             resumed,
             remaining,
         };
-        self.request(futex.0, wake, pending);
+        self.request(futex.address, wake, pending);
     }
 
     /// Wakes all waiters at `address`, whose word a system call has changed. Only the futex's
     /// [manager](Self::manager) can do so.
     pub fn wake_all(&mut self, address: u64) {
-        let woken = self.managed.take(address, usize::MAX, |it| it.bitset != 0);
-        self.notify(&with_outcome(woken, false));
+        let ended = self.managed.wake_all(address);
+        self.notify(&ended);
     }
 
-    /// Lets `thread` wait until `count` threads have arrived at the barrier at `address`.
+    /// Lets `thread` wait until `count` threads have arrived at the barrier at `address`. The node
+    /// sends its arrivals together, once it has as many as have passed its latest barrier.
     pub fn arrive(&mut self, thread: ThreadId, address: u64, count: usize, now: Micros) {
-        if (self.combining.as_ref()).is_some_and(|it| (it.0[0].address, it.1) != (address, count)) {
+        if let Some(other) = &self.combining
+            && (other.address != address || other.count != count)
+        {
             self.send_arrivals();
         }
-        let waiter = self.add_waiter(thread, (address, 0));
-        let empty = (Vec::new(), count, now + COMBINING_TIME);
-        let (arrivals, ..) = self.combining.get_or_insert(empty);
-        arrivals.push(waiter);
+        let waiter = self.add_waiter(thread, Futex { address, bitset: 0 });
+        let combining = self.combining.get_or_insert(Combining {
+            address,
+            count,
+            arrivals: Vec::new(),
+            deadline: now + COMBINING_TIME,
+        });
+        combining.arrivals.push(waiter);
         // Earlier arrivals count too, so that the last thread never waits for the deadline.
-        if self.local.0[&address].len() >= self.participants.min(count) {
+        if self.local.at(address).len() >= self.participants.min(count) {
             self.send_arrivals();
         }
     }
 
+    /// Sends the collected barrier arrivals, if there are any, to the barrier's manager.
     fn send_arrivals(&mut self) {
-        if let Some((arrivals, count, _)) = self.combining.take() {
-            let address = arrivals[0].address;
-            self.request(
-                address,
-                FutexMessage::Arrive(arrivals, count),
-                Pending::Nothing,
-            );
+        if let Some(combining) = self.combining.take() {
+            let message = FutexMessage::Arrive(combining.arrivals, combining.count);
+            self.request(combining.address, message, Pending::Nothing);
         }
     }
 
-    /// Does the work that is due, and returns when to call this again.
+    /// Ends the waits that have timed out, and sends overdue barrier arrivals. Returns when to call
+    /// this again.
     pub fn advance(&mut self, now: Micros) -> Option<Micros> {
-        let expired = self.deadlines.values().filter(|it| it.0 <= now);
-        for waiter in Vec::from_iter(expired.map(|it| it.1)) {
-            // An earlier timeout may have woken all waiters.
-            if self.local.remove(waiter) {
-                self.resume(waiter.thread, Outcome::TimedOut);
-                let wake = FutexMessage::Wake {
-                    futex: (waiter.address, 0),
-                    resumed: vec![waiter],
-                    remaining: 0,
-                };
-                self.request(waiter.address, wake, Pending::Nothing);
-            }
+        let expired = self.deadlines.values().filter(|it| it.deadline <= now);
+        for waiter in Vec::from_iter(expired.map(|it| it.waiter)) {
+            self.time_out(waiter);
         }
-        if self.combining.as_ref().is_some_and(|it| it.2 <= now) {
+        if self.combining.as_ref().is_some_and(|it| it.deadline <= now) {
             self.send_arrivals();
         }
-        let deadlines = self.deadlines.values().map(|it| it.0);
-        deadlines
-            .chain(self.combining.as_ref().map(|it| it.2))
+        let wait_deadlines = self.deadlines.values().map(|it| it.deadline);
+        wait_deadlines
+            .chain(self.combining.as_ref().map(|it| it.deadline))
             .min()
+    }
+
+    /// Ends a wait at its deadline, and removes it from the manager's queue.
+    fn time_out(&mut self, waiter: Waiter) {
+        // An earlier timeout may have woken all waiters.
+        if !self.local.remove(waiter) {
+            return;
+        }
+        self.resume(waiter.thread, Outcome::TimedOut);
+        let wake = FutexMessage::Wake {
+            futex: Futex {
+                address: waiter.address,
+                bitset: 0,
+            },
+            resumed: vec![waiter],
+            remaining: 0,
+        };
+        self.request(waiter.address, wake, Pending::Nothing);
     }
 
     /// Returns whether a request is unanswered, so that the threads cannot [stop](Self::stop) yet.
@@ -300,77 +349,50 @@ impl Futexes {
     /// wait is in the second list of any node must continue with that outcome. The others repeat
     /// their calls.
     pub fn stop(&mut self) -> (Vec<Waiter>, Vec<(Waiter, Outcome)>) {
-        (self.deadlines, self.combining) = Default::default();
-        let waiters = std::mem::take(&mut self.local).0.into_values().flatten();
+        self.deadlines.clear();
+        self.combining = None;
+        let waiters = self.local.take_all();
         let ended = std::mem::take(&mut self.ended).into_values();
         let is_kept = |_: &_| !mutant::triggers(Mutant::LoseWakeAtStop);
-        (waiters.collect(), ended.filter(is_kept).collect())
+        (waiters, ended.filter(is_kept).collect())
     }
 
-    /// Handles a message from another node.
+    /// Handles a message from another node. As a manager, the node notifies the nodes of the
+    /// waiters that a request wakes, and then confirms the request.
     pub fn receive(&mut self, sender: NodeId, message: FutexMessage) {
         let ended = match message {
             FutexMessage::Woken(ended) => return self.on_woken(&ended),
             FutexMessage::Done(ended) => return self.on_done(sender, ended),
-            FutexMessage::Wait(waiter) => {
-                self.managed.push(waiter);
-                self.refuse_arrivals(waiter.address)
-            }
+            FutexMessage::Wait(waiter) => self.managed.on_wait(waiter),
             FutexMessage::Wake {
                 futex,
                 resumed,
                 remaining,
-            } => self.on_wake(futex, &resumed, remaining),
-            FutexMessage::Arrive(arrivals, count) => self.on_arrivals(arrivals, count),
+            } => self.managed.on_wake(futex, &resumed, remaining),
+            FutexMessage::Arrive(arrivals, count) => self.managed.on_arrivals(arrivals, count),
         };
         self.notify(&ended);
         self.send(sender, FutexMessage::Done(ended));
     }
 
-    fn on_wake(
-        &mut self,
-        (address, bitset): (u64, u32),
-        resumed: &[Waiter],
-        remaining: usize,
-    ) -> Vec<(Waiter, Outcome)> {
-        let crossed = resumed.iter().filter(|it| !self.managed.remove(**it));
-        let (count, bitset) = match crossed.count() {
-            1.. if !mutant::triggers(Mutant::LoseCrossedWake) => (usize::MAX, u32::MAX),
-            _ => (remaining, bitset),
-        };
-        let woken = (self.managed).take(address, count, |it| it.bitset & bitset != 0);
-        with_outcome(woken, resumed.len() + remaining == 1)
-    }
-
-    fn on_arrivals(&mut self, arrivals: Vec<Waiter>, count: usize) -> Vec<(Waiter, Outcome)> {
-        let Some(address) = arrivals.first().map(|it| it.address) else {
-            return Vec::new();
-        };
-        arrivals.into_iter().for_each(|it| self.managed.push(it));
-        if self.managed.0[&address].iter().any(|it| it.bitset != 0) {
-            return self.refuse_arrivals(address);
-        }
-        let (waiting, count) = (self.managed.0[&address].len(), count.max(1));
-        let passed = (self.managed).take(address, waiting - waiting % count, |_| true);
-        let outcomes = (1..).map(|it: usize| Outcome::Passed(it.is_multiple_of(count)));
-        passed.into_iter().zip(outcomes).collect()
-    }
-
-    fn refuse_arrivals(&mut self, address: u64) -> Vec<(Waiter, Outcome)> {
-        let is_refused = |it: Waiter| it.bitset == 0 && !mutant::triggers(Mutant::MixBarrierPaths);
-        let refused = self.managed.take(address, usize::MAX, is_refused);
-        Vec::from_iter(refused.into_iter().map(|it| (it, Outcome::Refused)))
-    }
-
     /// Sends each node one message with the waits of its threads that have `ended`.
     fn notify(&mut self, ended: &[(Waiter, Outcome)]) {
         let mut by_node: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
-        (ended.iter()).for_each(|it| by_node.entry(it.0.node).or_default().push(*it));
-        (by_node.into_iter()).for_each(|(node, it)| self.send(node, FutexMessage::Woken(it)));
+        for &(waiter, outcome) in ended {
+            by_node
+                .entry(waiter.node)
+                .or_default()
+                .push((waiter, outcome));
+        }
+        for (node, waits) in by_node {
+            self.send(node, FutexMessage::Woken(waits));
+        }
     }
 
+    /// Resumes the threads whose waits a manager has `ended`, unless this node has resumed them
+    /// already. After a barrier, notes how many of the node's threads take part in it.
     fn on_woken(&mut self, ended: &[(Waiter, Outcome)]) {
-        if let [(_, Outcome::Passed(_)), ..] = ended {
+        if let [(_, Outcome::Passed { .. }), ..] = ended {
             self.participants = ended.len();
         }
         for (waiter, outcome) in ended {
@@ -380,45 +402,49 @@ impl Futexes {
         }
     }
 
+    /// Completes the oldest request to `manager`, and remembers for [`stop`](Self::stop) which
+    /// waits that request has `ended`.
     fn on_done(&mut self, manager: NodeId, ended: Vec<(Waiter, Outcome)>) {
         match self.pending.entry(manager).or_default().pop_front() {
             Some(Pending::Unpin(pin)) => self.commands.push_back(FutexCommand::Unpin(pin)),
-            Some(Pending::Resume(thread, woken, remaining)) => {
+            Some(Pending::Resume {
+                thread,
+                woken,
+                remaining,
+            }) => {
                 self.resume(thread, Outcome::Woke(woken + ended.len().min(remaining)));
             }
             Some(Pending::Nothing) | None => {}
         }
-        for it in ended {
+        for wait @ (waiter, _) in ended {
             // The answers of two managers can overtake each other.
-            let known = self.ended.entry((it.0.node, it.0.thread)).or_insert(it);
-            *known = std::cmp::max_by_key(*known, it, |it| it.0.ticket);
+            let known = self
+                .ended
+                .entry((waiter.node, waiter.thread))
+                .or_insert(wait);
+            *known = std::cmp::max_by_key(*known, wait, |(waiter, _)| waiter.ticket);
         }
     }
 
     fn resume(&mut self, thread: ThreadId, outcome: Outcome) {
         self.deadlines.remove(&thread);
-        (self.commands).push_back(FutexCommand::Resume(thread, outcome));
+        self.commands
+            .push_back(FutexCommand::Resume(thread, outcome));
     }
 
+    /// Sends `message` to the manager of the futex at `address`, and notes what follows its answer.
     fn request(&mut self, address: u64, message: FutexMessage, pending: Pending) {
         let manager = Self::manager(address, self.nodes);
         self.pending.entry(manager).or_default().push_back(pending);
         self.send(manager, message);
     }
 
+    /// Queues `message` for `node`, or handles it immediately if that is this node.
     fn send(&mut self, node: NodeId, message: FutexMessage) {
-        match node == self.id {
-            true => self.receive(node, message),
-            false => self.commands.push_back(FutexCommand::Send(node, message)),
+        if node == self.id {
+            self.receive(node, message);
+        } else {
+            self.commands.push_back(FutexCommand::Send(node, message));
         }
     }
-}
-
-fn with_outcome(woken: Vec<Waiter>, is_lock: bool) -> Vec<(Waiter, Outcome)> {
-    let is_managed = true;
-    let outcome = Outcome::Woken {
-        is_lock,
-        is_managed,
-    };
-    Vec::from_iter(woken.into_iter().map(|it| (it, outcome)))
 }

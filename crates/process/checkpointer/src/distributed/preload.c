@@ -85,7 +85,7 @@ struct team {
 };
 
 #define TEAM ((struct team *)0x554001000000)
-_Static_assert(sizeof *TEAM == 64 << 10, "see team.rs");
+_Static_assert(sizeof *TEAM == 64 << 10, "see openmp.rs");
 
 /* A thread's state in a region. Its `size` is zero between regions. */
 struct task {

@@ -155,7 +155,7 @@ impl World {
         let (home, now) = (&mut self.home, self.machine.now);
         match (message, &mut home.phase) {
             (Message::Pages(round, message), _) if round >= home.rounds.0 => {
-                home.cache.receive(&mut home.memory, (node, message), now)?;
+                home.cache.receive(&mut home.memory, node, message, now)?;
             }
             (Message::Call(id, address, pages, claim), _) => {
                 let call = Call {
@@ -292,7 +292,7 @@ impl World {
         }
         let remote = owners.iter().flat_map(|it| &it.pages);
         let mut memory = self.home.memory.pages.clone();
-        for address in remote.clone().flat_map(|it| it.0.addresses()) {
+        for address in remote.clone().flat_map(|it| it.pages.addresses()) {
             let stored = self.checkpoint.memory.get(&address);
             memory.insert(address, stored.copied().unwrap_or_default());
         }
@@ -304,7 +304,9 @@ impl World {
             positions: positions.collect(),
         };
         self.home.saving = Some((checkpoint, self.nodes.len()));
-        self.broadcast(&Message::Save(remote.map(|it| it.0.with(it.1)).collect()));
+        self.broadcast(&Message::Save(
+            remote.map(|it| it.pages.with(it.modified)).collect(),
+        ));
         self.start_round(false);
         self.broadcast(&Message::SendSaved);
     }

@@ -190,7 +190,7 @@ impl Machine {
         self.cover(CoveragePoint::WaiterWoken, is_managed);
         self.cover(CoveragePoint::ArrivalRefused, outcome == Outcome::Refused);
         Ok(match outcome {
-            Outcome::Passed(_) => {
+            Outcome::Passed { .. } => {
                 let own = meetings(&self.threads[id]);
                 if self.threads.iter().any(|it| meetings(it) < own) {
                     return Err(Violation::new("barrier", format_args!("{id} passes early")));

@@ -2,8 +2,8 @@
 
 use plurix_coherence::Message::{self as PageMessage, Invalidated, Request, Supply};
 use plurix_coherence::{
-    Access, Barrier, Cache, Claim, Fault, FutexCommand, Futexes, Invalidation, MEMORY, Micros,
-    NodeId, NodeState, Pages, Phase, ThreadId,
+    Access, Arrival, Barrier, Cache, Claim, Fault, Futex, FutexCommand, Futexes, Invalidation,
+    MEMORY, Micros, NodeId, NodeState, Pages, Phase, ThreadId,
 };
 use plurix_wire::mutant::{self, Mutant};
 
@@ -176,7 +176,7 @@ impl World {
         // The threads learn something new, but not before their outdated pages are gone.
         machine.is_learning = matches!(message, Supply(_) | Invalidated(_));
         let now = machine.now;
-        cache.receive(machine, (sender, message), now)?;
+        cache.receive(machine, sender, message, now)?;
         machine.learn();
         let Some((pages, is_moved, is_relayed)) = supplied else {
             return Ok(());
@@ -205,7 +205,12 @@ impl World {
             let is_skipped = |it: &Operation| matches!(it, Operation::Synchronize(1));
             let has_joins = !machine.threads[1].program.iter().any(is_skipped);
             *arrived = phase;
-            barrier.arrive(phase, has_joins && phase % 2 == 1);
+            let arrival = if has_joins && phase % 2 == 1 {
+                Arrival::Join
+            } else {
+                Arrival::Barrier
+            };
+            barrier.arrive(phase, arrival);
             cache.on_arrival(phase, phase % 4);
         }
         if barrier.released() > *released {
@@ -278,7 +283,14 @@ impl World {
                 if count > 1 {
                     cache.on_barrier();
                 }
-                futexes.wake(thread, (address, !0), count);
+                futexes.wake(
+                    thread,
+                    Futex {
+                        address,
+                        bitset: !0,
+                    },
+                    count,
+                );
             }
             Operation::Meet(_) => futexes.arrive(thread, address, self.machine.threads.len(), now),
             _ if !cache.permits(address, Access::Read) => {
@@ -294,7 +306,15 @@ impl World {
                 // A timeout would hide a lost wake-up, so only some waits have one.
                 let random = &mut self.machine.random;
                 let deadline = random.chance(10).then(|| now + random.log_uniform(1..2000));
-                futexes.wait(thread, (address, !0), deadline, pin);
+                futexes.wait(
+                    thread,
+                    Futex {
+                        address,
+                        bitset: !0,
+                    },
+                    deadline,
+                    pin,
+                );
             }
         }
         Ok(())

@@ -2,7 +2,8 @@
 //! them all (Nesbit and Smith, "Data cache prefetching using a global history buffer", HPCA 2004).
 //!
 //! A typical case is a thread that reaches the end of its part of several arrays. Its neighbor has
-//! written the same pages earlier in that phase, so they cannot be [pushed](super::push).
+//! written the same pages earlier in that phase, so they cannot be
+//! [pushed](crate::cache::update_push).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,11 +15,18 @@ const HISTORY: usize = 1 << 14;
 const HORIZON: Micros = 500;
 const DEPTH: usize = 32;
 
-/// The position in the program, the address of the page, and the access.
-type Key = (u64, u64, Access);
+/// Identifies a fault across the iterations of a program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The position in the program at which the phase has begun.
+    position: u64,
+    /// The address of the page.
+    page: u64,
+    access: Access,
+}
 
 #[derive(Debug, Default)]
-pub(super) struct Sequences {
+pub(crate) struct Markov {
     /// The recent faults, each with the computing time since the previous one.
     faults: VecDeque<(Key, Micros)>,
     /// Number of faults that have been forgotten, and the number of each key's latest fault.
@@ -26,49 +34,69 @@ pub(super) struct Sequences {
     latest: BTreeMap<Key, usize>,
 }
 
-impl Sequences {
-    /// Iterates over the faults from the one with `index` on, within the horizon and the phase.
-    fn following(&self, index: usize, position: u64) -> impl Iterator<Item = (Pages, Access)> {
-        let mut time = 0;
-        let faults = self.faults.range(index..).take(DEPTH);
-        let near = faults.take_while(move |(key, gap)| {
-            time += gap;
-            key.0 == position && time <= HORIZON
-        });
-        near.map(|(key, _)| (Pages::at(key.1), key.2))
-    }
-
-    /// Records a fault after computing for `gap`. Returns the faults that followed it last time.
-    pub(super) fn on_fault(
+impl Markov {
+    /// Records a fault at a `position` in the program, after computing for `gap`. Returns the
+    /// faults that followed it last time.
+    pub(crate) fn on_fault(
         &mut self,
         position: u64,
-        (page, access): (Pages, Access),
+        page: Pages,
+        access: Access,
         gap: Micros,
     ) -> Vec<(Pages, Access)> {
-        let key = (position, page.start(), access);
-        let previous = self.latest.insert(key, self.forgotten + self.faults.len());
-        let next = previous.map(|it| self.following(it + 1 - self.forgotten, position));
-        let next = next.into_iter().flatten().collect();
+        let key = Key {
+            position,
+            page: page.start(),
+            access,
+        };
+        let number = self.forgotten + self.faults.len();
+        let followers = match self.latest.insert(key, number) {
+            Some(previous) => self.followers(previous, position),
+            None => Vec::new(),
+        };
         self.faults.push_back((key, gap));
-        if self.faults.len() > HISTORY
-            && let Some((oldest, _)) = self.faults.pop_front()
-        {
+        if self.faults.len() > HISTORY {
+            self.forget_oldest();
+        }
+        followers
+    }
+
+    /// Returns the faults after the one with this `number`, within the horizon and the phase.
+    fn followers(&self, number: usize, position: u64) -> Vec<(Pages, Access)> {
+        let mut followers = Vec::new();
+        let mut elapsed = 0;
+        for (key, gap) in self.faults.range(number + 1 - self.forgotten..).take(DEPTH) {
+            elapsed += gap;
+            if key.position != position || elapsed > HORIZON {
+                break;
+            }
+            followers.push((Pages::at(key.page), key.access));
+        }
+        followers
+    }
+
+    /// Removes the oldest fault, and its key unless that has occurred again.
+    fn forget_oldest(&mut self) {
+        if let Some((oldest, _)) = self.faults.pop_front() {
             if self.latest.get(&oldest) == Some(&self.forgotten) {
                 self.latest.remove(&oldest);
             }
             self.forgotten += 1;
         }
-        next
     }
 
     /// Returns whether a read fault on `page` has closely preceded the latest fault.
-    pub(super) fn has_just_read(&self, page: Pages) -> bool {
-        let mut time = 0;
-        let mut recent = self.faults.iter().rev().take(DEPTH).take_while(|(_, gap)| {
-            let is_near = time <= HORIZON;
-            time += gap;
-            is_near
-        });
-        recent.any(|(key, _)| (key.1, key.2) == (page.start(), Access::Read))
+    pub(crate) fn has_just_read(&self, page: Pages) -> bool {
+        let mut elapsed = 0;
+        for (key, gap) in self.faults.iter().rev().take(DEPTH) {
+            if elapsed > HORIZON {
+                break;
+            }
+            if key.page == page.start() && key.access == Access::Read {
+                return true;
+            }
+            elapsed += gap;
+        }
+        false
     }
 }

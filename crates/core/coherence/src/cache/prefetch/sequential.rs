@@ -2,7 +2,8 @@
 
 use plurix_prefetch::{Detector, Stream};
 
-use crate::{Access, BLOCK_BYTES, PAGE_BYTES};
+use super::STREAMS;
+use crate::{Access, BLOCK_BYTES, ByAccess, PAGE_BYTES};
 
 const BLOCK_PAGES: u32 = (BLOCK_BYTES / PAGE_BYTES) as u32;
 /// Maximum number of pages that one fault requests.
@@ -10,44 +11,55 @@ const WINDOW_MAX: u32 = 512;
 /// Maximum growth of the window per fault, in pages. It limits how far a sweep overshoots into the
 /// data of other nodes.
 const GROWTH_MAX: u32 = 32;
-/// Number of tracked streams. Each thread of a node may sweep over several arrays.
-pub(super) const STREAMS: usize = 64;
 
 /// The sweeps over consecutive pages, for reading and for writing.
 #[derive(Debug, Default)]
-pub(super) struct Prefetcher([Detector<STREAMS>; 2]);
+pub(crate) struct Sequential(ByAccess<Detector<STREAMS>>);
 
-impl Prefetcher {
+impl Sequential {
     /// Returns the pages to fetch for a fault at `address`. The node already has `gap` pages in
     /// front of that address, so a sweep may have passed them without a fault.
-    pub(super) fn on_fault(&mut self, address: u64, access: Access, gap: u32) -> Stream {
-        let (detector, first) = (&mut self.0[access as usize], (address / PAGE_BYTES) as i64);
-        let request = detector.repeat(first, BLOCK_PAGES).unwrap_or_else(|| {
-            let ends = (0..=i64::from(gap)).map(|it| first - it);
-            let continued = ends.map(|end| (end, detector.stream(end, 0)));
-            let mut continued = continued.filter_map(|(end, it)| Some((end, it?.0)));
-            // A single miss is no evidence that the thread has passed a gap.
-            let is_near =
-                |(end, it): &(i64, Stream)| *end == first || it.stride * i64::from(it.window) > 1;
-            let (end, stride, window) = match continued.find(is_near) {
-                Some((end, stream)) => {
-                    let limit = WINDOW_MAX.min(stream.window + GROWTH_MAX);
-                    (end, stream.stride, stream.next_window(limit))
-                }
-                None if detector.stride(first, 0, 0) == Some(-1) => (first, -1, 2),
-                None => (first, 1, 1),
-            };
-            let request = Stream {
-                first,
-                stride,
-                window,
-            };
-            detector.record_request(end, 0, request);
-            request
-        });
-        detector.record_miss(first);
+    pub(crate) fn on_fault(&mut self, address: u64, access: Access, gap: u32) -> Stream {
+        let detector = &mut self.0[access];
+        let page = (address / PAGE_BYTES) as i64;
+        let request = match detector.repeat(page, BLOCK_PAGES) {
+            Some(repeated) => repeated,
+            None => continue_or_start(detector, page, gap),
+        };
+        detector.record_miss(page);
         request
     }
+}
+
+/// Records and returns the request for a miss on `page`. It continues a sweep that has ended at
+/// most `gap` pages earlier with a larger window, or else starts a sweep.
+fn continue_or_start(detector: &mut Detector<STREAMS>, page: i64, gap: u32) -> Stream {
+    let request = |stride, window| Stream {
+        first: page,
+        stride,
+        window,
+    };
+    for end in (page - i64::from(gap)..=page).rev() {
+        let Some((sweep, _)) = detector.stream(end, 0) else {
+            continue;
+        };
+        // A single miss is no evidence that the thread has passed a gap.
+        if end == page || sweep.stride * i64::from(sweep.window) > 1 {
+            let window = sweep.next_window(WINDOW_MAX.min(sweep.window + GROWTH_MAX));
+            let continued = request(sweep.stride, window);
+            detector.record_request(end, 0, continued);
+            return continued;
+        }
+    }
+
+    let is_descending = detector.stride(page, 0, 0) == Some(-1);
+    let started = if is_descending {
+        request(-1, 2)
+    } else {
+        request(1, 1)
+    };
+    detector.record_request(page, 0, started);
+    started
 }
 
 #[cfg(test)]
@@ -55,7 +67,7 @@ mod tests {
     use super::*;
 
     /// Reads `pages` with an empty cache. Returns the numbers of faults and of fetched pages.
-    fn sweep(prefetcher: &mut Prefetcher, pages: impl Iterator<Item = u64>) -> (usize, usize) {
+    fn sweep(prefetcher: &mut Sequential, pages: impl Iterator<Item = u64>) -> (usize, usize) {
         let (mut cached, mut faults) = (std::collections::BTreeSet::new(), 0);
         for address in pages.map(|it| it * PAGE_BYTES) {
             if !cached.contains(&address) {
@@ -70,19 +82,19 @@ mod tests {
     #[test]
     fn a_sweep_in_either_direction_causes_few_faults() {
         let pages = 6400..12800;
-        assert!(sweep(&mut Prefetcher::default(), pages.clone()).0 < 50);
-        assert!(sweep(&mut Prefetcher::default(), pages.rev()).0 < 50);
+        assert!(sweep(&mut Sequential::default(), pages.clone()).0 < 50);
+        assert!(sweep(&mut Sequential::default(), pages.rev()).0 < 50);
     }
 
     #[test]
     fn interleaved_sweeps_cause_few_faults() {
         let pages = (0..1000).flat_map(|page| (0..32).map(move |it| it * 6400 + page));
-        assert!(sweep(&mut Prefetcher::default(), pages).0 < 32 * 20);
+        assert!(sweep(&mut Sequential::default(), pages).0 < 32 * 20);
     }
 
     #[test]
     fn a_repeated_boundary_row_is_fetched_with_one_fault() {
-        let mut prefetcher = Prefetcher::default();
+        let mut prefetcher = Sequential::default();
         assert_eq!(sweep(&mut prefetcher, 70..77), (3, 7));
         assert_eq!(sweep(&mut prefetcher, 70..77), (1, 7));
     }

@@ -2,8 +2,8 @@
 
 use plurix_prefetch::{Detector, Stream};
 
-use super::prefetch::STREAMS;
-use crate::{Access, PAGE_BYTES};
+use super::STREAMS;
+use crate::{Access, ByAccess, PAGE_BYTES};
 
 /// Maximum difference between two strides that count as equal, in bytes.
 const TOLERANCE: u64 = 256;
@@ -12,33 +12,38 @@ const DEPTH_MAX: u32 = 32;
 
 /// The recent faults and the streams, for reading and for writing.
 #[derive(Debug, Default)]
-pub(super) struct Strides([Detector<STREAMS>; 2]);
+pub(crate) struct Strides(ByAccess<Detector<STREAMS>>);
 
 impl Strides {
-    /// Returns the addresses to prefetch after a fault at `address`.
-    pub(super) fn on_fault(
+    /// Returns the addresses to prefetch after a fault at `address`. Their number doubles while the
+    /// faults continue a stream. Three equally spaced faults start one.
+    pub(crate) fn on_fault(
         &mut self,
         address: u64,
         access: Access,
     ) -> impl Iterator<Item = u64> + use<> {
-        let (detector, address) = (&mut self.0[access as usize], address as i64);
-        let (stride, window) = match detector.stream(address, PAGE_BYTES - 1) {
-            Some((stream, _)) => (stream.stride, stream.next_window(DEPTH_MAX)),
-            None => detector
-                .stride(address, TOLERANCE, PAGE_BYTES + TOLERANCE)
-                .map_or((0, 0), |it| (it, 2)),
+        const SAME_PAGE: u64 = PAGE_BYTES - 1;
+        let detector = &mut self.0[access];
+        let address = address as i64;
+        let request = |stride, window| Stream {
+            first: address + stride,
+            stride,
+            window,
         };
-        if window == 0 {
+        let request = if let Some((stream, _)) = detector.stream(address, SAME_PAGE) {
+            request(stream.stride, stream.next_window(DEPTH_MAX))
+        } else if let Some(stride) = detector.stride(address, TOLERANCE, PAGE_BYTES + TOLERANCE) {
+            request(stride, 2)
+        } else {
+            request(0, 0)
+        };
+
+        if request.window == 0 {
             detector.record_miss(address);
         } else {
-            let request = Stream {
-                first: address + stride,
-                stride,
-                window,
-            };
-            detector.record_request(address, PAGE_BYTES - 1, request);
+            detector.record_request(address, SAME_PAGE, request);
         }
-        (1..=i64::from(window)).filter_map(move |it| u64::try_from(address + it * stride).ok())
+        request.positions().filter_map(|it| u64::try_from(it).ok())
     }
 }
 

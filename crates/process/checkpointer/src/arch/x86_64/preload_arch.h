@@ -8,7 +8,7 @@ static long system_call(long number, volatile void *a, long b, long c, long d) {
     return number;
 }
 
-/* Tells the CPU that the thread is in a spin loop. */
+/* Signals to the CPU that the thread is in a spin loop. */
 #define spin_hint() __builtin_ia32_pause()
 
 /* Defines `hook_NAME`, which calls `action`, restores the argument registers, and jumps to

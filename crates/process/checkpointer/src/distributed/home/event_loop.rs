@@ -302,7 +302,7 @@ impl Home {
     fn on_envelope(&mut self, node: NodeId, envelope: Envelope) -> Result<()> {
         match (envelope.receiver, envelope.body) {
             (MEMORY, Body::Pages(message)) => {
-                self.cache.receive(&mut self.memory, (node, message), now())
+                self.cache.receive(&mut self.memory, node, message, now())
             }
             (receiver, body) => self
                 .peers

@@ -103,6 +103,8 @@ enum Phase {
 }
 
 impl Phase {
+    /// Returns whether the home may go from this phase to `next`. The threads stop and start in a
+    /// fixed cycle, which can end at any point. Nothing follows `Ended`.
     fn can_precede(self, next: Self) -> bool {
         matches!(
             (self, next),

@@ -69,7 +69,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// Tells all nodes to send a report once per `period`.
+    /// Asks all nodes to send a report once per `period`.
     pub(super) fn set_report_period(&mut self, peers: &mut Peers, period: Micros) -> Result<()> {
         self.report_period = period;
         peers.broadcast(|| ToNode::ReportEvery(period))

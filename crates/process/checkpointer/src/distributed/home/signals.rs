@@ -78,6 +78,8 @@ enum Delivery {
 }
 
 impl Pending {
+    /// Chooses the delivery, given whether the home could hold all pages. Only a handler runs well
+    /// in place, so any other signal gathers the threads if that is possible.
     fn classify(self, fits_at_home: bool) -> Delivery {
         match self.disposition {
             Disposition::Handled if fits_at_home && self.is_frequent => {

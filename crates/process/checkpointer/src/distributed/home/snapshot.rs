@@ -176,12 +176,12 @@ impl ProcessTree {
             return RemotePages::default();
         };
         let mut owned = Vec::from_iter(home.snapshot.owners.values().flat_map(|it| &it.pages));
-        owned.sort_by_key(|(pages, _)| pages.block);
+        owned.sort_by_key(|it| it.pages.block);
         let modified = owned
             .iter()
-            .flat_map(|(pages, modified)| pages.with(*modified).ranges());
+            .flat_map(|it| it.pages.with(it.modified).ranges());
         RemotePages {
-            all: owned.iter().flat_map(|(pages, _)| pages.ranges()).collect(),
+            all: owned.iter().flat_map(|it| it.pages.ranges()).collect(),
             modified: modified.collect(),
         }
     }
@@ -204,7 +204,7 @@ impl ProcessTree {
             owned
                 .pages
                 .iter()
-                .flat_map(|(pages, _)| pages.ranges())
+                .flat_map(|it| it.pages.ranges())
                 .collect()
         };
         home.snapshot.owners.values().map(ranges).collect()

@@ -1,7 +1,7 @@
 //! Executes `futex(2)` calls with the wait queues of the nodes.
 
 use libc::*;
-use plurix_coherence::{Access, Claim, Fault, FutexCommand, Micros, Outcome, Pages};
+use plurix_coherence::{Access, Claim, Fault, Futex, FutexCommand, Micros, Outcome, Pages};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Node;
@@ -62,7 +62,7 @@ pub(in crate::distributed) fn result_of(outcome: Outcome) -> i64 {
         Outcome::Woken { .. } => 0,
         Outcome::TimedOut => -i64::from(ETIMEDOUT),
         Outcome::Woke(count) => count as i64,
-        Outcome::Passed(is_serial) => is_serial.into(),
+        Outcome::Passed { is_serial } => is_serial.into(),
         Outcome::Refused => -i64::from(EAGAIN),
     }
 }
@@ -102,7 +102,7 @@ impl Node {
             self.cache.on_barrier();
             self.record_barrier()?;
         }
-        self.futexes.wake(thread, (address, bitset), count);
+        self.futexes.wake(thread, Futex { address, bitset }, count);
         Ok(Step::Wait)
     }
 
@@ -148,7 +148,8 @@ impl Node {
         let deadline = &mut self.threads.get(tid)?.deadline;
         *deadline = timeout.map(|timeout| deadline.unwrap_or(now().saturating_add(timeout)));
         let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
-        self.futexes.wait(thread, (address, bitset), *deadline, pin);
+        self.futexes
+            .wait(thread, Futex { address, bitset }, *deadline, pin);
         Ok(Step::Wait)
     }
 
@@ -198,7 +199,7 @@ impl Node {
                     self.usage.wake_latency += waited.min(LATENCY_MAX);
                 }
             }
-            Outcome::Passed(is_serial) => {
+            Outcome::Passed { is_serial } => {
                 self.usage.wake_latency += waited.min(LATENCY_MAX);
                 self.cache.on_barrier();
                 // Exactly one thread of all nodes is the serial one.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use plurix_coherence::{Barrier, Micros, NodeId, Phase};
+use plurix_coherence::{Arrival, Barrier, Micros, NodeId, Phase};
 
 use super::thread::State;
 use super::{ACTION, Node};
@@ -98,7 +98,7 @@ impl Node {
         true
     }
 
-    /// Tells the cache about arrivals and releases, so that it pushes the pages that are due.
+    /// Reports arrivals and releases to the cache, so that it pushes the pages that are due.
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
         // The node has not finished its phase while it runs serial code for another one.
         if self.id != HOME_NODE && self.runs_serial_code() {
@@ -118,10 +118,14 @@ impl Node {
             && phase > member.arrived
         {
             let site = words[openmp::slot(slowest, openmp::SITE)].load(SeqCst);
-            let is_join = site == 0;
+            let arrival = if site == 0 {
+                Arrival::Join
+            } else {
+                Arrival::Barrier
+            };
             words[openmp::REPORTED].store(phase, SeqCst);
             member.arrived = phase;
-            member.barrier.arrive(phase, is_join);
+            member.barrier.arrive(phase, arrival);
             self.cache.on_arrival(phase, site);
         }
         if member.barrier.released() > member.released {

@@ -213,7 +213,7 @@ impl Node {
             }
         }
         self.cache
-            .receive(&mut self.shadow, (sender, message), now())?;
+            .receive(&mut self.shadow, sender, message, now())?;
 
         for tid in Vec::from_iter(self.threads.unblocked(State::Fetching, &self.cache)) {
             self.on_call(tid)?;

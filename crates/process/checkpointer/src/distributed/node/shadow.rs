@@ -329,6 +329,7 @@ impl Frames for Shadow {
         })
     }
 
+    /// Reads `pages` from the in-memory file, with one call for each consecutive range.
     fn read(&mut self, pages: Pages) -> Result<Contents> {
         let mut bytes = vec![0; pages.bytes()];
         let mut offset = 0;
@@ -340,6 +341,7 @@ impl Frames for Shadow {
         Ok(Contents::new(pages, bytes))
     }
 
+    /// Frees `pages`, after copying some of them if a profile is being taken.
     fn evict(&mut self, pages: Pages) -> Result<()> {
         if self.evicted.is_some() {
             self.keep_for_profile(pages)?;

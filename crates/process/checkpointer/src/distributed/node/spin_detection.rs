@@ -116,7 +116,7 @@ impl Node {
         true
     }
 
-    /// Tells the cache which of the recent faults were in spin loops.
+    /// Reports to the cache which of the recent faults were in spin loops.
     pub(super) fn examine_suspects(&mut self) {
         for fault in std::mem::take(&mut self.suspects) {
             if let Some(instruction) = self.shadow.instruction(fault.thread)

@@ -1,0 +1,67 @@
+//! Retains a page briefly after a thread has waited for it, so that the thread can repeat its
+//! access before another node takes the page (Fleisch and Popek, "Mirage", SOSP 1989).
+
+use std::collections::BTreeMap;
+
+use super::NodeState;
+use crate::{Access, ByAccess, Micros, Pages, ThreadId};
+
+const LENGTH: ByAccess<Micros> = ByAccess {
+    read: 20,
+    write: 30,
+};
+
+/// The hold window of each thread that has just received a page.
+#[derive(Debug, Default)]
+pub(super) struct HoldWindows(BTreeMap<ThreadId, Window>);
+
+#[derive(Debug)]
+struct Window {
+    page: Pages,
+    access: Access,
+    end: Option<Micros>,
+}
+
+impl Window {
+    /// Returns the end of the window, which starts at the first call.
+    fn end(&mut self, now: Micros) -> Micros {
+        *self.end.get_or_insert(now + LENGTH[self.access])
+    }
+}
+
+impl HoldWindows {
+    /// Retains `page`, to which `thread` has just gained `access`.
+    pub(super) fn open(&mut self, thread: ThreadId, page: Pages, access: Access) {
+        self.0.insert(
+            thread,
+            Window {
+                page,
+                access,
+                end: None,
+            },
+        );
+    }
+
+    /// Ends the window of `thread`, which has faulted again.
+    pub(super) fn close(&mut self, thread: ThreadId) {
+        self.0.remove(&thread);
+    }
+
+    /// Ends the windows that are over, or all of them if the threads are idle.
+    pub(super) fn expire(&mut self, node_state: NodeState, now: Micros) {
+        self.0
+            .retain(|_, window| window.end(now) > now && node_state != NodeState::Idle);
+    }
+
+    /// Returns the mask of those `pages` that a window retains.
+    pub(super) fn held(&self, pages: Pages) -> u64 {
+        self.0
+            .values()
+            .fold(0, |mask, window| mask | pages.overlap(window.page))
+    }
+
+    /// Returns when the first window ends.
+    pub(super) fn deadline(&mut self, now: Micros) -> Option<Micros> {
+        self.0.values_mut().map(|window| window.end(now)).min()
+    }
+}

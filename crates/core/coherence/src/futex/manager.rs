@@ -1,0 +1,110 @@
+//! The decisions of a futex's manager, which knows its waiters on all nodes.
+//!
+//! Each method returns the waits that it has ended.
+
+use plurix_wire::mutant::{self, Mutant};
+
+use super::queues::Queues;
+use super::{Futex, Outcome, Waiter};
+
+/// The futexes that one node manages.
+#[derive(Debug, Default)]
+pub(super) struct Manager {
+    queues: Queues,
+}
+
+impl Manager {
+    /// Queues an ordinary waiter. Returns the barrier arrivals that it displaces.
+    pub(super) fn on_wait(&mut self, waiter: Waiter) -> Vec<(Waiter, Outcome)> {
+        self.queues.push(waiter);
+        self.refuse_arrivals(waiter.address)
+    }
+
+    /// Forgets the waiters that a node has `resumed` itself, and wakes up to `remaining` others.
+    ///
+    /// If the manager has already woken one of the resumed waiters, two wake-ups have chosen the
+    /// same thread. All waiters are then woken, so that neither wake-up is lost.
+    pub(super) fn on_wake(
+        &mut self,
+        futex: Futex,
+        resumed: &[Waiter],
+        remaining: usize,
+    ) -> Vec<(Waiter, Outcome)> {
+        let mut has_crossed = false;
+        for waiter in resumed {
+            if !self.queues.remove(*waiter) {
+                has_crossed = true;
+            }
+        }
+        let woken = if has_crossed && !mutant::triggers(Mutant::LoseCrossedWake) {
+            self.take_ordinary(futex.address)
+        } else {
+            self.queues
+                .take(futex.address, remaining, |it| it.bitset & futex.bitset != 0)
+        };
+        let outcome = Outcome::Woken {
+            is_lock: resumed.len() + remaining == 1,
+            is_managed: true,
+        };
+        with_outcome(woken, outcome)
+    }
+
+    /// Wakes all ordinary waiters at `address`.
+    pub(super) fn wake_all(&mut self, address: u64) -> Vec<(Waiter, Outcome)> {
+        let outcome = Outcome::Woken {
+            is_lock: false,
+            is_managed: true,
+        };
+        with_outcome(self.take_ordinary(address), outcome)
+    }
+
+    /// Adds `arrivals` to a barrier, and releases each complete group of `count` threads. The last
+    /// thread of a group is its serial one.
+    pub(super) fn on_arrivals(
+        &mut self,
+        arrivals: Vec<Waiter>,
+        count: usize,
+    ) -> Vec<(Waiter, Outcome)> {
+        let Some(address) = arrivals.first().map(|it| it.address) else {
+            return Vec::new();
+        };
+        for arrival in arrivals {
+            self.queues.push(arrival);
+        }
+        if !self.queues.at(address).iter().all(|it| it.is_arrival()) {
+            return self.refuse_arrivals(address);
+        }
+
+        let count = count.max(1);
+        let waiting = self.queues.at(address).len();
+        let passed = self
+            .queues
+            .take(address, waiting - waiting % count, |_| true);
+        let outcomes = (1..).map(|number: usize| Outcome::Passed {
+            is_serial: number.is_multiple_of(count),
+        });
+        passed.into_iter().zip(outcomes).collect()
+    }
+
+    /// Ends the barrier arrivals at `address`, because another thread has entered that barrier
+    /// through memory, and the two kinds would not count each other.
+    fn refuse_arrivals(&mut self, address: u64) -> Vec<(Waiter, Outcome)> {
+        let is_refused = |it: Waiter| it.is_arrival() && !mutant::triggers(Mutant::MixBarrierPaths);
+        with_outcome(
+            self.queues.take(address, usize::MAX, is_refused),
+            Outcome::Refused,
+        )
+    }
+
+    /// Removes the waiters at `address` that are not barrier arrivals.
+    fn take_ordinary(&mut self, address: u64) -> Vec<Waiter> {
+        self.queues.take(address, usize::MAX, |it| !it.is_arrival())
+    }
+}
+
+fn with_outcome(waiters: Vec<Waiter>, outcome: Outcome) -> Vec<(Waiter, Outcome)> {
+    waiters
+        .into_iter()
+        .map(|waiter| (waiter, outcome))
+        .collect()
+}
