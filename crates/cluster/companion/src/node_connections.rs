@@ -234,8 +234,9 @@ impl Connector {
                         .map_err(host_error)?;
                     let socket = duplicate(&connection)?;
                     // A node that refuses the offer reports the reason itself.
-                    let names = [name.clone(), address.to_string()];
-                    self.report(Link::open(connection, &self.offer, names).ok());
+                    let link =
+                        Link::open(connection, &self.offer, name.clone(), address.to_string());
+                    self.report(link.ok());
                     shut_down_on_failure(&socket, is_alive);
                     return Ok(());
                 }

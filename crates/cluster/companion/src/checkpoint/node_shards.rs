@@ -353,7 +353,8 @@ impl UploadThread {
     /// Sends `report` to the home's checkpoint thread.
     fn report(&self, report: &Report) -> Result<()> {
         let is_last = matches!(report, Report::End { .. });
-        self.request(UploadRequest::Report(MESSAGE.encode(report)?, is_last));
+        let report = MESSAGE.encode(report)?;
+        self.request(UploadRequest::Report { report, is_last });
         Ok(())
     }
 

@@ -120,7 +120,8 @@ impl Resource for Clocks {
             time.seconds * SECOND + time.fraction
         };
         // The kernel knows neither the companion's shifts nor the CPU time before the last restore.
-        let [own_earlier, children_earlier] = process.state.cpu_time;
+        let own_earlier = process.state.cpu_time;
+        let children_earlier = process.state.children_cpu_time;
         Ok(Self {
             realtime: nanoseconds(realtime),
             monotonic: nanoseconds(monotonic) + clock_shift(CLOCK_MONOTONIC),
@@ -133,7 +134,7 @@ impl Resource for Clocks {
     }
 
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
-        process.state.cpu_time = self.cpu_time;
+        [process.state.cpu_time, process.state.children_cpu_time] = self.cpu_time;
         Ok(())
     }
 }
@@ -146,7 +147,8 @@ pub(crate) fn add_cpu_time(
     result: i64,
 ) -> io::Result<()> {
     let [first, second, _, fourth, ..] = call.arguments;
-    let [of_process, of_children] = process.state.cpu_time;
+    let of_process = process.state.cpu_time;
+    let of_children = process.state.children_cpu_time;
     let of_thread = |tid: Pid| {
         let task = process.tasks.by_id.get(&tid);
         task.map(|it| it.cpu_time).unwrap_or_default()

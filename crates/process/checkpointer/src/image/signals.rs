@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::Resource;
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::abi::{SignalAction, SignalInfo};
+use crate::sys::ptrace::Queue;
 use crate::sys::stop_signals::{add_sender, is_external};
 use crate::sys::{Pid, ptrace};
 use crate::tracer::translation::{has_sender, restored};
@@ -29,18 +30,9 @@ fn catchable() -> impl Iterator<Item = u64> {
     (1..=64).filter(|it| ![SIGKILL, SIGSTOP].contains(&(*it as c_int)))
 }
 
-/// The queue in which a signal is pending.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Queue {
-    Thread,
-    /// The queue that all threads of a process share.
-    Process,
-}
-
 /// Returns the signals in a `queue` of thread `tid`, except stop signals from outside the job.
 pub(super) fn pending_signals(tid: Pid, queue: Queue) -> Result<Vec<SignalInfo>> {
-    let is_shared = queue == Queue::Process;
-    let mut signals = ptrace::pending_signals(tid, is_shared).context("read pending signals")?;
+    let mut signals = ptrace::pending_signals(tid, queue).context("read pending signals")?;
     signals.retain(|info| !is_external(info));
     if signals.len() > PENDING_MAX {
         return unsupported(format!("has {} pending signals", signals.len()));

@@ -5,11 +5,12 @@ use rustix::thread::{self, CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 
 use super::settings::Value;
-use super::signals::{Queue, pending_signals, restored_signal};
+use super::signals::{pending_signals, restored_signal};
 use super::{CpuTime, Resource};
 use crate::arch::{Context, optional_registers};
 use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
 use crate::sys::abi::{CapabilityHeader, Rseq, SignalInfo, SignalStack};
+use crate::sys::ptrace::Queue;
 use crate::sys::ptrace::{self, ERESTARTNOHAND};
 use crate::sys::{Pid, namespaces};
 use crate::tracer::translation::{Permutation, on_restored, restored};

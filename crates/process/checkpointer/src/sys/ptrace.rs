@@ -117,6 +117,13 @@ impl Stop {
     }
 }
 
+/// Whether to block if no thread has an event.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Wait {
+    ForEvent,
+    Never,
+}
+
 thread_local! {
     /// If the kernel lacks `PTRACE_GET_SYSCALL_INFO`, whether the latest stop of each thread was
     /// inside a system call that has not returned.
@@ -124,16 +131,16 @@ thread_local! {
 }
 
 /// Returns the next event of any child or tracee of this thread, or `None` if there is none yet.
-pub(crate) fn wait(should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
-    wait_for(-1, should_block)
+pub(crate) fn wait(wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
+    wait_for(-1, wait)
 }
 
 /// Like [`wait`], but reports an exit to `before_exit` before the thread's parent can learn of it.
 pub(crate) fn wait_with(
-    should_block: bool,
+    wait: Wait,
     before_exit: impl FnOnce(Pid),
 ) -> io::Result<Option<(Pid, Stop)>> {
-    let flags = wait_flags(should_block) | libc::WEXITED | libc::WNOWAIT;
+    let flags = wait_flags(wait) | libc::WEXITED | libc::WNOWAIT;
     let mut info = SignalInfo::new_zeroed();
     // SAFETY: `info` has the size of `siginfo_t`.
     check(unsafe { libc::waitid(libc::P_ALL, 0, (&raw mut info).cast(), flags) })?;
@@ -142,7 +149,7 @@ pub(crate) fn wait_with(
         (tid, libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED) => before_exit(tid),
         _ => {}
     }
-    wait_for(info.sender, false)
+    wait_for(info.sender, Wait::Never)
 }
 
 /// Returns whether thread `tid` has a stop that [`wait_for`] would report.
@@ -150,7 +157,7 @@ pub(crate) fn wait_with(
 /// # Errors
 /// `ESRCH` if it has exited or executed a program instead. That event remains.
 pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
-    let flags = wait_flags(false) | libc::WEXITED | libc::WNOWAIT;
+    let flags = wait_flags(Wait::Never) | libc::WEXITED | libc::WNOWAIT;
     let mut info = SignalInfo::new_zeroed();
     // SAFETY: `info` has the size of `siginfo_t`.
     let result = unsafe { libc::waitid(libc::P_PID, tid as _, (&raw mut info).cast(), flags) };
@@ -164,15 +171,19 @@ pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
     Ok(has_event)
 }
 
-fn wait_flags(should_block: bool) -> libc::c_int {
-    libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG }
+fn wait_flags(wait: Wait) -> libc::c_int {
+    let own_threads = libc::__WALL | libc::__WNOTHREAD;
+    match wait {
+        Wait::ForEvent => own_threads,
+        Wait::Never => own_threads | libc::WNOHANG,
+    }
 }
 
 /// Like [`wait`], for the thread `wanted`.
-pub(crate) fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
+pub(crate) fn wait_for(wanted: Pid, wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
-    let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(should_block)) };
+    let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(wait)) };
     let tid = check(tid)? as Pid;
     let stop = Stop::decode(status);
     IS_IN_CALL.with_borrow_mut(|threads| {
@@ -234,17 +245,20 @@ pub(crate) fn interrupt(tid: Pid) -> io::Result<()> {
 }
 
 /// Resumes a stopped thread, and delivers `signal` unless it is zero.
-pub(crate) fn resume(tid: Pid, signal: i32, stops_at_syscalls: bool) -> io::Result<()> {
-    if *IS_FILTERED && complete_skipped_call(tid)? && stops_at_syscalls {
+pub(crate) fn resume(tid: Pid, signal: i32) -> io::Result<()> {
+    if *IS_FILTERED {
+        complete_skipped_call(tid)?;
+    }
+    control(libc::PTRACE_CONT, tid, 0, signal as u64)
+}
+
+/// Like [`resume`], but the thread stops again at the next entry or exit of a system call.
+pub(crate) fn resume_to_syscall(tid: Pid, signal: i32) -> io::Result<()> {
+    if *IS_FILTERED && complete_skipped_call(tid)? {
         // The caller is about to receive the stop at the call's exit.
         return Ok(());
     }
-    let request = if stops_at_syscalls {
-        libc::PTRACE_SYSCALL
-    } else {
-        libc::PTRACE_CONT
-    };
-    control(request, tid, 0, signal as u64)
+    control(libc::PTRACE_SYSCALL, tid, 0, signal as u64)
 }
 
 /// Whether the program inherits a seccomp filter, such as that of a container.
@@ -370,13 +384,25 @@ pub(crate) fn set_signal_info(tid: Pid, mut info: SignalInfo) -> io::Result<()> 
     transfer(libc::PTRACE_SETSIGINFO, tid, 0, &mut info).map(drop)
 }
 
-/// Returns the pending signals of a thread, or those of its process.
-pub(crate) fn pending_signals(tid: Pid, of_process: bool) -> io::Result<Vec<SignalInfo>> {
+/// A queue of pending signals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Queue {
+    /// The signals for one thread.
+    Thread,
+    /// The signals for any thread of a process.
+    Process,
+}
+
+/// Returns the signals in a `queue` of the stopped thread `tid`.
+pub(crate) fn pending_signals(tid: Pid, queue: Queue) -> io::Result<Vec<SignalInfo>> {
     let mut signals = Vec::new();
     loop {
         let query = libc::ptrace_peeksiginfo_args {
             off: signals.len() as u64,
-            flags: of_process.into(),
+            flags: match queue {
+                Queue::Thread => 0,
+                Queue::Process => libc::PTRACE_PEEKSIGINFO_SHARED,
+            },
             nr: 1,
         };
         let (query, mut info) = (&raw const query as u64, SignalInfo::default());

@@ -30,11 +30,22 @@ pub(crate) fn set_option(socket: impl AsFd, id: OptionId, value: &[u8]) -> io::R
     check(unsafe { setsockopt(socket, id.0, id.1, value.as_ptr().cast(), length) }).map(drop)
 }
 
-/// Returns the `sockaddr` of a socket, or that of its peer.
-pub(crate) fn address(socket: &OwnedFd, of_peer: bool) -> io::Result<Vec<u8>> {
+/// Returns the `sockaddr` of a socket.
+pub(crate) fn local_address(socket: &OwnedFd) -> io::Result<Vec<u8>> {
+    address(socket, getsockname)
+}
+
+/// Returns the `sockaddr` of a socket's peer.
+pub(crate) fn peer_address(socket: &OwnedFd) -> io::Result<Vec<u8>> {
+    address(socket, getpeername)
+}
+
+/// The signature of `getsockname(2)` and `getpeername(2)`.
+type GetAddress = unsafe extern "C" fn(c_int, *mut sockaddr, *mut socklen_t) -> c_int;
+
+fn address(socket: &OwnedFd, call: GetAddress) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; size_of::<sockaddr_storage>()];
     let mut length = bytes.len() as u32;
-    let call = if of_peer { getpeername } else { getsockname };
     // SAFETY: the kernel writes at most `length` bytes.
     check(unsafe { call(socket.as_raw_fd(), bytes.as_mut_ptr().cast(), &mut length) })?;
     bytes.truncate(length as usize);

@@ -70,11 +70,11 @@ pub(crate) fn set_accepted(file: &fs::File, mask: u64) -> io::Result<()> {
 /// If `child` cannot be traced, or none of its threads is in `sigwait`.
 pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
     ptrace::attach(find_signal_waiter(child)?)?;
-    while let Some((tid, stop)) = ptrace::wait(true)? {
+    while let Some((tid, stop)) = ptrace::wait(ptrace::Wait::ForEvent)? {
         match stop {
             Stop::Exited(_) | Stop::Killed(_) => break,
             Stop::Suspended => ptrace::listen(tid)?,
-            Stop::Signal(signal) => ptrace::resume(tid, signal, true)?,
+            Stop::Signal(signal) => ptrace::resume_to_syscall(tid, signal)?,
             _ => {
                 let registers = ptrace::registers(tid)?;
                 if registers.syscall_number() == libc::SYS_rt_sigtimedwait
@@ -84,7 +84,7 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
                     ptrace::skip_syscall(tid, -i64::from(libc::EINTR))?;
                     super::kill(std::process::id() as i32, signal)?;
                 }
-                ptrace::resume(tid, 0, true)?;
+                ptrace::resume_to_syscall(tid, 0)?;
             }
         }
     }

@@ -41,7 +41,7 @@ impl ProcessTree {
                 last_event = Instant::now();
             }
 
-            let event = self.events.next(false)?;
+            let event = self.events.try_next()?;
             if let Some((tid, stop)) = event {
                 let is_frequent = last_event.elapsed() < 4 * SPIN;
                 self.events.is_polling = is_frequent && last_event >= self.spin_after;

@@ -10,7 +10,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::files::MappedDescriptions;
 use crate::procfs;
 use crate::sys::Pid;
-use crate::sys::ptrace::{self, Stop};
+use crate::sys::ptrace::{self, Stop, Wait};
 
 /// The source of all events of traced threads.
 #[derive(Debug, Default)]
@@ -52,20 +52,20 @@ impl Events {
                 return Err(io::Error::from_raw_os_error(libc::ESRCH));
             }
         }
-        ptrace::wait_for(tid, false)
+        ptrace::wait_for(tid, Wait::Never)
     }
 
     /// Takes the next event from the kernel, and moves its thread out of the fast path.
-    fn receive(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
+    fn receive(&mut self, wait: Wait) -> Result<Option<(Pid, Stop)>> {
         const ACTION: &str = "wait for the program";
         if let Some(tid) = self.only {
             return Self::poll_thread(tid).context(ACTION);
         }
         let event = if self.mapped.is_empty() {
-            ptrace::wait(should_block)
+            ptrace::wait(wait)
         } else {
             // A retained description must be closed before the parent learns of an exit.
-            ptrace::wait_with(should_block, |pid| self.mapped.release_all(pid))
+            ptrace::wait_with(wait, |pid| self.mapped.release_all(pid))
         };
         let Some((tid, stop)) = event.context(ACTION)? else {
             return Ok(None);
@@ -89,18 +89,26 @@ impl Events {
 
     /// Returns whether each of `threads` has stopped or exited. Their events remain queued.
     pub(super) fn has_events_of(&mut self, threads: &[Pid]) -> Result<bool> {
-        while let Some(event) = self.receive(false)? {
+        while let Some(event) = self.receive(Wait::Never)? {
             self.deferred.push_back(event);
         }
         let has_event = |tid: &Pid| self.deferred.iter().any(|(id, _)| id == tid);
         Ok(threads.iter().all(has_event))
     }
 
-    /// Returns the next event of any thread.
-    pub(crate) fn next(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
+    /// Waits for the next event of any thread.
+    pub(crate) fn next(&mut self) -> Result<Option<(Pid, Stop)>> {
         match self.deferred.pop_front() {
             Some(event) => Ok(Some(event)),
-            None => self.receive(should_block),
+            None => self.receive(Wait::ForEvent),
+        }
+    }
+
+    /// Returns the next event of any thread, if there is one already.
+    pub(crate) fn try_next(&mut self) -> Result<Option<(Pid, Stop)>> {
+        match self.deferred.pop_front() {
+            Some(event) => Ok(Some(event)),
+            None => self.receive(Wait::Never),
         }
     }
 
@@ -130,7 +138,7 @@ impl Events {
                 // Waiting only for `tid` could deadlock, because the exit of a main thread is
                 // reported after all other threads have been reaped.
                 None => {
-                    let event = self.receive(true)?;
+                    let event = self.receive(Wait::ForEvent)?;
                     self.deferred.extend(event);
                 }
             }
@@ -140,7 +148,7 @@ impl Events {
     /// Waits until thread `tid`, which is about to exit, has done so, and discards that event.
     pub(crate) fn wait_for_exit(&mut self, tid: Pid) -> Result<()> {
         while self.wait_for(tid).is_ok() {
-            ptrace::resume(tid, 0, false).context("end a process")?;
+            ptrace::resume(tid, 0).context("end a process")?;
         }
         self.deferred.retain(|(id, _)| *id != tid);
         Ok(())
@@ -149,7 +157,7 @@ impl Events {
     /// Lets a thread execute the system call at which it has stopped, and returns the result. The
     /// call must not wait for another thread.
     pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
-        ptrace::resume(tid, 0, true).context("resume the program")?;
+        ptrace::resume_to_syscall(tid, 0).context("resume the program")?;
         // Most calls return sooner than a sleeping core would wake up.
         let start = Instant::now();
         while self.is_polling && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {

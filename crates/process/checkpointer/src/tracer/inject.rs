@@ -208,13 +208,14 @@ impl Events {
         };
         let mut was_suspended = false;
         loop {
-            ptrace::resume(tid, 0, false).context(RUN)?;
+            ptrace::resume(tid, 0).context(RUN)?;
             match self.wait_for(tid)? {
                 Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(was_suspended),
                 Stop::Signal(libc::SIGSTOP) => was_suspended = true,
                 // A SIGCONT causes this stop, and may have discarded the stub's SIGSTOP.
                 Stop::Interrupted if is_at_end()? => {
-                    let pending = ptrace::pending_signals(tid, false).context(RUN)?;
+                    let pending =
+                        ptrace::pending_signals(tid, ptrace::Queue::Thread).context(RUN)?;
                     if pending.iter().all(|info| info.signal != libc::SIGSTOP) {
                         return Ok(was_suspended);
                     }

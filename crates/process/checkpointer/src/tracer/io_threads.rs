@@ -225,7 +225,7 @@ impl ProcessTree {
             match reply {
                 Reply::Execute => {
                     if call.stage == Stage::AtEntry
-                        && ptrace::resume(call.tracee.tid, 0, true).is_ok()
+                        && ptrace::resume_to_syscall(call.tracee.tid, 0).is_ok()
                     {
                         call.stage = Stage::Executing;
                     } else {

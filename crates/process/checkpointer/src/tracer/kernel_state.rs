@@ -217,7 +217,9 @@ impl Observed {
                 (abi::KCMP_FILES, "descriptor table"),
                 (abi::KCMP_FS, "working directory"),
             ] {
-                if !super::is_shared([pid, tid], kind, [0; 2]).context("compare two threads")? {
+                if !super::old_kernels::threads_share(pid, tid, kind)
+                    .context("compare two threads")?
+                {
                     return unsupported(format!("has a thread with its own {name}"));
                 }
             }

@@ -181,7 +181,7 @@ impl ProcessTree {
     /// Waits until the first process has executed the file at `path`.
     fn wait_for_execution(&mut self, path: &Path) -> Result<()> {
         loop {
-            match self.events.next(true)? {
+            match self.events.next()? {
                 Some((_, Stop::Executed)) => return Ok(()),
                 // The child exits with the error number of the call that has failed.
                 Some((_, Stop::Exited(error))) => {
@@ -271,8 +271,8 @@ impl Events {
         };
         let (pid, gate) = start_traced(&spawn, clock_shifts)?;
         drop(gate);
-        while self.next(true)?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
-            ptrace::resume(pid, 0, false).context(ACTION)?;
+        while self.next()?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
+            ptrace::resume(pid, 0).context(ACTION)?;
         }
         let main = Tracee::main(pid);
         self.install_stub(main)?;

@@ -60,7 +60,7 @@ pub(crate) use interrupted_calls::TimedWait;
 pub(crate) use kernel_state::Observed;
 pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, Start, install_filter, set_limits};
-pub(crate) use old_kernels::{HAS_KCMP, HAS_PIDFD_GETFD, is_in_epoll, is_shared};
+pub(crate) use old_kernels::{HAS_KCMP, HAS_PIDFD_GETFD, is_in_epoll, is_same_description};
 use proc_stat::StartTimes;
 pub(crate) use process::{Executable, Process, Target};
 use processes::Processes;

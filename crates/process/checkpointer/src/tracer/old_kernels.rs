@@ -180,7 +180,10 @@ fn enter_again(events: &mut Events, tracee: Tracee, number: c_long, stop: Stop) 
     // SIGSTOP cannot be blocked, so it is discarded and sent again.
     let mut was_suspended = false;
     loop {
-        ptrace::resume(tid, 0, stop == Stop::Syscall).context(ACTION)?;
+        match stop {
+            Stop::Syscall => ptrace::resume_to_syscall(tid, 0).context(ACTION)?,
+            _ => ptrace::resume(tid, 0).context(ACTION)?,
+        }
         let next = events.wait_for(tid)?;
         if next == stop {
             break;
@@ -194,36 +197,40 @@ fn enter_again(events: &mut Events, tracee: Tracee, number: c_long, stop: Stop) 
     Ok(())
 }
 
-/// Returns whether two threads share a kernel object, as `kcmp(2)` identifies it. For
-/// [`abi::KCMP_FILE`], the threads must be stopped main threads.
-pub(crate) fn is_shared(threads: [Pid; 2], kind: c_int, numbers: [u64; 2]) -> io::Result<bool> {
+/// Returns whether two stopped processes have the same open file description under the given
+/// descriptor `numbers`.
+pub(crate) fn is_same_description(processes: [Pid; 2], numbers: [u64; 2]) -> io::Result<bool> {
     if *HAS_KCMP {
-        return sys::kcmp(threads, kind, numbers);
+        return sys::kcmp(processes, abi::KCMP_FILE, numbers);
     }
-    let [one, other] = threads.map(Tracee::main);
-    // Only a thread that has used unusual flags for `clone` or `unshare` differs from its process.
-    let are_siblings = || fs::exists(format!("/proc/{}/task/{}", one.tid, other.tid));
-    match kind {
-        abi::KCMP_FILE => {
-            let files = [
-                one.descriptor(numbers[0] as c_int)?,
-                other.descriptor(numbers[1] as c_int)?,
-            ];
-            descriptors::share_signal(files.each_ref().map(File::as_fd))
-        }
-        abi::KCMP_VM => {
-            static LAST_MARK: AtomicU64 = AtomicU64::new(0);
-            let mark = LAST_MARK.fetch_add(1, Ordering::Relaxed) + 1;
-            other.write(MARKER, &mark)?;
-            Ok(one.read::<u64>(MARKER)? == mark)
-        }
-        abi::KCMP_FILES => {
-            let [own, others] = threads.map(|it| procfs::descriptors(it).map(|it| it.file_name()));
-            Ok(are_siblings()? && own.eq(others))
-        }
-        _ => {
-            let [own, others] = threads.map(|it| fs::read_link(format!("/proc/{it}/cwd")).ok());
-            Ok(are_siblings()? && own == others)
-        }
+    let one = Tracee::main(processes[0]).descriptor(numbers[0] as c_int)?;
+    let other = Tracee::main(processes[1]).descriptor(numbers[1] as c_int)?;
+    descriptors::share_signal([one.as_fd(), other.as_fd()])
+}
+
+/// Returns whether two threads share their memory ([`abi::KCMP_VM`]), their descriptor table
+/// ([`abi::KCMP_FILES`]) or their working directory ([`abi::KCMP_FS`]).
+pub(super) fn threads_share(one: Pid, other: Pid, kind: c_int) -> io::Result<bool> {
+    if *HAS_KCMP {
+        return sys::kcmp([one, other], kind, [0; 2]);
+    }
+    if kind == abi::KCMP_VM {
+        // Write a unique value to one address space, and look for it in the other.
+        static LAST_MARK: AtomicU64 = AtomicU64::new(0);
+        let mark = LAST_MARK.fetch_add(1, Ordering::Relaxed) + 1;
+        Tracee::main(other).write(MARKER, &mark)?;
+        return Ok(Tracee::main(one).read::<u64>(MARKER)? == mark);
+    }
+
+    // Assume that exactly the threads of one process share these, unless they visibly differ.
+    if !fs::exists(format!("/proc/{one}/task/{other}"))? {
+        return Ok(false);
+    }
+    if kind == abi::KCMP_FILES {
+        let numbers = |tid| procfs::descriptors(tid).map(|it| it.file_name());
+        Ok(numbers(one).eq(numbers(other)))
+    } else {
+        let directory = |tid| fs::read_link(format!("/proc/{tid}/cwd")).ok();
+        Ok(directory(one) == directory(other))
     }
 }

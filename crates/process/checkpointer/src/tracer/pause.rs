@@ -148,7 +148,7 @@ impl ProcessTree {
             && let Some(rest) = timeout.checked_sub(start.elapsed())
         {
             let has_reply = self.handle_replies(host).map_err(unhandled)?;
-            match self.events.next(false)? {
+            match self.events.try_next()? {
                 Some((tid, stop)) => {
                     ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?
                 }
@@ -237,7 +237,8 @@ impl ProcessTree {
             let pid = process.pid;
             let state = &mut *process.state;
             let shares_with = |other: &Pid| {
-                let shares = |kind| super::is_shared([pid, *other], kind, [0; 2]).unwrap_or(false);
+                let shares =
+                    |kind| super::old_kernels::threads_share(pid, *other, kind).unwrap_or(false);
                 *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
             };
             if state.may_share_files && all.iter().any(shares_with) {
@@ -263,7 +264,7 @@ impl ProcessTree {
         let mut checked_at = started_at;
         while !self.has_ended() {
             self.handle_replies(host).map_err(unhandled)?;
-            if let Some((tid, stop)) = self.events.next(false)? {
+            if let Some((tid, stop)) = self.events.try_next()? {
                 ignore_gone(self.on_event_while_stopping(host, tid, stop))?;
             } else if self.is_mailbox_busy() {
                 self.wait_for_event(super::SPIN);

@@ -229,11 +229,16 @@ impl StartTimes {
         let start = fields.get_mut(START_TIME)?;
         *start = self.get(id, start.parse().ok()?).to_string();
         if let Some(task) = tasks.by_id.get(&id) {
-            let mut times = processes.by_id.get(&task.id.pid)?.cpu_time;
-            if path.iter().any(|it| it == "task") {
-                times[0] = task.cpu_time;
-            }
-            let earlier = times.into_iter().flat_map(CpuTime::ticks);
+            let process = processes.by_id.get(&task.id.pid)?;
+            let is_of_thread = path.iter().any(|it| it == "task");
+            let own = if is_of_thread {
+                task.cpu_time
+            } else {
+                process.cpu_time
+            };
+            let earlier = [own, process.children_cpu_time]
+                .into_iter()
+                .flat_map(CpuTime::ticks);
             for (field, ticks) in fields[CPU_TIMES..].iter_mut().zip(earlier) {
                 *field = (field.parse::<i64>().ok()? + ticks).to_string();
             }

@@ -48,8 +48,10 @@ pub(crate) struct Process {
     pub(crate) is_stopped_externally: bool,
     /// The code of the kernel's vDSO, in which no thread may be paused.
     pub(crate) kernel_code: Range<u64>,
-    /// The CPU time that the process and its children have used before it was restored.
-    pub(crate) cpu_time: [CpuTime; 2],
+    /// The CPU time that the process has used before it was restored, or on other hosts.
+    pub(crate) cpu_time: CpuTime,
+    /// The CPU time of its exited children that the kernel does not know.
+    pub(crate) children_cpu_time: CpuTime,
     /// The CPU time that each exited child has used before it was restored.
     pub(crate) exited_children: BTreeMap<Pid, CpuTime>,
 }

@@ -45,7 +45,7 @@ impl Processes {
             },
         };
         super::fast_path::set_pid(Tracee::main(pid), 0);
-        let shares = |kind| super::is_shared([parent, pid], kind, [0; 2]).unwrap_or(false);
+        let shares = |kind| super::old_kernels::threads_share(parent, pid, kind).unwrap_or(false);
         child.borrows_memory_since = shares(abi::KCMP_VM).then(Instant::now);
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         self.last_space += 1;
@@ -83,11 +83,11 @@ impl Processes {
     /// Removes a process. Its parent takes over the CPU time that the kernel does not know.
     pub(super) fn on_exit(&mut self, pid: Pid) -> Option<Process> {
         let process = self.by_id.remove(&pid)?;
-        let time = process.cpu_time[0] + process.cpu_time[1];
+        let time = process.cpu_time + process.children_cpu_time;
         if let Some(parent) = self.by_id.get_mut(&process.parent)
             && time != Default::default()
         {
-            parent.cpu_time[1] = parent.cpu_time[1] + time;
+            parent.children_cpu_time = parent.children_cpu_time + time;
             parent.exited_children.insert(pid, time);
         }
         Some(process)

@@ -125,7 +125,9 @@ impl StopSignals {
     pub(super) fn examine_pending(&mut self, tracee: Tracee) -> Result<()> {
         if tracee.pid == self.pid && self.blocked == BlockedSignal::AwaitingStop {
             self.blocked = BlockedSignal::Examined;
-            for info in ptrace::pending_signals(tracee.tid, true).context(ACTION)? {
+            for info in
+                ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?
+            {
                 intercept(&info);
             }
         }
@@ -165,7 +167,7 @@ pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) ->
 
 /// Removes external stop signals from the result of a successful `rt_sigpending`.
 pub(super) fn after_sigpending(tracee: Tracee, call: &Syscall) -> Result<()> {
-    let pending = ptrace::pending_signals(tracee.tid, true).context(ACTION)?;
+    let pending = ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
     for info in pending.into_iter().filter(is_external) {
         let set: u64 = tracee.read(call.arguments[0]).context(ACTION)?;
         let remaining = set & !signal_bit(info.signal);

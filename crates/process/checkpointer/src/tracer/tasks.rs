@@ -77,8 +77,12 @@ impl Tasks {
     /// Resumes a stopped thread, and delivers `signal` unless it is zero.
     pub(crate) fn resume(&self, tid: Pid, signal: i32) -> Result<()> {
         let is_watched = |it: &Task| it.is_watched() || self.stat_files.contains_key(&it.id.pid);
-        let stops = self.loading.is_some() || self.by_id.get(&tid).is_some_and(is_watched);
-        ptrace::resume(tid, signal, stops).context("resume the program")
+        let resumed = if self.loading.is_some() || self.by_id.get(&tid).is_some_and(is_watched) {
+            ptrace::resume_to_syscall(tid, signal)
+        } else {
+            ptrace::resume(tid, signal)
+        };
+        resumed.context("resume the program")
     }
 
     /// Like [`resume`](Self::resume), for a thread that has stopped in signal delivery.

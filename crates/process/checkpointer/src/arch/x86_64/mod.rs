@@ -9,13 +9,16 @@ mod cpuid;
 #[allow(unsafe_code)]
 pub(crate) mod handler;
 pub(crate) mod kernel_interfaces;
+pub(crate) mod legacy_delegation;
 mod legacy_syscalls;
 pub(crate) mod optional_registers;
 mod registers;
+pub(crate) mod signal_frame;
 pub(crate) mod spin_loop;
 #[allow(unsafe_code)]
 pub(crate) mod stub;
 pub(crate) mod syscall_table;
+pub(crate) mod thread_abi;
 pub(crate) mod vdso;
 mod xsave;
 

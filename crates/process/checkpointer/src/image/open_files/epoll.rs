@@ -13,7 +13,7 @@ use crate::error::{Context as _, Result, unsupported};
 use crate::image::descriptor_channel::renumber;
 use crate::sys::{Pid, abi};
 use crate::tracer::translation::restored;
-use crate::tracer::{Batch, HAS_KCMP, Target, is_in_epoll, is_shared};
+use crate::tracer::{Batch, HAS_KCMP, Target, is_in_epoll};
 
 const ACTION: &str = "restore an epoll instance";
 
@@ -120,7 +120,7 @@ impl Search<'_, '_> {
             ];
             let arguments = [number as u64, slot.as_ptr() as u64];
             let pids = [pid, self.instance.pid];
-            return is_shared(pids, abi::KCMP_EPOLL_TFD, arguments).unwrap_or(false);
+            return crate::sys::kcmp(pids, abi::KCMP_EPOLL_TFD, arguments).unwrap_or(false);
         }
         // Without `kcmp`, only a file that still has its number is found, and only once per number.
         if number != entry.added_as || entry.position > 0 {

@@ -44,7 +44,7 @@ use crate::files::{FileId, Location, Root};
 use crate::procfs;
 use crate::sys::{self, Pid, abi};
 use crate::tracer::translation::restored;
-use crate::tracer::{Batch, Target, Tracee, is_shared};
+use crate::tracer::{Batch, Target, Tracee, is_same_description};
 pub(super) use fdinfo::{OpenFile, is_of_process, readiness};
 pub(crate) use socket::SocketNotes;
 pub(super) use {deleted::Deleted, proc::Proc, terminal::Terminal};
@@ -248,7 +248,7 @@ impl Holder {
     /// Returns whether `other` refers to the same open file description.
     fn shares_description(self, other: Self) -> bool {
         let numbers = [self.number as u64, other.number as u64];
-        is_shared([self.pid, other.pid], abi::KCMP_FILE, numbers).unwrap_or(false)
+        is_same_description([self.pid, other.pid], numbers).unwrap_or(false)
     }
 }
 

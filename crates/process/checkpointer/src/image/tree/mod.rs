@@ -287,7 +287,7 @@ fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result
     ptrace::set_registers(pid, registers).context(ACTION)?;
     let signal = WTERMSIG(status);
     ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
-    ptrace::resume(pid, signal, false).context(ACTION)?;
+    ptrace::resume(pid, signal).context(ACTION)?;
     events.wait_for_exit(pid)
 }
 
@@ -303,7 +303,7 @@ fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
     sys::kill(pid, SIGSTOP).context(ACTION)?;
     // The SIGSTOP is reported first. The companion then delivers `signal` in its place.
     for (signal, expected) in [(0, Stop::Signal(SIGSTOP)), (signal, Stop::Suspended)] {
-        ptrace::resume(pid, signal, false).context(ACTION)?;
+        ptrace::resume(pid, signal).context(ACTION)?;
         if events.wait_for(pid)? != expected {
             return Err(Error::Gone);
         }
@@ -314,7 +314,7 @@ fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
 /// Discards the signals that the construction of the tree has caused.
 fn discard_signals(events: &mut Events, pid: Pid) -> Result<()> {
     let mut batch = Batch::default();
-    for info in ptrace::pending_signals(pid, true).context(ACTION)? {
+    for info in ptrace::pending_signals(pid, ptrace::Queue::Process).context(ACTION)? {
         if !sys::stop_signals::is_external(&info) {
             let set = batch.put(&signal_bit(info.signal));
             let timeout = batch.put(&Time::default());

@@ -10,7 +10,7 @@ use libc::*;
 use serde::{Deserialize, Serialize};
 
 use super::word;
-use crate::sys::socket::{address, option};
+use crate::sys::socket::{local_address, option, peer_address};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Address {
@@ -29,16 +29,16 @@ pub(super) enum Address {
 impl Address {
     /// Returns the address of a socket.
     pub(super) fn of(socket: &OwnedFd) -> io::Result<Self> {
-        Ok(Self::parse(&address(socket, false)?))
+        Ok(Self::parse(&local_address(socket)?))
     }
 
     /// Returns the address of a socket's peer, which is unnamed if there is no peer.
     pub(super) fn of_peer(socket: &OwnedFd) -> io::Result<Self> {
-        if let Ok(peer) = address(socket, true) {
+        if let Ok(peer) = peer_address(socket) {
             return Ok(Self::parse(&peer));
         }
         // The option also works while TCP is connecting. It needs the exact size of an address.
-        let size = address(socket, false)?.len() as u32;
+        let size = local_address(socket)?.len() as u32;
         let peer = option(socket, (SOL_SOCKET, SO_PEERNAME), size);
         Ok(Self::parse(&peer.unwrap_or_default()))
     }

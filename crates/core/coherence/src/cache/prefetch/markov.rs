@@ -1,0 +1,102 @@
+//! Predicts faults that follow each other closely within a phase, so that one round trip serves
+//! them all (Nesbit and Smith, "Data cache prefetching using a global history buffer", HPCA 2004).
+//!
+//! A typical case is a thread that reaches the end of its part of several arrays. Its neighbor has
+//! written the same pages earlier in that phase, so they cannot be
+//! [pushed](crate::cache::update_push).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::{Access, Micros, Pages};
+
+/// Number of faults that are remembered.
+const HISTORY: usize = 1 << 14;
+/// Maximum computing time between a fault and one that it predicts, and their maximum number.
+const HORIZON: Micros = 500;
+const DEPTH: usize = 32;
+
+/// Identifies a fault across the iterations of a program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The position in the program at which the phase has begun.
+    position: u64,
+    /// The address of the page.
+    page: u64,
+    access: Access,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Markov {
+    /// The recent faults, each with the computing time since the previous one.
+    faults: VecDeque<(Key, Micros)>,
+    /// Number of faults that have been forgotten, and the number of each key's latest fault.
+    forgotten: usize,
+    latest: BTreeMap<Key, usize>,
+}
+
+impl Markov {
+    /// Records a fault at a `position` in the program, after computing for `gap`. Returns the
+    /// faults that followed it last time.
+    pub(crate) fn on_fault(
+        &mut self,
+        position: u64,
+        page: Pages,
+        access: Access,
+        gap: Micros,
+    ) -> Vec<(Pages, Access)> {
+        let key = Key {
+            position,
+            page: page.start(),
+            access,
+        };
+        let number = self.forgotten + self.faults.len();
+        let followers = match self.latest.insert(key, number) {
+            Some(previous) => self.followers(previous, position),
+            None => Vec::new(),
+        };
+        self.faults.push_back((key, gap));
+        if self.faults.len() > HISTORY {
+            self.forget_oldest();
+        }
+        followers
+    }
+
+    /// Returns the faults after the one with this `number`, within the horizon and the phase.
+    fn followers(&self, number: usize, position: u64) -> Vec<(Pages, Access)> {
+        let mut followers = Vec::new();
+        let mut elapsed = 0;
+        for (key, gap) in self.faults.range(number + 1 - self.forgotten..).take(DEPTH) {
+            elapsed += gap;
+            if key.position != position || elapsed > HORIZON {
+                break;
+            }
+            followers.push((Pages::at(key.page), key.access));
+        }
+        followers
+    }
+
+    /// Removes the oldest fault, and its key unless that has occurred again.
+    fn forget_oldest(&mut self) {
+        if let Some((oldest, _)) = self.faults.pop_front() {
+            if self.latest.get(&oldest) == Some(&self.forgotten) {
+                self.latest.remove(&oldest);
+            }
+            self.forgotten += 1;
+        }
+    }
+
+    /// Returns whether a read fault on `page` has closely preceded the latest fault.
+    pub(crate) fn has_just_read(&self, page: Pages) -> bool {
+        let mut elapsed = 0;
+        for (key, gap) in self.faults.iter().rev().take(DEPTH) {
+            if elapsed > HORIZON {
+                break;
+            }
+            if key.page == page.start() && key.access == Access::Read {
+                return true;
+            }
+            elapsed += gap;
+        }
+        false
+    }
+}

@@ -1,0 +1,329 @@
+//! Learns the transfers that repeat between barriers, so that they happen at a barrier.
+//!
+//! ```text
+//!   this node   loses a page ── Request for phase p + d ──►             uses it without a fault
+//!   owner       phase p              ...            arrives at p + d ── Supply ──►
+//! ```
+//!
+//! A *rule* states that a page which is lost after a certain sequence of barriers is needed a
+//! certain number of phases later. When it is lost like that again, the cache requests it for that
+//! phase, and the owner pushes it with its barrier message (after Costa et al., "Running OpenMP
+//! applications efficiently on an everything-shared SDSM", JPDC 2006).
+//!
+//! Rules are learned only from faults. A lost page that comes back through read-ahead, or through a
+//! rule that is due for a check, therefore stays unmapped until a thread faults on it. A check
+//! begins with the ends of each range, and extends to the other pages only if an end is unused.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+use crate::{Access, ByAccess, Phase};
+
+/// Number of recent barriers whose call sites identify a position in the program.
+const CONTEXT: usize = 4;
+/// Maximum number of rules per block.
+const RULES_MAX: usize = 64;
+/// The early uses of a rule that check it, and the interval between later checks.
+const CHECKS: [u64; 2] = [4, 32];
+const CHECK_INTERVAL: u64 = 256;
+
+/// The barriers at which the node's threads have recently arrived, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Arrivals(VecDeque<(Phase, [u64; CONTEXT])>);
+
+impl Arrivals {
+    /// Records the arrival at `phase` with its call `site` and the previous sites, newest first.
+    pub(super) fn push(&mut self, phase: Phase, site: u64) {
+        let mut sites = self.0.back().map_or([0; CONTEXT], |(_, sites)| *sites);
+        sites.rotate_right(1);
+        sites[0] = site;
+        self.0.drain(..self.0.len().saturating_sub(CONTEXT));
+        self.0.push_back((phase, sites));
+    }
+
+    /// Identifies the position in the program at which `phase` begins.
+    pub(super) fn position(&self, phase: Phase) -> Option<u64> {
+        let (arrived, sites) = self.0.iter().find(|(arrived, _)| *arrived >= phase)?;
+        Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((arrived - phase, sites)))
+    }
+}
+
+/// The pages that were lost in one phase, which began at a position in the program.
+#[derive(Debug)]
+struct Loss {
+    position: u64,
+    phase: Phase,
+    /// The pages that have not been read since, and those that have not been written.
+    unused: ByAccess<u64>,
+    /// The pages that have become unreadable.
+    invalidated: u64,
+}
+
+/// The pages in `mask` need `access` again `distance` phases after they are lost at `position`.
+#[derive(Debug)]
+struct Rule {
+    position: u64,
+    distance: Phase,
+    access: Access,
+    mask: u64,
+    learned_in: Phase,
+    /// Number of phases in which the rule has applied, and the latest of them.
+    uses: u64,
+    used_in: Phase,
+    /// The ends of ranges that are checked in that phase, and those that have failed the previous
+    /// check.
+    probes: u64,
+    failed_probes: u64,
+}
+
+impl Rule {
+    /// Predicts the next use of the `lost` pages of this rule, which were lost in `phase`.
+    ///
+    /// The pages that are due for a check leave the rule. They rejoin it if a thread faults on
+    /// them.
+    fn apply(&mut self, lost: u64, phase: Phase) -> Prediction {
+        if self.used_in != phase {
+            self.used_in = phase;
+            self.uses += 1;
+            self.failed_probes = self.probes & !self.mask;
+            self.probes = 0;
+        }
+        let is_check_due = CHECKS.contains(&self.uses) || self.uses.is_multiple_of(CHECK_INTERVAL);
+        let inner_pages = lost << 1 & lost >> 1;
+        let ends = if is_check_due { lost & !inner_pages } else { 0 };
+        let checked = if self.failed_probes == 0 { ends } else { lost };
+        self.mask &= !checked;
+        self.probes |= ends;
+        Prediction {
+            phase: phase + self.distance,
+            access: self.access,
+            mask: lost,
+            checked,
+        }
+    }
+}
+
+/// When a fault occurs, relative to the first read of its page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Timing {
+    Prompt,
+    /// A write long after the first read. Other nodes may read the page in between, so one push
+    /// must not serve both.
+    LateWrite,
+}
+
+/// Pages that have been requested for a phase, and have not been supplied since.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Prediction {
+    pub(super) phase: Phase,
+    pub(super) access: Access,
+    pub(super) mask: u64,
+    /// The pages whose use is observed.
+    checked: u64,
+}
+
+/// The losses and rules of one block.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    losses: Vec<Loss>,
+    rules: VecDeque<Rule>,
+    predictions: Vec<Prediction>,
+    /// The pages that a rule has most recently been checked with.
+    pub(super) checked: u64,
+}
+
+impl History {
+    /// Records that the pages in `mask` have lost `access` in `phase`, at a `position` in the
+    /// program. Returns the requests that the rules for that position predict.
+    pub(super) fn on_loss(
+        &mut self,
+        mask: u64,
+        access: Access,
+        position: u64,
+        phase: Phase,
+    ) -> Vec<Prediction> {
+        let lost = ByAccess {
+            read: if access == Access::Read { mask } else { 0 },
+            write: mask,
+        };
+        // Earlier losses of these pages no longer count.
+        self.set_used(mask, Access::Write);
+        self.record_loss(lost, position, phase);
+
+        let mut predictions = Vec::new();
+        self.checked &= !mask;
+        for rule in &mut self.rules {
+            let lost_of_rule = rule.mask & lost[rule.access];
+            if rule.position == position && lost_of_rule != 0 {
+                let prediction = rule.apply(lost_of_rule, phase);
+                self.checked |= prediction.checked;
+                predictions.push(prediction);
+            }
+        }
+        remove_covered_reads(&mut predictions);
+        self.predictions.extend(&predictions);
+        predictions
+    }
+
+    /// Starts to observe the next use of the pages that were `lost` in `phase`.
+    fn record_loss(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) {
+        match self.losses.last_mut() {
+            Some(last) if last.phase == phase => {
+                last.unused.read |= lost.read;
+                last.unused.write |= lost.write;
+                last.invalidated |= lost.read;
+            }
+            _ => self.losses.push(Loss {
+                position,
+                phase,
+                unused: lost,
+                invalidated: lost.read,
+            }),
+        }
+    }
+
+    /// If a fault in `phase` is the first use of `page` since its loss, moves the page to the rule
+    /// for the distance between the two. A page that is needed in the same phase cannot be pushed.
+    pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
+        let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
+            return;
+        };
+        let position = loss.position;
+        let mut distance = phase.saturating_sub(loss.phase);
+        let pushes_for_reading = |rule: &Rule| {
+            rule.position == position
+                && rule.distance == distance
+                && rule.access == Access::Read
+                && rule.mask & page != 0
+        };
+        if timing == Timing::LateWrite
+            && loss.invalidated & page != 0
+            && self.rules.iter().any(pushes_for_reading)
+        {
+            distance = 0;
+        }
+        self.set_used(page, access);
+
+        let mut has_rule = false;
+        let is_alike = |rule: &&mut Rule| rule.position == position && rule.access == access;
+        for rule in self.rules.iter_mut().filter(is_alike) {
+            if rule.distance == distance {
+                rule.mask |= page;
+                has_rule = true;
+            } else {
+                rule.mask &= !page;
+            }
+        }
+        if !has_rule && distance > 0 {
+            self.rules.truncate(RULES_MAX - 1);
+            self.rules.push_front(Rule {
+                position,
+                distance,
+                access,
+                mask: page,
+                learned_in: phase,
+                uses: 0,
+                used_in: 0,
+                probes: 0,
+                failed_probes: 0,
+            });
+        }
+    }
+
+    /// Removes the rules that were created in `phase`.
+    pub(super) fn unlearn(&mut self, phase: Phase) {
+        self.rules.retain(|it| it.learned_in != phase);
+    }
+
+    /// Notes that the pages in `mask` now permit `access`. Returns those that can be mapped,
+    /// because their use need not be observed.
+    pub(super) fn on_supply(&mut self, mask: u64, access: Access) -> u64 {
+        // A rule that is not being checked is trusted, so its pages count as used.
+        let mut trusted = 0;
+        for prediction in self.predictions.iter_mut().filter(|it| it.access <= access) {
+            if prediction.access == access {
+                trusted |= prediction.mask & !prediction.checked & mask;
+            }
+            prediction.mask &= !mask;
+        }
+        self.predictions.retain(|it| it.mask != 0);
+        self.set_used(trusted, access);
+        mask & !self.unused(access)
+    }
+
+    /// Returns the pages that will be supplied without a further request, given that `phase` has
+    /// begun.
+    pub(super) fn expected(&self, phase: Phase) -> u64 {
+        let due = self.predictions.iter().filter(|it| it.phase <= phase);
+        due.fold(0, |all, it| all | it.mask)
+    }
+
+    /// Returns the pages whose next `access` is to be observed.
+    pub(super) fn unused(&self, access: Access) -> u64 {
+        self.losses
+            .iter()
+            .fold(0, |all, it| all | it.unused[access])
+    }
+
+    /// Returns the pages that were lost in the same phase as the page in `mask`, if they have not
+    /// had an `access` since.
+    pub(super) fn lost_with(&self, mask: u64, access: Access) -> Option<u64> {
+        let mut unused = self.losses.iter().map(|it| it.unused[access]);
+        unused.find(|it| it & mask != 0)
+    }
+
+    /// Stops observing the pages in `mask` for `access`. Writing includes reading.
+    pub(super) fn set_used(&mut self, mask: u64, access: Access) {
+        for loss in &mut self.losses {
+            loss.unused.read &= !mask;
+            if access == Access::Write {
+                loss.unused.write &= !mask;
+            }
+        }
+        self.losses
+            .retain(|it| it.unused.read | it.unused.write != 0);
+    }
+}
+
+/// Removes the pages from the predicted reads that a write in the same or an earlier phase fetches
+/// anyway.
+fn remove_covered_reads(predictions: &mut Vec<Prediction>) {
+    for index in 0..predictions.len() {
+        let write = predictions[index];
+        if write.access != Access::Write {
+            continue;
+        }
+        for read in predictions.iter_mut() {
+            if read.access == Access::Read && read.phase >= write.phase {
+                read.mask &= !write.mask;
+            }
+        }
+    }
+    predictions.retain(|it| it.mask != 0);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_transfer_is_predicted_until_a_check_finds_it_unused() {
+        let mut history = History::default();
+        let mut iterate = |phase, used: u64| {
+            let predicted = history.on_loss(0b1111, Access::Read, 7, phase);
+            let mask = predicted.iter().map(|it| it.mask).sum();
+            assert!(predicted.iter().all(|it| it.phase == phase + 2));
+            let faults = used & !history.on_supply(mask, Access::Read);
+            for page in [1, 2, 4, 8].into_iter().filter(|it| it & faults != 0) {
+                history.on_fault(page, Access::Read, phase + 2, Timing::Prompt);
+            }
+            (mask, faults)
+        };
+        assert_eq!(iterate(10, 0b1111), (0, 0b1111));
+        assert!((2..5).all(|it| iterate(10 * it, 0b0011) == (0b1111, 0)));
+        // The check of both ends fails, so the other pages are checked as well.
+        assert_eq!(iterate(50, 0b0011), (0b1111, 0b0001));
+        assert_eq!(iterate(60, 0b0011), (0b0111, 0b0011));
+        assert_eq!(iterate(70, 0b0011), (0b0011, 0));
+    }
+}

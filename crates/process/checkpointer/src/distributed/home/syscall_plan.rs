@@ -1,0 +1,273 @@
+//! The memory that each system call accesses. A deputy executes only the calls that are listed.
+//!
+//! The arguments of a call are named `a` to `e`, in the order of its manual page.
+
+use std::ops::Range;
+
+use libc::*;
+
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::PAGE_BYTES;
+use crate::arch::legacy_delegation;
+use crate::arch::thread_abi::{CLONE_TID_ARGUMENTS, SIGACTION_BYTES};
+use crate::distributed::buffer::{
+    self, Buffer, EPOLL_EVENT, INT, PATH, POLLFD, STAT, TIMESPEC, reads, writes,
+};
+use crate::memory::whole_pages;
+use crate::tracer::Tracee;
+
+// The sizes of buffers in bytes.
+const IOVEC: u64 = size_of::<iovec>() as u64;
+const RLIMIT: u64 = size_of::<rlimit>() as u64;
+const SIGINFO: u64 = size_of::<siginfo_t>() as u64;
+const SIGNAL_STACK: u64 = size_of::<stack_t>() as u64;
+/// The kernel's signal set, which is smaller than that of the C library.
+const SIGSET: u64 = 8;
+const THREAD_NAME: u64 = 16;
+const RUSAGE: u64 = size_of::<rusage>() as u64;
+
+const IOVECS_MAX: u64 = 1024;
+/// The flags with which `clone` creates an ordinary thread, and those that it may have as well.
+const THREAD: c_int = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD;
+const THREAD_OPTIONS: c_int =
+    CLONE_SYSVSEM | CLONE_SETTLS | CLONE_PARENT_SETTID | CLONE_CHILD_CLEARTID | CLONE_DETACHED;
+
+/// What a system call needs.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// The memory that the kernel may access.
+    pub(super) buffers: Vec<Buffer>,
+    /// Whether the call may change the mappings.
+    pub(super) changes_layout: bool,
+    /// The pages whose contents are replaced if the call succeeds.
+    pub(super) replaced: Range<u64>,
+    /// The result, if the call need not be executed.
+    pub(super) result: Option<i64>,
+}
+
+impl Plan {
+    /// Returns the plan for a call that may change the mappings.
+    fn remapping(buffers: Vec<Buffer>, replaced: Range<u64>) -> Self {
+        Self {
+            buffers,
+            changes_layout: true,
+            replaced,
+            result: None,
+        }
+    }
+
+    /// Returns the plan for a call that ends with `result` without being executed.
+    fn returning(result: c_int) -> Self {
+        Self {
+            result: Some(result.into()),
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns the plan for a call, or `None` if only a thread that runs at home can make it.
+///
+/// Some calls have pointers in their buffers. Those are followed only if `memory` is given, which
+/// requires that the buffers of the plan without it are pinned.
+pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> Option<Plan> {
+    if matches!(
+        number,
+        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk | SYS_mremap | SYS_madvise
+    ) {
+        return mapping_plan(number, arguments);
+    }
+    let buffers = file_buffers(number, arguments, memory)
+        .or_else(|| thread_buffers(number, arguments, memory))
+        .or_else(|| legacy_delegation::buffers(number, arguments))?;
+    Some(Plan {
+        buffers,
+        ..Plan::default()
+    })
+}
+
+/// Returns the plan for a call that concerns mappings, or `None` if the nodes cannot mirror its
+/// effect, as for a shared mapping.
+fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
+    let [address, length, advice, flags, ..] = arguments;
+    let flags = flags as c_int;
+    let pages = whole_pages(address..address.saturating_add(length));
+    Some(match number {
+        SYS_mmap if flags & (MAP_SHARED | MAP_GROWSDOWN) != 0 => return None,
+        SYS_mmap if flags & MAP_FIXED != 0 => Plan::remapping(vec![], pages),
+        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk => Plan::remapping(vec![], 0..0),
+        // The kernel may move the pages, so it needs their contents.
+        SYS_mremap if flags & !MREMAP_MAYMOVE == 0 => {
+            Plan::remapping(vec![writes(address, length)], 0..0)
+        }
+        SYS_madvise => match advice as c_int {
+            MADV_DONTNEED => Plan::remapping(vec![], pages),
+            // The kernel is free to keep the contents.
+            MADV_FREE => Plan::returning(0),
+            MADV_NORMAL..=MADV_WILLNEED | MADV_DONTFORK..=MADV_KEEPONFORK => Plan::default(),
+            // Newer advice, such as guard pages, is refused as by an older kernel.
+            MADV_COLD.. => Plan::returning(-EINVAL),
+            _ => return None,
+        },
+        _ => return None,
+    })
+}
+
+/// Reads a value if `memory` is given. The kernel reports an invalid address itself.
+fn read<T: FromBytes + IntoBytes>(memory: Option<Tracee>, address: u64) -> Option<T> {
+    memory?.read(address).ok()
+}
+
+/// Returns the buffers of a call that concerns files or descriptors, or `None` if a deputy cannot
+/// execute it. The arguments are named `a` to `e`, in the order of the manual page. Pointers in
+/// buffers are followed only if `memory` is given.
+fn file_buffers(
+    number: c_long,
+    arguments: [u64; 6],
+    memory: Option<Tracee>,
+) -> Option<Vec<Buffer>> {
+    let [a, b, c, d, e, _] = arguments;
+    // An array of `c` entries at `b`, and the buffers that they point to.
+    let vector = |access: fn(u64, u64) -> Buffer| {
+        let entries =
+            (0..c.min(IOVECS_MAX)).filter_map(|index| read(memory, b.wrapping_add(IOVEC * index)));
+        let buffers = entries.map(|[address, length]: [u64; 2]| access(address, length));
+        std::iter::once(reads(b, c.saturating_mul(IOVEC)))
+            .chain(buffers)
+            .collect()
+    };
+    Some(match number {
+        SYS_close | SYS_close_range | SYS_lseek | SYS_dup | SYS_dup3 | SYS_fsync
+        | SYS_fdatasync | SYS_ftruncate | SYS_fallocate | SYS_fadvise64 | SYS_flock
+        | SYS_fchmod | SYS_fchown | SYS_fchdir | SYS_umask | SYS_eventfd2 | SYS_epoll_create1 => {
+            vec![]
+        }
+        SYS_read | SYS_pread64 | SYS_getdents64 => vec![writes(b, c)],
+        SYS_write | SYS_pwrite64 => vec![reads(b, c)],
+        SYS_readv | SYS_preadv | SYS_preadv2 => vector(writes),
+        SYS_writev | SYS_pwritev | SYS_pwritev2 => vector(reads),
+        SYS_chdir | SYS_truncate => vec![reads(a, PATH)],
+        SYS_openat | SYS_faccessat | SYS_faccessat2 | SYS_unlinkat | SYS_mkdirat | SYS_fchmodat => {
+            vec![reads(b, PATH)]
+        }
+        SYS_renameat2 | SYS_linkat => vec![reads(b, PATH), reads(d, PATH)],
+        SYS_statfs => vec![reads(a, PATH), writes(b, STAT)],
+        SYS_fstat | SYS_fstatfs => vec![writes(b, STAT)],
+        SYS_newfstatat => vec![reads(b, PATH), writes(c, STAT)],
+        SYS_statx => vec![reads(b, PATH), writes(e, size_of::<statx>() as u64)],
+        SYS_utimensat => vec![reads(b, PATH), reads(c, 2 * TIMESPEC)],
+        SYS_readlinkat => vec![reads(b, PATH), writes(c, d)],
+        SYS_getcwd => vec![writes(a, b)],
+        SYS_pipe2 => vec![writes(a, 2 * INT)],
+        SYS_fcntl => match b as c_int {
+            F_DUPFD..=F_SETFL | F_DUPFD_CLOEXEC => vec![],
+            F_GETLK..=F_SETLKW | F_OFD_GETLK..=F_OFD_SETLKW => {
+                vec![writes(c, size_of::<flock>() as u64)]
+            }
+            _ => return None,
+        },
+        SYS_ioctl if matches!(b, TCGETS | TCGETS2 | TIOCGWINSZ | FIONREAD) => {
+            vec![writes(c, size_of::<termios>() as u64)]
+        }
+        SYS_ppoll => vec![
+            writes(a, b.saturating_mul(POLLFD)),
+            writes(c, TIMESPEC),
+            reads(d, SIGSET),
+        ],
+        // A call with a signal mask, which is the last argument, is not delegated.
+        SYS_pselect6 if arguments[5] == 0 => buffer::of_select(arguments),
+        SYS_epoll_ctl => vec![reads(d, EPOLL_EVENT)],
+        _ => return None,
+    })
+}
+
+/// Returns the buffers of a call that concerns threads, signals, clocks or the system, or `None` if
+/// a deputy cannot execute it. The arguments are named `a` to `d`, in the order of the manual page.
+/// Pointers in buffers are followed only if `memory` is given.
+fn thread_buffers(
+    number: c_long,
+    arguments: [u64; 6],
+    memory: Option<Tracee>,
+) -> Option<Vec<Buffer>> {
+    let [a, b, c, d, ..] = arguments;
+    let is_thread = |flags: u64| flags & !(THREAD_OPTIONS as u64) == THREAD as u64;
+    Some(match number {
+        SYS_getpid
+        | SYS_gettid
+        | SYS_getppid
+        | SYS_getuid
+        | SYS_geteuid
+        | SYS_getgid
+        | SYS_getegid
+        | SYS_getpriority
+        | SYS_setpriority
+        | SYS_sched_getscheduler
+        | SYS_sched_get_priority_min
+        | SYS_sched_get_priority_max
+        | SYS_set_robust_list
+        | SYS_set_tid_address
+        | SYS_rseq
+        | SYS_kill
+        | SYS_tkill
+        | SYS_tgkill
+        | SYS_mlock
+        | SYS_munlock => vec![],
+        SYS_clone if is_thread(a) => CLONE_TID_ARGUMENTS
+            .map(|index| writes(arguments[index], INT))
+            .into(),
+        // These are the first fields of `struct clone_args`.
+        SYS_clone3 => match read::<[u64; 4]>(memory, a) {
+            None => vec![reads(a, b.min(PAGE_BYTES))],
+            Some([flags, _pidfd, child_tid, parent_tid]) if is_thread(flags) => {
+                vec![
+                    reads(a, b.min(PAGE_BYTES)),
+                    writes(child_tid, INT),
+                    writes(parent_tid, INT),
+                ]
+            }
+            Some(_) => return None,
+        },
+        SYS_prctl if matches!(a as c_int, PR_SET_NAME | PR_GET_NAME) => {
+            vec![writes(b, THREAD_NAME)]
+        }
+        SYS_rt_sigprocmask => vec![reads(b, SIGSET), writes(c, SIGSET)],
+        SYS_rt_sigaction => vec![reads(b, SIGACTION_BYTES), writes(c, SIGACTION_BYTES)],
+        SYS_sigaltstack => vec![reads(a, SIGNAL_STACK), writes(b, SIGNAL_STACK)],
+        SYS_rt_sigsuspend => vec![reads(a, SIGSET)],
+        SYS_rt_sigtimedwait => vec![reads(a, SIGSET), writes(b, SIGINFO), reads(c, TIMESPEC)],
+        SYS_nanosleep => vec![reads(a, TIMESPEC), writes(b, TIMESPEC)],
+        SYS_clock_nanosleep => vec![reads(c, TIMESPEC), writes(d, TIMESPEC)],
+        SYS_clock_gettime | SYS_clock_getres => vec![writes(b, TIMESPEC)],
+        // The sizes are those of `gettimeofday`, whose buffers are the largest.
+        SYS_gettimeofday | SYS_getcpu => vec![writes(a, TIMESPEC), writes(b, 2 * INT)],
+        SYS_wait4 => vec![writes(b, INT), writes(d, RUSAGE)],
+        SYS_getrusage => vec![writes(b, RUSAGE)],
+        SYS_times => vec![writes(a, size_of::<tms>() as u64)],
+        SYS_getrlimit => vec![writes(b, RLIMIT)],
+        SYS_prlimit64 if c == 0 => vec![writes(d, RLIMIT)],
+        SYS_sched_getaffinity => vec![writes(c, b)],
+        SYS_sched_setaffinity => vec![reads(c, b)],
+        SYS_sched_getparam => vec![writes(b, INT)],
+        SYS_getrandom => vec![writes(a, b)],
+        SYS_uname => vec![writes(a, size_of::<utsname>() as u64)],
+        SYS_sysinfo => vec![writes(a, size_of::<sysinfo>() as u64)],
+        _ => return None,
+    })
+}
+
+/// Explains why a call has no plan, phrased to follow "the program".
+pub(super) fn describe(number: c_long) -> String {
+    match number {
+        SYS_clone | SYS_clone3 => "starts a child process",
+        _ if legacy_delegation::FORK_CALLS.contains(&number) => "starts a child process",
+        SYS_execve | SYS_execveat => "executes another program",
+        SYS_mmap => "maps memory with MAP_SHARED",
+        SYS_exit => "ends its main thread, or a thread that holds a robust mutex",
+        SYS_timer_create..=SYS_timer_delete | SYS_getitimer | SYS_setitimer => "uses a timer",
+        SYS_socket | SYS_socketpair | SYS_bind | SYS_listen | SYS_accept | SYS_connect
+        | SYS_sendto | SYS_recvfrom | SYS_sendmsg | SYS_recvmsg | SYS_shutdown
+        | SYS_getsockname | SYS_getpeername | SYS_setsockopt | SYS_getsockopt => "uses a socket",
+        _ => return format!("makes system call {number}"),
+    }
+    .to_owned()
+}

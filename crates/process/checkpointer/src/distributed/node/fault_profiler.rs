@@ -1,0 +1,123 @@
+//! Attributes page faults to instructions, and classifies their cause.
+//!
+//! A fault is due to *true sharing* if another node has changed the accessed word since this node
+//! lost the page, and due to *false sharing* if only other words have changed (after Dubois et al.,
+//! "The detection and elimination of useless misses in multiprocessors", ISCA 1993).
+
+use std::collections::BTreeMap;
+
+use plurix_coherence::{Cache, Fault, Micros, Supply};
+
+use super::shadow::{Page, Shadow};
+use crate::PAGE_BYTES;
+use crate::distributed::PageProfile;
+
+/// Maximum number of entries in a node's profile.
+const ENTRIES_MAX: usize = 1 << 19;
+
+const WORD_BYTES: usize = size_of::<u64>();
+
+#[derive(Debug, Default)]
+pub(super) struct Profiler {
+    /// The faults by page and instruction.
+    entries: BTreeMap<(u64, u64), PageProfile>,
+    pending: Vec<PendingFault>,
+}
+
+/// A fault that waits for its page.
+#[derive(Debug)]
+struct PendingFault {
+    fault: Fault,
+    instruction: Option<u64>,
+    start: Micros,
+}
+
+impl PendingFault {
+    /// Looks for the instruction again, because the thread may not have blocked yet when its fault
+    /// was reported.
+    fn find_instruction(&mut self, shadow: &Shadow) {
+        if self.instruction.is_none() {
+            self.instruction = shadow.instruction(self.fault.thread);
+        }
+    }
+}
+
+impl Profiler {
+    /// Starts to time a fault, which replaces any earlier one of its thread.
+    pub(super) fn on_fault(&mut self, shadow: &Shadow, fault: Fault, now: Micros) {
+        let instruction = shadow.instruction(fault.thread);
+        self.pending.retain(|it| it.fault.thread != fault.thread);
+        self.pending.push(PendingFault {
+            fault,
+            instruction,
+            start: now,
+        });
+    }
+
+    /// Classifies the faults that `supply` resolves, before the cache handles it.
+    pub(super) fn on_supply(&mut self, shadow: &mut Shadow, supply: &Supply) {
+        for (range, bytes) in supply.contents.runs() {
+            let pages = range.step_by(PAGE_BYTES as usize);
+            for (page, new) in pages.zip(bytes.chunks(PAGE_BYTES as usize)) {
+                if let Some(old) = shadow.evicted.as_mut().and_then(|it| it.remove(&page)) {
+                    self.classify(shadow, page, &old, new);
+                }
+            }
+        }
+    }
+
+    /// Classifies the faults on `page`, which the node has lost with the `old` contents.
+    fn classify(&mut self, shadow: &Shadow, page: u64, old: &Page, new: &[u8]) {
+        for pending in &mut self.pending {
+            let offset = pending.fault.address.wrapping_sub(page) as usize & !(WORD_BYTES - 1);
+            if offset >= old.len() {
+                continue;
+            }
+            pending.find_instruction(shadow);
+            let Some(entry) = entry(&mut self.entries, pending) else {
+                continue;
+            };
+            let word = offset..offset + WORD_BYTES;
+            if old[word.clone()] != new[word] {
+                entry.true_sharing += 1;
+            } else if old[..] != *new {
+                entry.false_sharing += 1;
+            }
+        }
+    }
+
+    /// Records the faults that have been resolved.
+    pub(super) fn update(&mut self, shadow: &Shadow, cache: &Cache, now: Micros) {
+        self.pending.retain_mut(|pending| {
+            let is_waiting = cache.is_waiting(pending.fault.thread);
+            if is_waiting {
+                pending.find_instruction(shadow);
+            } else if let Some(entry) = entry(&mut self.entries, pending) {
+                entry.faults += 1;
+                entry.waiting += now.saturating_sub(pending.start);
+            }
+            is_waiting
+        });
+    }
+
+    /// Returns the faults since the last call. The node has no threads.
+    pub(super) fn take(&mut self) -> Vec<PageProfile> {
+        std::mem::take(self).entries.into_values().collect()
+    }
+}
+
+/// Returns the entry for a fault, unless there are too many.
+fn entry<'a>(
+    entries: &'a mut BTreeMap<(u64, u64), PageProfile>,
+    pending: &PendingFault,
+) -> Option<&'a mut PageProfile> {
+    let instruction = pending.instruction.unwrap_or(0);
+    let key = (pending.fault.address & !(PAGE_BYTES - 1), instruction);
+    if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
+        return None;
+    }
+    let entry = entries.entry(key).or_default();
+    entry.address = pending.fault.address;
+    entry.instruction = instruction;
+    Some(entry)
+}

@@ -1,0 +1,169 @@
+//! Finds out whether threads are in spin loops, by sampling their registers. A node needs this to
+//! end a time slice, or a delayed invalidation, while it only waits for another node, and to
+//! measure how much its threads compute.
+
+use std::collections::BTreeSet;
+
+use plurix_coherence::{Cache, Micros, NodeState};
+
+use super::shadow::Shadow;
+use super::thread::{State, Threads};
+use super::{ACTION, Node};
+use crate::arch::Registers;
+use crate::arch::spin_loop::{Code, RADIUS, SpinLoop, has_spin_hint};
+use crate::distributed::earliest;
+use crate::error::{Context as _, Result};
+use crate::sys::{Pid, ptrace};
+
+/// Bounds of the interval between two samples of a search, which grows while the threads compute.
+const INTERVAL_MIN: Micros = 20;
+const INTERVAL_MAX: Micros = 1000;
+/// Number of samples for the node's usage in each report, from all threads together.
+const SAMPLES_PER_REPORT: Micros = 5;
+/// Interval between two samples of each thread for a profile.
+const PROFILE_PERIOD: Micros = 2000;
+/// The weight of a new sample in the moving average.
+const SAMPLE_WEIGHT: f64 = 0.25;
+
+/// Schedules the samples, and estimates the share of the CPU time that is spent in spin loops.
+#[derive(Debug, Default)]
+pub(super) struct Sampler {
+    /// Set while the cache delays something for threads that seem to compute.
+    search: Option<Search>,
+    /// When the next sample for the usage is due.
+    due: Micros,
+    /// The threads that have been interrupted for that sample.
+    interrupted: BTreeSet<Pid>,
+    /// The moving average of those samples, where a spin loop counts as one.
+    spinning: f64,
+}
+
+/// A series of frequent samples, which find out quickly whether the threads only spin.
+#[derive(Debug)]
+struct Search {
+    start: Micros,
+    due: Micros,
+}
+
+impl Sampler {
+    /// Returns the part of a recent `cpu_time` that was not spent in spin loops.
+    pub(super) fn without_spin_loops(&self, cpu_time: Micros) -> Micros {
+        (cpu_time as f64 * (1.0 - self.spinning)) as Micros
+    }
+
+    pub(super) fn restart_search(&mut self) {
+        self.search = None;
+    }
+
+    /// Interrupts the running threads if a search needs a sample. Returns when it needs the next.
+    fn search(&mut self, threads: &Threads, cache: &Cache, now: Micros) -> Result<Option<Micros>> {
+        if !cache.is_delaying() || threads.node_state(cache) != NodeState::Running {
+            self.search = None;
+            return Ok(None);
+        }
+        let search = self.search.get_or_insert(Search {
+            start: now,
+            due: now + INTERVAL_MIN,
+        });
+        if now >= search.due {
+            search.due = now + (now - search.start).clamp(2 * INTERVAL_MIN, INTERVAL_MAX);
+            interrupt_runnable(threads, cache)?;
+        }
+        Ok(Some(search.due))
+    }
+}
+
+impl Node {
+    /// Interrupts the running threads if a sample is due, and returns when the next one is.
+    pub(super) fn sample(&mut self, now: Micros) -> Result<Option<Micros>> {
+        let search_due = self.sampler.search(&self.threads, &self.cache, now)?;
+        if !self
+            .threads
+            .by_tid
+            .values()
+            .any(|it| it.state == State::Running)
+        {
+            return Ok(search_due);
+        }
+        // The samples for the usage are taken at regular intervals, so that they are unbiased.
+        if now >= self.sampler.due {
+            self.sampler.interrupted = interrupt_runnable(&self.threads, &self.cache)?;
+            let count = self.sampler.interrupted.len().max(1) as Micros;
+            let period = if self.profiler.is_some() {
+                PROFILE_PERIOD
+            } else {
+                count * self.reporter.period / SAMPLES_PER_REPORT
+            };
+            self.sampler.due = now + period;
+        }
+        Ok(earliest(search_due, Some(self.sampler.due)))
+    }
+
+    /// Adds an interruption of thread `tid` to the usage, and returns `true`, if it is one of the
+    /// regular samples. `spins_at` is the address of its instruction if the thread is in a spin
+    /// loop.
+    pub(super) fn count_sample(&mut self, tid: Pid, spins_at: Option<u64>) -> bool {
+        if !self.sampler.interrupted.remove(&tid) {
+            return false;
+        }
+        self.usage.samples += 1;
+        if let Some(instruction) = spins_at {
+            self.usage.spinning_samples += 1;
+            self.usage.stubborn_samples += u64::from(is_stubborn(&self.shadow, instruction));
+        }
+        let sample = f64::from(spins_at.is_some());
+        self.sampler.spinning += SAMPLE_WEIGHT * (sample - self.sampler.spinning);
+        true
+    }
+
+    /// Reports to the cache which of the recent faults were in spin loops.
+    pub(super) fn examine_suspects(&mut self) {
+        for fault in std::mem::take(&mut self.suspects) {
+            if let Some(instruction) = self.shadow.instruction(fault.thread)
+                && is_spin_code(&self.shadow, instruction)
+            {
+                self.cache.on_spin_loop(fault.address);
+            }
+        }
+    }
+
+    /// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a
+    /// loop has typical instructions, or uses the CPU without changing a register.
+    pub(super) fn is_spin_loop(&mut self, tid: Pid, registers: Registers) -> bool {
+        let thread = self.threads.by_tid.get_mut(&tid);
+        thread.is_some_and(|it| it.is_unchanged(tid, &registers))
+            || is_spin_code(&self.shadow, registers.instruction_pointer())
+    }
+}
+
+/// Interrupts and returns the threads that are neither stopped nor waiting for a page.
+fn interrupt_runnable(threads: &Threads, cache: &Cache) -> Result<BTreeSet<Pid>> {
+    let runnable = BTreeSet::from_iter(threads.runnable(cache));
+    for tid in &runnable {
+        ptrace::interrupt(*tid).context(ACTION)?;
+    }
+    Ok(runnable)
+}
+
+/// Reads the cached code on both sides of `instruction`. Absent pages read as zeros.
+fn code_around(shadow: &Shadow, instruction: u64) -> Code {
+    shadow
+        .peek(instruction.saturating_sub(RADIUS))
+        .unwrap_or([0; _])
+}
+
+/// Returns whether the code around `instruction` looks like a spin loop.
+fn is_spin_code(shadow: &Shadow, instruction: u64) -> bool {
+    let code = code_around(shadow, instruction);
+    has_spin_hint(&code) || SpinLoop::find(&code, instruction).is_some()
+}
+
+/// Returns whether a thread that spins at `instruction` would keep its core at home.
+fn is_stubborn(shadow: &Shadow, instruction: u64) -> bool {
+    let code = code_around(shadow, instruction);
+    match SpinLoop::find(&code, instruction) {
+        Some(spin_loop) => spin_loop.site().is_none(),
+        // Such a loop with a hint is assumed to count its iterations, and then to sleep.
+        None => !has_spin_hint(&code),
+    }
+}
