@@ -19,7 +19,7 @@ use crate::inventory::{Catalog, Marker, remove_mounted_directories};
 use crate::log::change_set::ChangeSet;
 use crate::log::journal::{self, EntryBefore};
 use crate::log::record::Record;
-use crate::survey::Surveys;
+use crate::mapped_files::Surveys;
 use crate::{
     Error, FileId, GrantTable, InodeNumbers, Location, RangeSet, Recorder, Replay, Result, Root,
     SharedInventory, Stat, Survey, Unsynced, backup, former_paths, is_unlinked, procfs,
@@ -281,10 +281,10 @@ impl Files {
         self.former_paths
             .iter()
             .for_each(|it| former_paths::remove_link(it));
-        let news = std::mem::take(&mut self.recorder.state().news);
+        let inventory_changes = std::mem::take(&mut self.recorder.state().inventory_changes);
         self.inventory
             .lock()
-            .report_remaining(&*self.recorder.host, news);
+            .report_remaining(&*self.recorder.host, inventory_changes);
         self.publish_root()?;
         self.recorder.finish()
     }

@@ -47,19 +47,19 @@ mod host;
 mod inventory;
 mod location;
 mod log;
+mod mapped_files;
 mod mutant;
 mod nfs;
 mod operation;
-mod output;
+mod output_files;
 mod pages;
 mod policy;
 mod procfs;
-mod ranges;
+mod range_set;
 mod recorder;
-mod replay;
+mod repeated_output;
 mod rollback;
 mod stat;
-mod survey;
 mod sync;
 #[allow(unsafe_code)]
 mod sys;
@@ -75,18 +75,18 @@ pub use inventory::{
     History, InodeNumbers, Inventory, SharedInventory, Transaction, is_on_file_server,
 };
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
-pub use log::table::{GrantTable, slot};
+pub use log::grant_table::{GrantTable, slot};
+pub use mapped_files::Survey;
 pub use operation::{Caller, Creation, Entry, Lock, Operation, Outcome, Write};
-pub use output::{MESSAGE_PREFIX, OUTPUT_BYTES_MAX};
+pub use output_files::{MESSAGE_PREFIX, OUTPUT_BYTES_MAX};
 pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
 pub use policy::{OnConflict, Policy};
 pub use procfs::strip_deleted;
-pub use ranges::RangeSet;
+pub use range_set::RangeSet;
 pub use recorder::Recorder;
-pub use replay::{Diverged, Replay};
+pub use repeated_output::{Diverged, Replay};
 pub use rollback::Checkpoint;
 pub use stat::Stat;
-pub use survey::Survey;
 pub use sync::Unsynced;
 pub use sys::SharedWords;
 

@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Error, Result};
-use crate::output::Output;
+use crate::output_files::Output;
 use crate::{History, Stat, access, procfs};
 
 /// Prefix of the names of backups: deleted or overwritten files that a rollback may need.
@@ -159,7 +159,7 @@ pub struct Root {
     directory: Arc<File>,
     pub(super) history: History,
     pub(super) graft: Option<Graft>,
-    /// The [output files](crate::output) of standard output and standard error.
+    /// The [output files](crate::output_files) of standard output and standard error.
     pub(super) outputs: Arc<[Option<Output>; 2]>,
     /// Private copies of open files that this host lacks, or has in another version.
     pub(super) substitutes: BTreeMap<Location, Arc<File>>,

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use rustc_hash::FxHashMap;
 
 use super::{
-    CLOSED_FILES_MAX, Entry, Inventory, Places, RangeLock, Role, Status, Usage, Written, places,
+    CLOSED_FILES_MAX, Entry, Inventory, RangeLock, Role, ScratchSpace, Status, Usage, Written,
+    scratch_space,
 };
 use crate::pages::whole_pages;
 use crate::{FileId, Files, Location, Lock, RangeSet, Stat, is_unlinked};
@@ -31,30 +32,43 @@ pub(crate) struct Changes {
     /// The inodes whose link counts may include backups.
     backed_up: BTreeSet<u64>,
     written: FxHashMap<FileId, Written>,
-    /// The mapped files for which a [survey](crate::survey) will report the modified pages.
+    /// The mapped files for which a [survey](crate::mapped_files) will report the modified pages.
     tracked: BTreeSet<FileId>,
 }
 
 impl Changes {
-    pub(crate) fn on_changed(&mut self, places: &Places, file: &Location, role: Role) {
+    pub(crate) fn on_changed(&mut self, scratch_space: &ScratchSpace, file: &Location, role: Role) {
         self.push(
             Event::Changed(file.clone(), role),
-            places.may_be_scratch(file),
+            scratch_space.may_be_scratch(file),
         );
     }
 
-    pub(crate) fn on_renamed(&mut self, places: &Places, from: &Location, to: &Location) {
+    pub(crate) fn on_renamed(
+        &mut self,
+        scratch_space: &ScratchSpace,
+        from: &Location,
+        to: &Location,
+    ) {
         self.push(
             Event::Renamed(from.clone(), to.clone()),
-            places.may_be_scratch(from) || places.may_be_scratch(to),
+            scratch_space.may_be_scratch(from) || scratch_space.may_be_scratch(to),
         );
     }
 
-    pub(crate) fn on_deleted(&mut self, places: &Places, file: &Location, stat: &Stat) {
+    pub(crate) fn on_deleted(
+        &mut self,
+        scratch_space: &ScratchSpace,
+        file: &Location,
+        stat: &Stat,
+    ) {
         if stat.is_file() && stat.links > 1 {
             self.backed_up.insert(stat.id.inode);
         }
-        self.push(Event::Deleted(file.clone()), places.may_be_scratch(file));
+        self.push(
+            Event::Deleted(file.clone()),
+            scratch_space.may_be_scratch(file),
+        );
     }
 
     fn push(&mut self, event: Event, is_scratch: bool) {
@@ -203,7 +217,7 @@ impl Files {
             };
         }
         let directories = directories.filter_map(|it| locate(&it)).collect();
-        let mut changes = std::mem::take(&mut self.recorder.state().news);
+        let mut changes = std::mem::take(&mut self.recorder.state().inventory_changes);
         changes.tracked = self.surveys.tracked.clone();
         self.inventory.lock().apply(changes, used, directories);
     }
@@ -229,9 +243,9 @@ impl Inventory {
                 }
             }
         }
-        let places = &self.catalog.places;
-        directories.retain(|it| places.is_scratch(it));
-        for directory in places.named.clone().into_iter().chain(directories) {
+        let scratch_space = &self.catalog.scratch_space;
+        directories.retain(|it| scratch_space.is_scratch(it));
+        for directory in scratch_space.named.clone().into_iter().chain(directories) {
             self.touch(directory, Role::Parent);
         }
         let everything = RangeSet::from(0..u64::MAX);
@@ -259,9 +273,10 @@ impl Inventory {
         }
         self.catalog.entries.retain(|file, entry| {
             let is_output = entry.role > Role::Input
-                && (!places::is_cache(file) || self.catalog.places.is_temporary(file));
+                && (!scratch_space::is_cache(file)
+                    || self.catalog.scratch_space.is_temporary(file));
             (entry.usage > Usage::Closed || is_output || entry.is_staged)
-                && !places::is_generated(file)
+                && !scratch_space::is_generated(file)
                 && !file.is_root()
         });
         self.written.push(changes.written);

@@ -2,7 +2,7 @@
 //!
 //! The undo log covers only the program's own changes, on the disk where they happened. The
 //! inventory lets a restore [detect](verify) all other changes. A checkpoint also
-//! [contains](stored) the files in [scratch space](places) and the small open files, so that they
+//! [contains](stored_contents) the files in [scratch space](scratch_space) and the small open files, so that they
 //! can be [re-created](recreate).
 //!
 //! Like memory, files are examined while the program runs ([`Inventory::survey`]), and only the
@@ -10,13 +10,13 @@
 
 mod changes;
 mod checksums;
-mod marker;
-mod numbers;
-mod outputs;
-mod places;
+mod inode_numbers;
+mod output_files;
+mod position_marker;
 mod recreate;
-mod staged;
-mod stored;
+mod scratch_space;
+mod staged_files;
+mod stored_contents;
 mod verify;
 mod write_ahead_logs;
 
@@ -35,14 +35,14 @@ use crate::{FileId, Host, Location, RangeSet, Root};
 pub(super) use changes::Changes;
 pub use changes::Transaction;
 use checksums::{Checksums, Written};
-pub use marker::History;
-pub(super) use marker::Marker;
-pub use numbers::InodeNumbers;
-pub(super) use places::Places;
-pub use places::is_on_file_server;
+pub use inode_numbers::InodeNumbers;
+pub use position_marker::History;
+pub(super) use position_marker::Marker;
 pub(super) use recreate::{Relocation, remove_mounted_directories};
-pub(super) use staged::Names;
-use stored::Stored;
+pub(super) use scratch_space::ScratchSpace;
+pub use scratch_space::is_on_file_server;
+pub(super) use staged_files::Names;
+use stored_contents::Stored;
 pub(super) use verify::Recovery;
 
 /// Maximum number of bytes that a checkpoint reads for checksums before and during its pause.
@@ -126,9 +126,9 @@ struct Entry {
     uses_locks: bool,
     lock: RangeLock,
     is_scratch: bool,
-    /// Set for an [output file](crate::output), to the first standard stream that it is on.
+    /// Set for an [output file](crate::output_files), to the first standard stream that it is on.
     output: Option<usize>,
-    /// Whether the file is [staged], and the program has not changed it.
+    /// Whether the file is [staged](staged_files), and the program has not changed it.
     is_staged: bool,
     /// Whether the user owns the file. It is only determined in scratch space.
     is_own: bool,
@@ -150,11 +150,11 @@ impl Entry {
 
     /// Returns whether this is a file of the host's operating system that the program only reads.
     fn is_system(&self, location: &Location) -> bool {
-        self.role == Role::Input && !self.is_own && places::is_system(location)
+        self.role == Role::Input && !self.is_own && scratch_space::is_system(location)
     }
 
     /// Reads the metadata again. Returns `false` if the entry is no longer needed.
-    fn refresh(&mut self, root: &Root, places: &Places, location: &Location) -> bool {
+    fn refresh(&mut self, root: &Root, scratch_space: &ScratchSpace, location: &Location) -> bool {
         let path = root.resolve(location);
         let metadata = match fs::symlink_metadata(&path) {
             Ok(it) if !location.is_hidden() => it,
@@ -171,8 +171,8 @@ impl Entry {
         }
         self.is_scratch = match self.role {
             _ if self.output.is_some() => false,
-            Role::Input => places.is_temporary(location),
-            _ => places.is_scratch(location) || self.role == Role::Parent,
+            Role::Input => scratch_space.is_temporary(location),
+            _ => scratch_space.is_scratch(location) || self.role == Role::Parent,
         };
         self.is_own = self.is_scratch && is_own(&path);
         if metadata.is_symlink() {
@@ -223,12 +223,12 @@ pub(super) fn is_own(path: &Path) -> bool {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Catalog {
     entries: BTreeMap<Location, Entry>,
-    pub(super) places: Places,
+    pub(super) scratch_space: ScratchSpace,
     /// The files that the job has left on other hosts.
     abandoned: recreate::Abandoned,
     /// Whether scratch files have been re-created.
     has_moved: bool,
-    /// The [staged] files that are not in `entries`.
+    /// The [staged](staged_files) files that are not in `entries`.
     unlisted: Names,
     /// Number of addresses that have been assigned to the contents of files.
     allocated: u64,
@@ -241,7 +241,7 @@ impl Catalog {
     /// Returns the catalog of a program that is about to start with `environment`.
     pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
         Self {
-            places: Places::new(root, environment),
+            scratch_space: ScratchSpace::new(root, environment),
             ..Self::default()
         }
     }
@@ -263,7 +263,7 @@ impl SharedInventory {
             is_resumable,
             catalog: Catalog::default(),
             written: Vec::new(),
-            pages: stored::Pages::default(),
+            pages: stored_contents::Pages::default(),
         })))
     }
 
@@ -282,7 +282,7 @@ pub struct Inventory {
     catalog: Catalog,
     /// The bytes that the program has written since the last checkpoint.
     written: Vec<rustc_hash::FxHashMap<FileId, Written>>,
-    pages: stored::Pages,
+    pages: stored_contents::Pages,
 }
 
 impl Inventory {
@@ -291,7 +291,7 @@ impl Inventory {
     pub fn survey(&mut self) {
         for (file, entry) in &mut self.catalog.entries {
             entry.is_suspect = match entry.is_touched {
-                true => !entry.refresh(&self.root, &self.catalog.places, file),
+                true => !entry.refresh(&self.root, &self.catalog.scratch_space, file),
                 false => Status::at(&self.root.resolve(file)) != Some(entry.status),
             };
         }
@@ -301,11 +301,11 @@ impl Inventory {
 
     /// Completes the inventory of the paused program.
     pub(super) fn capture(&mut self, host: &dyn Host) -> Catalog {
-        let (entries, places) = (&mut self.catalog.entries, &self.catalog.places);
+        let (entries, scratch_space) = (&mut self.catalog.entries, &self.catalog.scratch_space);
         entries.retain(|file, entry| {
             entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
             let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
-            is_current || entry.refresh(&self.root, places, file)
+            is_current || entry.refresh(&self.root, scratch_space, file)
         });
         let linked = entries.values().filter(|it| it.status.links > 1);
         let linked = BTreeSet::from_iter(linked.map(|it| it.status.id.inode));
@@ -322,7 +322,7 @@ impl Inventory {
     }
 
     fn add_parents(&mut self) {
-        let (entries, places) = (&mut self.catalog.entries, &self.catalog.places);
+        let (entries, scratch_space) = (&mut self.catalog.entries, &self.catalog.scratch_space);
         let is_scratch = |(file, it): &(&Location, &Entry)| it.is_scratch && !it.is_system(file);
         let parents = entries.iter().filter(is_scratch).flat_map(|(file, _)| {
             (file.ancestors().skip(1))
@@ -333,7 +333,7 @@ impl Inventory {
                 role: Role::Parent,
                 ..Entry::default()
             };
-            if entry.refresh(&self.root, places, &parent) {
+            if entry.refresh(&self.root, scratch_space, &parent) {
                 entries.insert(parent, entry);
             }
         }
@@ -379,8 +379,8 @@ impl Inventory {
         self.apply(changes, BTreeMap::new(), Vec::new());
         let files = self.catalog.entries.keys();
         let mut files = files.filter(|it| !it.is_hidden());
-        if let Some(file) =
-            files.find(|it| self.catalog.places.is_scratch(it) && self.root.resolve(it).is_file())
+        if let Some(file) = files
+            .find(|it| self.catalog.scratch_space.is_scratch(it) && self.root.resolve(it).is_file())
         {
             let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
             let place = recreate::mounted_directories(&self.root).next();

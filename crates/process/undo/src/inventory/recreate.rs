@@ -219,7 +219,7 @@ impl Recovery {
     /// a user namespace does not reveal whether their owner is root.
     pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
         let known = self.directories().map(|it| it.0);
-        for location in BTreeSet::from_iter(known.chain(&self.catalog.places.named)) {
+        for location in BTreeSet::from_iter(known.chain(&self.catalog.scratch_space.named)) {
             let (path, then) = (root.resolve(location), self.catalog.entries.get(location));
             let is_new = |now: Status| {
                 now.mode & libc::S_ISVTX == 0
@@ -268,7 +268,7 @@ impl Recovery {
             };
             if is_own
                 && entry.can_be_recreated()
-                && self.catalog.places.is_scratch(file)
+                && self.catalog.scratch_space.is_scratch(file)
                 && !is_here()
             {
                 files.push((file.clone(), entry.status.id));
@@ -290,7 +290,7 @@ impl Recovery {
                 names.filter_map(|it| Some((scan.changes.location(it.0)?.child(&it.1), node.id?))),
             );
         }
-        files.retain(|it| self.catalog.places.is_scratch(&it.0));
+        files.retain(|it| self.catalog.scratch_space.is_scratch(&it.0));
         files
     }
 

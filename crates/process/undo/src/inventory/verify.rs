@@ -122,8 +122,9 @@ impl Recovery {
                 .filter_map(|it| changes.old_location(it.0)),
         );
         if root.is_unrelated
-            && results
-                .any(|it| it.path().is_relative() && !snapshot.catalog.places.is_temporary(&it))
+            && results.any(|it| {
+                it.path().is_relative() && !snapshot.catalog.scratch_space.is_temporary(&it)
+            })
         {
             let text = "this host does not see the directory in which the job has written files; \
                         if it was moved, resume the job from its new location, and otherwise put \
@@ -148,7 +149,7 @@ impl Recovery {
             .get(file)
             .is_some_and(|it| it.stored.is_some());
         let is_vacant = self.is_moved(file) || Status::at(&root.resolve(file)).is_none();
-        self.catalog.places.is_scratch(file) || (is_stored && is_vacant)
+        self.catalog.scratch_space.is_scratch(file) || (is_stored && is_vacant)
     }
 
     pub(crate) fn is_created_by_job(&self, file: &Location) -> bool {

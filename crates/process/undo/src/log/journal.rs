@@ -11,8 +11,8 @@ use bytes::Bytes;
 use plurix_wire::envelope::Format;
 use serde::{Deserialize, Serialize};
 
+use super::grant_table::{GrantTable, Header, RING_BYTES, slot};
 use super::record::{Lease, Record};
-use super::table::{GrantTable, Header, RING_BYTES, slot};
 use crate::error::Context as _;
 use crate::mutant::Mutant;
 use crate::stat::{MILLISECOND, SECOND, Time, now};

@@ -98,7 +98,7 @@ pub(crate) struct Sharing {
     pub(crate) is_locked: bool,
     /// Another process has changed the object recently. Its records are then never lazy.
     pub(crate) is_contended: bool,
-    /// The object is an [output file](crate::output).
+    /// The object is an [output file](crate::output_files).
     pub(crate) is_output: bool,
 }
 

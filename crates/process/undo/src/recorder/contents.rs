@@ -13,8 +13,8 @@ use super::{INSPECT, Recorder, Reservation, State, is_full};
 use crate::access::open_as_owner;
 use crate::error::Context as _;
 use crate::log::change_set::NodeId;
+use crate::log::grant_table::SlotGuard;
 use crate::log::record::{Change, ChangeKind, Event, Head};
-use crate::log::table::SlotGuard;
 use crate::nfs::FileSystem;
 use crate::operation::error_result;
 use crate::stat::Version;
@@ -44,7 +44,7 @@ impl State {
             written.insert(range.clone());
         }
         self.space.on_written(range.end - range.start);
-        self.news.on_written(id, range, is_append);
+        self.inventory_changes.on_written(id, range, is_append);
     }
 }
 
@@ -178,7 +178,9 @@ impl Recorder {
     pub(super) fn set_attributes(&self, caller: &mut dyn Caller, file: &File) -> Result<Outcome> {
         let mut target = self.target(caller, file)?;
         self.begin_change(&target, ChangeKind::Attributes, target.stat.version.size)?;
-        self.state().news.on_written(target.stat.id, 0..0, false);
+        self.state()
+            .inventory_changes
+            .on_written(target.stat.id, 0..0, false);
         let result = caller.execute();
         self.end_change(&mut target)?;
         self.check_space(result)

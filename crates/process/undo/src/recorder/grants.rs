@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::time::Duration;
 
 use super::Recorder;
+use crate::log::grant_table::{Slot, SlotGuard};
 use crate::log::record::Event;
-use crate::log::table::{Slot, SlotGuard};
 use crate::{Error, FileId, GrantTable, Result, Stat, lock, slot};
 
 /// Maximum time to wait for a thread's write. The thread may itself be waiting for the caller.

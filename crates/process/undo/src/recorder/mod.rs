@@ -5,12 +5,12 @@
 //! therefore delays only those for the same file or directory.
 
 mod contents;
+mod disk_space;
 mod epoch;
 mod grants;
 mod names;
-mod saving;
+mod old_contents;
 mod sharing;
-mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -23,7 +23,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::backup::{BackupName, Backups};
 use crate::error::Context as _;
-use crate::inventory::{Changes, Marker, Names, Places, Role};
+use crate::inventory::{Changes, Marker, Names, Role, ScratchSpace};
 use crate::log::change_set::{ChangeSet, NodeId};
 use crate::log::journal::Journal;
 use crate::log::record::{Event, Record};
@@ -35,7 +35,7 @@ use crate::{
     Caller, Error, FileId, Host, Location, Operation, Outcome, Policy, RangeSet, Replay, Result,
     Root, Stat, is_unlinked, lock,
 };
-use space::is_full;
+use disk_space::is_full;
 
 const INSPECT: &str = "inspect a file of the program";
 /// The only file in the job's `--dir` that the job may change.
@@ -54,7 +54,7 @@ pub struct Recorder {
     pub(crate) backups: Backups,
     pub(crate) shared_paths: SharedPaths,
     job_directory: Option<JobDirectory>,
-    pub(crate) places: Places,
+    pub(crate) scratch_space: ScratchSpace,
     pub(crate) marker: Marker,
     state: Mutex<State>,
     /// Signals the end of a reservation.
@@ -75,14 +75,14 @@ pub(crate) struct State {
     has_warned_of_container: bool,
     has_warned_of_protection: bool,
     load: epoch::Load,
-    pub(crate) space: space::Space,
+    pub(crate) space: disk_space::Space,
     pub(crate) neighbors: sharing::Neighbors,
     file_systems: BTreeMap<u64, FileSystem>,
-    saved: FxHashMap<FileId, saving::SavedFile>,
+    saved: FxHashMap<FileId, old_contents::SavedFile>,
     /// Descriptors that will report whether a file server has accepted the granted writes.
     unconfirmed: FxHashMap<FileId, Arc<File>>,
     /// What the inventory does not know yet.
-    pub(crate) news: Changes,
+    pub(crate) inventory_changes: Changes,
     /// The latest hard link that the program has made to each inode.
     pub(crate) links: FxHashMap<u64, Location>,
     /// For each inode that the program has linked into scratch space, a name outside it.
@@ -135,7 +135,7 @@ impl Recorder {
         host: Arc<dyn Host>,
         journal: Arc<Journal>,
         policy: &Policy,
-        places: Places,
+        scratch_space: ScratchSpace,
     ) -> Result<Self> {
         let recorder = Self {
             marker: Marker::new(&root)?,
@@ -145,7 +145,7 @@ impl Recorder {
             host,
             journal,
             backups: Backups::default(),
-            places,
+            scratch_space,
             state: Mutex::default(),
             released: Condvar::new(),
             paths: RwLock::default(),
@@ -453,12 +453,12 @@ impl Recorder {
         };
         if !stat.is_directory() {
             state
-                .news
-                .on_changed(&self.places, &location, Role::Changed);
+                .inventory_changes
+                .on_changed(&self.scratch_space, &location, Role::Changed);
         }
         drop(state);
         // Scratch files are restored from the checkpoint.
-        if !self.places.is_temporary(&location) {
+        if !self.scratch_space.is_temporary(&location) {
             self.marker.advance(&self.root, &self.journal)?;
         }
         Ok(())

@@ -169,8 +169,14 @@ impl Files {
             restored_root.substitutes = recovery.restore_missing(&context, checkpoint.pages)?;
         }
 
-        let places = snapshot.catalog.places.clone();
-        let mut files = Self::new(Recorder::new(restored_root, host, journal, policy, places)?);
+        let scratch_space = snapshot.catalog.scratch_space.clone();
+        let mut files = Self::new(Recorder::new(
+            restored_root,
+            host,
+            journal,
+            policy,
+            scratch_space,
+        )?);
         files.root_path = old_path;
         files.publish_root()?;
         recovery.finish(&mut files, policy, &snapshot.catalog);

@@ -14,7 +14,7 @@ use crate::backup::Source;
 use crate::inventory::Recovery;
 use crate::log::change_set::{Access, Author, Node, NodeId, Place};
 use crate::log::record::Leftovers;
-use crate::output::MESSAGE_PREFIX;
+use crate::output_files::MESSAGE_PREFIX;
 use crate::policy::SharedPaths;
 use crate::{Creation, Location, OnConflict, RangeSet, Result, Stat, nfs, sys};
 

@@ -68,8 +68,8 @@ impl Recorder {
             ),
         );
         state
-            .news
-            .on_changed(&self.places, &name.location, Role::Created);
+            .inventory_changes
+            .on_changed(&self.scratch_space, &name.location, Role::Created);
         state.replays.remove(&created.id);
         drop(state);
         self.confirm_binding(&name, Some(created.id));
@@ -124,17 +124,19 @@ impl Recorder {
         if is_linked {
             let names = source.iter().chain([&name.location]);
             let (scratch, permanent): (Vec<_>, _) =
-                names.partition(|it| self.places.is_scratch(it));
+                names.partition(|it| self.scratch_space.is_scratch(it));
             let state = &mut *self.state();
             state
-                .news
-                .on_changed(&self.places, &name.location, Role::Created);
+                .inventory_changes
+                .on_changed(&self.scratch_space, &name.location, Role::Created);
             // The inventory must read the link count of the other names again.
-            state.news.on_written(stat.id, 0..0, false);
+            state.inventory_changes.on_written(stat.id, 0..0, false);
             state.links.insert(stat.id.inode, name.location.clone());
             if let Some(source) = source.as_ref().filter(|_| !scratch.is_empty()) {
                 // A restore that knows both names can link them again.
-                state.news.on_changed(&self.places, source, Role::Changed);
+                state
+                    .inventory_changes
+                    .on_changed(&self.scratch_space, source, Role::Changed);
                 state
                     .anchors
                     .extend(permanent.first().map(|it| (stat.id.inode, (*it).clone())));

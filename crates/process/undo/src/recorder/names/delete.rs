@@ -110,7 +110,7 @@ impl Recorder {
             self.verify(&current);
         }
         let remains = |it: &Location| {
-            !self.places.is_scratch(it)
+            !self.scratch_space.is_scratch(it)
                 && !self.shared_paths.contains(it)
                 && self.root.refers_to(it, victim.id.inode)
         };
@@ -223,7 +223,9 @@ impl Recorder {
     pub(super) fn on_deleted(&self, name: &Name<'_>, victim: &Stat) {
         let state = &mut *self.state();
         state.replays.remove(&victim.id);
-        state.news.on_deleted(&self.places, &name.location, victim);
+        state
+            .inventory_changes
+            .on_deleted(&self.scratch_space, &name.location, victim);
         state.lost.remove(&name.location);
     }
 }

@@ -62,7 +62,9 @@ impl Recorder {
             }
             _ => None,
         };
-        if self.places.is_scratch(&to.location) && !self.places.is_scratch(&from.location) {
+        if self.scratch_space.is_scratch(&to.location)
+            && !self.scratch_space.is_scratch(&from.location)
+        {
             self.copy_out_of_scratch(&from.location)?;
         }
         self.announce_target(&to)?;
@@ -107,7 +109,9 @@ impl Recorder {
     /// Updates the locations that outlast the epoch.
     fn on_renamed(&self, moved: &Stat, from: &Location, to: &Location) {
         let state = &mut *self.state();
-        state.news.on_renamed(&self.places, from, to);
+        state
+            .inventory_changes
+            .on_renamed(&self.scratch_space, from, to);
         state.lost.on_rename(from, to);
         let replays = state.replays.values_mut().map(|it| &mut it.0);
         if moved.is_directory() {

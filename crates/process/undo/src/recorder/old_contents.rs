@@ -227,7 +227,7 @@ impl Recorder {
         source: &File,
         data: &RangeSet,
     ) -> Result<io::Result<Arc<BackupDirectory>>> {
-        if !super::space::can_spare(source, data.len()) {
+        if !super::disk_space::can_spare(source, data.len()) {
             return Ok(Err(io::ErrorKind::StorageFull.into()));
         }
         let mut extents = Vec::new();

@@ -135,9 +135,9 @@ impl Inventory {
     fn add_staged(&mut self, host: &dyn Host) -> Names {
         let (mut names, mut has_omitted) = (Names::default(), false);
         let (catalog, job) = (&mut self.catalog, self.root.path().unwrap_or_default());
-        let mut pending = VecDeque::from(catalog.places.named.clone());
+        let mut pending = VecDeque::from(catalog.scratch_space.named.clone());
         pending.retain(|it| it.path().has_root() && !job.starts_with(it.path()));
-        pending.retain(|it| !catalog.places.standard.contains(it));
+        pending.retain(|it| !catalog.scratch_space.standard.contains(it));
         for _ in 0..NAMES_MAX {
             let Some(file) = pending.pop_front() else {
                 break;
@@ -151,12 +151,12 @@ impl Inventory {
             } else {
                 let entry = catalog.entries.entry(file.clone()).or_default();
                 entry.is_staged = true;
-                entry.is_touched = !entry.refresh(&self.root, &catalog.places, &file);
+                entry.is_touched = !entry.refresh(&self.root, &catalog.scratch_space, &file);
                 if is_directory {
                     entry.role = Role::Parent;
                 }
             }
-            if !catalog.places.named.contains(&file) {
+            if !catalog.scratch_space.named.contains(&file) {
                 names.insert(&file);
             }
             if is_directory {
@@ -180,7 +180,7 @@ impl Recovery {
     /// Retains only the names of the missing staged files that are not stored, or that another
     /// process has deleted from an intact `TMPDIR`.
     pub(super) fn forget_staged(&mut self, root: &Root) {
-        let mut intact = self.catalog.places.named.clone();
+        let mut intact = self.catalog.scratch_space.named.clone();
         intact.retain(|it| {
             let both = Status::at(&root.resolve(it)).zip(self.catalog.entries.get(it));
             both.is_some_and(|(now, then)| now.id.is_same_inode(then.status.id))

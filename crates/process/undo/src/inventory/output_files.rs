@@ -1,10 +1,10 @@
-//! Checks that the [output files](crate::output) still have what the job has written to them.
+//! Checks that the [output files](crate::output_files) still have what the job has written to them.
 
 use super::checksums::Likeness;
 use super::verify::{OUTDATED, Present, compare};
 use super::{Recovery, Role, Status};
 use crate::error::{Context as _, Result};
-use crate::output::{OUTPUT_BYTES_MAX, refill};
+use crate::output_files::{OUTPUT_BYTES_MAX, refill};
 use crate::rollback::Context;
 use crate::rollback::scan::Scan;
 use crate::{LoadPages, Root};

@@ -41,7 +41,7 @@ pub fn is_on_file_server(path: &Path) -> bool {
 
 /// The *scratch space* of a job: the directories whose files move between hosts with the job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Places {
+pub(crate) struct ScratchSpace {
     /// The temporary directories that the program's environment names.
     pub(super) named: Vec<Location>,
     pub(super) standard: Vec<Location>,
@@ -49,7 +49,7 @@ pub(crate) struct Places {
     is_root_remote: bool,
 }
 
-impl Places {
+impl ScratchSpace {
     pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
         let here = root.resolve(&Location::default());
         let locate = |path: &OsStr| {

@@ -149,7 +149,7 @@ impl Inventory {
     pub(super) fn update_pages(&mut self, is_paused: bool) {
         let (pages, mut room) = (&mut self.pages, TOTAL_BYTES_MAX);
         (pages.sources, pages.omitted.0, pages.is_paused) = (BTreeMap::new(), None, is_paused);
-        let mut staged_room = staged::BYTES_MAX;
+        let mut staged_room = staged_files::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
             let (id, size) = (entry.status.id, entry.status.size);
             let fits = |it: &Stored| size <= it.addresses.end - it.addresses.start;

@@ -147,7 +147,7 @@ impl Files {
                 if is_tracked {
                     surveyed.unchanged = surveyed.saved();
                     self.surveys.tracked.insert(id);
-                    state.news.on_tracked(id);
+                    state.inventory_changes.on_tracked(id);
                 }
                 names.insert(location.clone(), id);
                 files.insert(id, surveyed);
