@@ -16,10 +16,11 @@ use super::{PURE_CRATES, Violation};
 use crate::repository::Repository;
 
 /// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 6] = [
+const UNSAFE_CRATES: [&str; 7] = [
     "crates/base/sys/",
     "crates/process/checkpointer/src/arch/",
     "crates/process/checkpointer/src/sys/",
+    "crates/process/undo/src/arch/",
     "crates/process/undo/src/sys.rs",
     "crates/core/memory/",
     "crates/dsm/capi/",

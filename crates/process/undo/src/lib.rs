@@ -39,6 +39,8 @@
 #![cfg(all(target_os = "linux", target_arch = "x86_64"))]
 
 mod access;
+#[allow(unsafe_code)]
+mod arch;
 mod backup;
 mod error;
 mod files;

@@ -95,12 +95,6 @@ pub(crate) fn write_from_mapping(
         .ok_or(io::ErrorKind::WriteZero.into())
 }
 
-/// Returns the CPU's time-stamp counter.
-pub(crate) fn cycles() -> u64 {
-    // SAFETY: every x86-64 CPU has the instruction.
-    unsafe { std::arch::x86_64::_rdtsc() }
-}
-
 /// Takes a lease on `file`, which lasts until it is closed. Fails with `WouldBlock` if another
 /// process has the file open: in any mode for an exclusive lease, and otherwise for writing.
 pub(crate) fn lease(file: &File, is_exclusive: bool) -> io::Result<()> {

@@ -16,7 +16,7 @@ use super::record::{Lease, Record};
 use crate::error::Context as _;
 use crate::mutant::Mutant;
 use crate::stat::{MILLISECOND, SECOND, Time, now};
-use crate::{Error, Host, Result, Root, lock, random, sys};
+use crate::{Error, Host, Result, Root, arch, lock, random};
 
 /// Raise the version when any type in a [`Record`] changes.
 const FORMAT: Format = Format::new("undo record", 7);
@@ -308,7 +308,7 @@ impl Journal {
                 if lease.lazy_since.and(lazy_since).is_some() {
                     self.table
                         .header(Header::Expiry)
-                        .store(sys::cycles() + GRANT_CYCLES, Release);
+                        .store(arch::cycles() + GRANT_CYCLES, Release);
                 }
                 return Ok(());
             }

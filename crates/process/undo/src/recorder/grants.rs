@@ -110,7 +110,7 @@ impl Recorder {
             (
                 grant.get(slot::USE) != 0,
                 grant.get(slot::FLAGS) & slot::IS_ENABLED != 0,
-                crate::sys::cycles().wrapping_mul(slot::HASH),
+                crate::arch::cycles().wrapping_mul(slot::HASH),
             )
         };
         let index = GrantTable::candidates(id)
