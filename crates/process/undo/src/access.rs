@@ -69,3 +69,8 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
     options.read(true).write(true).create_new(true);
     options.mode(0o600).open(path)
 }
+
+/// Iterates over the entries of `directory` that can be read. There are none if it is inaccessible.
+pub(super) fn readable_entries<P: AsRef<Path>>(directory: P) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}

@@ -13,7 +13,7 @@ use plurix_sys::DeferredFree;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::access::open;
+use crate::access::{open, readable_entries};
 use crate::error::Context as _;
 use crate::inventory::{Catalog, Marker, remove_mounted_directories};
 use crate::log::change_set::ChangeSet;
@@ -303,7 +303,7 @@ impl Files {
     /// ones. `entry_before` reads its log, like [`Host::entry_before`](crate::Host::entry_before).
     pub fn clean_up(root: &Root, entry_before: &mut EntryBefore<'_>) -> Result<()> {
         let mut paths = Vec::new();
-        journal::read(entry_before, 0..u64::MAX, |_, record| {
+        journal::read(entry_before, |_, record| {
             if let Record::BackupDirectory(location) = record {
                 paths.push(root.resolve(&location));
             }
@@ -322,11 +322,7 @@ impl Files {
         if !crate::nfs::is_local(&top) {
             // An earlier execution could not delete a backup directory while it had an open file.
             let prefix = root.history.hidden_name("");
-            let paths = fs::read_dir(top)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .map(|it| it.path());
+            let paths = readable_entries(top).map(|it| it.path());
             backups.extend(
                 paths.filter(|it| crate::location::has_name_prefix(it, &prefix) && it.is_dir()),
             );

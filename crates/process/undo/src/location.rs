@@ -39,6 +39,11 @@ impl Location {
         Self(self.path().with_file_name(name).into())
     }
 
+    /// Returns the directory that contains this entry.
+    pub(super) fn parent(&self) -> Self {
+        self.sibling("")
+    }
+
     pub(super) fn child(&self, name: &std::ffi::OsStr) -> Self {
         Self(self.path().join(name).into())
     }
@@ -85,9 +90,14 @@ impl Location {
     }
 }
 
+/// Returns whether an entry with this `name` belongs to Plurix, and is hidden from the job.
+pub(super) fn is_hidden_name(name: &std::ffi::OsStr) -> bool {
+    name.as_bytes().starts_with(BACKUP_PREFIX.as_bytes())
+}
+
 pub(super) fn has_name_prefix(path: &Path, prefix: &str) -> bool {
     path.file_name()
-        .is_some_and(|it| it.as_bytes().starts_with(prefix.as_bytes()))
+        .is_some_and(|name| name.as_bytes().starts_with(prefix.as_bytes()))
 }
 
 /// Returns whether a path from `/proc` belongs to a file that the program considers deleted. NFS

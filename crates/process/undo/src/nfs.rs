@@ -5,6 +5,7 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, fstatfs, statfs, statx};
 
+use crate::access::readable_entries;
 use crate::{Location, Root};
 
 /// A class of file systems.
@@ -83,7 +84,7 @@ pub(super) fn silly_renamed_inode(path: &Path) -> Option<u64> {
 /// Deletes the silly-renamed files in `directory` whose inode numbers `is_own` accepts. A client
 /// that has failed never deletes them.
 pub(super) fn delete_silly_renamed(directory: &Path, is_own: impl Fn(u64) -> bool) {
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+    for entry in readable_entries(directory) {
         if silly_renamed_inode(&entry.path()).is_some_and(&is_own) {
             // This fails if the file is still open on this client, which then deletes it later.
             let _ = fs::remove_file(entry.path());

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use rustc_hash::FxHashMap;
 use rustix::fs::{Access, AtFlags, OFlags, access, unlinkat};
 
-use crate::access::{open, with_owner_access};
+use crate::access::{open, readable_entries, with_owner_access};
 use crate::log::journal::Journal;
 use crate::log::record::Record;
 use crate::stat::set_times;
@@ -139,11 +139,7 @@ impl Backups {
         let Ok(directory) = BackupDirectory::open(root, location, position) else {
             return;
         };
-        for entry in fs::read_dir(directory.path("".as_ref()))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        for entry in readable_entries(directory.path("".as_ref())) {
             if let Ok(Some(stat)) = Stat::at(&directory.handle, entry.file_name()) {
                 directory.add(&stat);
             }
@@ -205,7 +201,7 @@ impl Backups {
                 let is_unused = |parent: &Location| {
                     existing
                         .iter()
-                        .all(|it| it.location.sibling("").path() != parent.path())
+                        .all(|it| it.location.parent().path() != parent.path())
                 };
                 let Some(parent) = parents(root, file, device).find(is_unused) else {
                     return Ok(Err(ErrorKind::CrossesDevices.into()));
@@ -283,12 +279,7 @@ fn delete_entries(path: &Path, prefix: &str) {
     let Ok(directory) = open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW) else {
         return;
     };
-    let mut entries = Vec::from_iter(
-        fs::read_dir(procfs::path_of(&directory))
-            .into_iter()
-            .flatten()
-            .flatten(),
-    );
+    let mut entries = Vec::from_iter(readable_entries(procfs::path_of(&directory)));
     // This order is that of the blocks on disk.
     entries.sort_by_key(std::os::unix::fs::DirEntryExt::ino);
     entries.retain(|it| it.file_name().as_bytes().starts_with(prefix.as_bytes()));

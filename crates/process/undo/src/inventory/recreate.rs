@@ -85,7 +85,7 @@ impl Entry {
         let Some(now) = Status::at(&path) else {
             return Ok(false);
         };
-        let parent = fs::metadata(root.resolve(&location.sibling("")));
+        let parent = fs::metadata(root.resolve(&location.parent()));
         let is_exposed = parent.is_ok_and(|it| it.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0);
         if is_exposed && (now.kind() != libc::S_IFDIR || (self.is_own && !is_own(&path))) {
             return Err(Error::Incompatible(format!(
@@ -207,7 +207,7 @@ impl Recovery {
         for (location, entry) in self.directories().filter(|it| !self.is_moved(it.0)) {
             if !entry.check_directory(root, location)?
                 && entry.role == Role::Parent
-                && root.resolve(&location.sibling("")).exists()
+                && root.resolve(&location.parent()).exists()
             {
                 provide_directory(root, location)?;
             }
@@ -438,7 +438,7 @@ impl Recovery {
         for (file, draft) in self.missing.iter().zip(drafts) {
             let linked = fs::hard_link(draft, context.root.resolve(file));
             linked.context(format_args!("re-create {}", context.root.describe(file)))?;
-            unsynced.add(&context.root.resolve(&file.sibling("")));
+            unsynced.add(&context.root.resolve(&file.parent()));
         }
         unsynced.sync()
     }

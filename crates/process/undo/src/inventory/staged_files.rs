@@ -8,6 +8,7 @@ use std::{fs, mem::replace, path::Path};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, Inventory, Recovery, Role, Status, Usage, is_own};
+use crate::access::readable_entries;
 use crate::error::{Error, Result};
 use crate::log::record::{Note, Record};
 use crate::{Files, Host, Location, Root, location::has_name_prefix};
@@ -160,7 +161,7 @@ impl Inventory {
                 names.insert(&file);
             }
             if is_directory {
-                let children = fs::read_dir(file.path()).into_iter().flatten().flatten();
+                let children = readable_entries(file.path());
                 pending.extend(children.map(|it| file.child(&it.file_name())));
             }
         }

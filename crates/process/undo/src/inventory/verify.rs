@@ -462,7 +462,7 @@ pub(super) fn compare(root: &Root, entry: &Entry, present: &Present<'_>) -> Resu
 }
 
 fn judge_missing(root: &Root, file: &Location, entry: &Entry) -> Verdict {
-    let has_directory = || root.resolve(&file.sibling("")).is_dir();
+    let has_directory = || root.resolve(&file.parent()).is_dir();
     let is_finished = entry.usage == Usage::Closed && !entry.is_scratch;
     match entry.can_be_recreated() {
         true if entry.is_system(file) => Verdict::Substitute,

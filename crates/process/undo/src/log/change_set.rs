@@ -271,7 +271,7 @@ impl ChangeSet {
     fn on_found(&mut self, id: FileId, kind: u32, location: Option<Location>) {
         let place = match location.as_ref().map(|it| (it, it.path().file_name())) {
             Some((location, Some(name))) => {
-                Some((self.directory_at(&location.sibling("")), name.to_owned()))
+                Some((self.directory_at(&location.parent()), name.to_owned()))
             }
             Some((top, None)) => {
                 let node = self.directory_at(top);

@@ -22,7 +22,7 @@ use rustix::fs::{
 };
 
 use super::record::{Change, ChangeKind, Event, Head};
-use crate::access::{Inode, create_private};
+use crate::access::{Inode, create_private, readable_entries};
 use crate::location::has_name_prefix;
 use crate::stat::{Time, Version};
 use crate::{BACKUP_PREFIX, FileId, Root, SharedWords};
@@ -276,7 +276,7 @@ fn open_own(path: &Path) -> Option<File> {
 }
 
 fn remove_abandoned() {
-    let entries = fs::read_dir(DIRECTORY).into_iter().flatten().flatten();
+    let entries = readable_entries(DIRECTORY);
     for path in entries.map(|it| it.path()) {
         if has_name_prefix(&path, BACKUP_PREFIX)
             && path.extension().is_some_and(|it| it == "grants")

@@ -348,16 +348,17 @@ impl Journal {
 /// Returns the last entry of the log before a position, as [`Host::entry_before`] does.
 pub(crate) type EntryBefore<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 
-/// Passes the records at `positions` to `visit`, each with the position of its entry.
+/// Passes all records of the log to `visit` in their order, each with the position of its entry.
 pub(crate) fn read(
     entry_before: &mut EntryBefore<'_>,
-    positions: std::ops::Range<u64>,
     mut visit: impl FnMut(u64, Record),
 ) -> Result<()> {
-    let (mut entries, mut end) = (Vec::new(), positions.end);
-    while let Some(entry) = entry_before(end)?.filter(|it| it.0 >= positions.start) {
-        end = entry.0;
-        entries.push(entry);
+    // The host can only read the log backward.
+    let mut entries = Vec::new();
+    let mut end = u64::MAX;
+    while let Some((position, entry)) = entry_before(end)? {
+        end = position;
+        entries.push((position, entry));
     }
     for (position, entry) in entries.into_iter().rev() {
         let batch: Batch = FORMAT.decode(&entry)?;

@@ -295,7 +295,7 @@ impl Recorder {
     }
 
     /// Deletes all backups, and makes a rollback to an existing checkpoint fail.
-    pub fn forfeit(&self) -> Result<()> {
+    pub(super) fn forfeit(&self) -> Result<()> {
         let mut state = self.state();
         if state.changes.is_forfeited {
             return Ok(());

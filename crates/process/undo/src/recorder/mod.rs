@@ -24,6 +24,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::backup::{BackupName, Backups};
 use crate::error::Context as _;
 use crate::inventory::{Changes, Marker, Names, Role, ScratchSpace};
+use crate::location::is_hidden_name;
 use crate::log::change_set::{ChangeSet, NodeId};
 use crate::log::journal::Journal;
 use crate::log::record::{Event, Record};
@@ -117,15 +118,13 @@ impl Drop for Reservation<'_> {
 
 /// Returns whether an open file with this `location` is one that the program has deleted.
 fn is_deleted(location: &Location) -> bool {
-    let name = location.path().file_name().unwrap_or_default();
-    match name
-        .as_encoded_bytes()
-        .starts_with(crate::BACKUP_PREFIX.as_bytes())
-    {
-        true => {
-            BackupName::decode(name).is_some() || crate::strip_deleted(location.path()).is_some()
-        }
-        false => is_unlinked(location.path()),
+    let path = location.path();
+    let name = path.file_name().unwrap_or_default();
+    if is_hidden_name(name) {
+        // The other hidden files have never been the program's.
+        BackupName::decode(name).is_some() || crate::strip_deleted(path).is_some()
+    } else {
+        is_unlinked(path)
     }
 }
 
@@ -333,8 +332,7 @@ impl Recorder {
             let parent = crate::procfs::path_of(&directory).read_link();
             parent.is_ok_and(|it| self.is_retained(&it.join(name)))
         };
-        name.as_encoded_bytes()
-            .starts_with(crate::BACKUP_PREFIX.as_bytes())
+        is_hidden_name(name)
             || self.job_directory.as_ref().is_some_and(is_job_directory)
             || self.has_retained_directories() && is_retained()
     }

@@ -304,7 +304,7 @@ impl Recorder {
         let Some((old, changed)) = find() else {
             return Ok(());
         };
-        let Ok((_, new)) = self.backup_of(target, &old.sibling(""), |path| {
+        let Ok((_, new)) = self.backup_of(target, &old.parent(), |path| {
             fs::hard_link(self.root.resolve(&old), path)
         })?
         else {

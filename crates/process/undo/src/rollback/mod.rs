@@ -56,24 +56,20 @@ pub(crate) struct Log {
 impl Log {
     fn read(host: &dyn Host, start: u64) -> Result<Self> {
         let (mut log, mut records) = (Self::default(), Vec::<(u64, Record)>::new());
-        journal::read(
-            &mut |end| host.entry_before(end),
-            0..u64::MAX,
-            |position, record| {
-                if let Record::BackupDirectory(location) = &record {
-                    log.backups.push((position, location.clone()));
+        journal::read(&mut |end| host.entry_before(end), |position, record| {
+            if let Record::BackupDirectory(location) = &record {
+                log.backups.push((position, location.clone()));
+            }
+            match record {
+                _ if position < start => {}
+                Record::Note(note) => log.notes.push(note),
+                Record::RolledBack(first, leftovers) => {
+                    records.truncate(records.partition_point(|it| it.0 < first));
+                    log.leftovers.push(leftovers);
                 }
-                match record {
-                    _ if position < start => {}
-                    Record::Note(note) => log.notes.push(note),
-                    Record::RolledBack(first, leftovers) => {
-                        records.truncate(records.partition_point(|it| it.0 < first));
-                        log.leftovers.push(leftovers);
-                    }
-                    record => records.push((position, record)),
-                }
-            },
-        )?;
+                record => records.push((position, record)),
+            }
+        })?;
         records.into_iter().for_each(|it| log.changes.apply(it.1));
         Ok(log)
     }

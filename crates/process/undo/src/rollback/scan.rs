@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 
 use rustc_hash::FxHashMap;
 
 use crate::backup::BackupName;
 use crate::error::Context as _;
 use crate::inventory::{Recovery, is_own};
+use crate::location::is_hidden_name;
 use crate::log::change_set::{Author, Binding, ChangeSet, NodeId, Place, location_by};
 use crate::log::record::{Event, Record, hash_name};
-use crate::{BACKUP_PREFIX, Creation, Error, Location, Result, Root, Snapshot, Stat, nfs};
+use crate::{Creation, Error, Location, Result, Root, Snapshot, Stat, nfs};
 
 /// An object of the change set that exists.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl Scan {
             }
         }
         for (inode, location) in &snapshot.hidden {
-            let directory = location.sibling("");
+            let directory = location.parent();
             let path = root.resolve(&directory);
             nfs::delete_silly_renamed(&path, |it| it == *inode);
             if directory.is_hidden() {
@@ -283,7 +283,7 @@ impl Scan {
             };
             names.extend(list(root, &parent)?.into_iter().filter(|it| !is_old(it)));
         }
-        names.retain(|it| !it.as_bytes().starts_with(BACKUP_PREFIX.as_bytes()));
+        names.retain(|it| !is_hidden_name(it));
         for name in names {
             let (location, place) = (parent.child(&name), (directory, name));
             if !is_local {

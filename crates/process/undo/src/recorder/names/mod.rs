@@ -11,15 +11,15 @@ mod rename;
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 
 use libc::S_IFDIR;
 use rustix::fs::{OFlags, openat};
 
 use super::{Recorder, Reservation};
+use crate::location::is_hidden_name;
 use crate::log::change_set::{Node, NodeId};
 use crate::log::record::{Event, Record, hash_name};
-use crate::{BACKUP_PREFIX, Caller, Entry, Error, FileId, Location, Result, Stat, procfs};
+use crate::{Caller, Entry, Error, FileId, Location, Result, Stat, procfs};
 
 /// Listing a directory of this size takes about as long as a sync.
 const LISTED_BYTES_PER_SYNC: u64 = 32 << 10;
@@ -59,13 +59,11 @@ impl Name<'_> {
 
     /// Returns whether this is a directory that the program sees as empty.
     fn is_empty_directory(&self) -> bool {
-        let is_hidden = |it: fs::DirEntry| {
-            it.file_name()
-                .as_bytes()
-                .starts_with(BACKUP_PREFIX.as_bytes())
-        };
         let path = procfs::path_of(&self.entry.directory).join(&self.entry.name);
-        fs::read_dir(path).is_ok_and(|mut all| all.all(|it| it.is_ok_and(is_hidden)))
+        let Ok(mut entries) = fs::read_dir(path) else {
+            return false;
+        };
+        entries.all(|entry| entry.is_ok_and(|it| is_hidden_name(&it.file_name())))
     }
 }
 

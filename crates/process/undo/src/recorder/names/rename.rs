@@ -6,6 +6,7 @@ use libc::{RENAME_EXCHANGE, RENAME_NOREPLACE, c_uint};
 use rustix::fs::OFlags;
 
 use super::Name;
+use crate::access::readable_entries;
 use crate::backup::{BackupName, duplicate};
 use crate::error::Context as _;
 use crate::log::record::Record;
@@ -139,7 +140,7 @@ impl Recorder {
             };
             let stat = Stat::of(&file).context(INSPECT)?;
             if stat.is_directory() {
-                let entries = fs::read_dir(&path).into_iter().flatten().flatten();
+                let entries = readable_entries(&path);
                 pending.extend(entries.map(|it| location.child(&it.file_name())));
             }
             let mut state = self.state();
