@@ -426,7 +426,11 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
             station.transaction(|tx| UnmodifiedState::get(tx, number)?.undo.last(tx, 0..end));
         last.map_err(|it| crate::host_error(it).into())
     };
-    Ok(Files::clean_up(&root, &mut previous).map_err(plurix_checkpointer::Error::from)?)
+    let cleaned = Files::clean_up(&root, &mut previous);
+    if let Some(warning) = cleaned.map_err(plurix_checkpointer::Error::from)? {
+        tracing::warn!(target: "plurix::progress", "{warning}");
+    }
+    Ok(())
 }
 
 pub(crate) fn history(job: &plurix_jobs::Job, state: &UnmodifiedState) -> History {

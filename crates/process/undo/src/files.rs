@@ -3,34 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use plurix_sys::DeferredFree;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{open, readable_entries};
+use crate::access::open;
 use crate::error::Context as _;
-use crate::inventory::{Catalog, Marker, remove_mounted_directories};
+use crate::inventory::Catalog;
 use crate::log::change_set::ChangeSet;
-use crate::log::journal::{self, EntryBefore};
-use crate::log::record::Record;
 use crate::mapped_files::Surveys;
+use crate::recorder::UnnamedFile;
 use crate::{
-    Error, FileId, GrantTable, InodeNumbers, Location, RangeSet, Recorder, Replay, Result, Root,
-    SharedInventory, Stat, Survey, Unsynced, backup, former_paths, is_unlinked, procfs,
+    Error, FileId, InodeNumbers, Location, RangeSet, Recorder, Replay, Result, Root,
+    SharedInventory, Stat, Survey, Unsynced, former_paths, is_unlinked, procfs,
 };
 
-/// The blocks of a backup of at least this size are freed in the background.
-const LARGE_BYTES: u64 = 1 << 20;
-/// Time that an NFS client gets to remove the deleted files that the program has just closed.
-const SILLY_DELETE_DELAY: Duration = Duration::from_millis(500);
-/// Number of a directory's backups that are checked for that size.
-const SIZED_BACKUPS_MAX: usize = 256;
 /// A collection with more elements is not freed while the program is paused.
 const QUICKLY_FREED_MAX: usize = 1000;
 
@@ -39,9 +29,12 @@ const QUICKLY_FREED_MAX: usize = 1000;
 pub struct Snapshot {
     /// The position of the first record that follows the checkpoint.
     pub log_position: u64,
+    /// The inodes of deleted files that are in use, and have a hidden name.
     pub(crate) hidden: BTreeMap<u64, Location>,
     pub(crate) has_protected_mapping: bool,
+    /// The shared logs whose repeated appends are dropped.
     pub(crate) replays: Vec<(Location, Replay)>,
+    /// Names outside scratch space of files that also have a name inside it.
     pub(crate) anchors: Vec<Location>,
     pub(crate) retained_directories: BTreeSet<Location>,
     /// The current and the former paths of the job's directory.
@@ -82,6 +75,7 @@ pub(crate) fn discard(value: impl Send + 'static, count: usize) {
 }
 
 impl Files {
+    /// Returns the state of a job that has not used any file yet.
     pub(crate) fn new(recorder: Recorder) -> Self {
         let root = recorder.root.clone();
         Self {
@@ -133,35 +127,36 @@ impl Files {
     pub fn on_protected_mapping(&mut self, id: FileId) {
         self.has_protected_mapping = true;
         // A checkpoint stores an unnamed file, and does not observe `mprotect`.
-        if let Some((_, written)) = self.recorder.state().unnamed.get_mut(&id) {
-            written.insert(0..u64::MAX);
+        if let Some(file) = self.recorder.state().unnamed.get_mut(&id) {
+            file.written.insert(0..u64::MAX);
         }
     }
 
-    /// Notes `all` inodes and paths that the paused program has open or mapped.
-    pub fn note_used(&mut self, all: &[(u64, PathBuf)]) {
-        let hidden = all
-            .iter()
-            .filter(|(_, it)| is_unlinked(it) && procfs::strip_deleted(it).is_none());
-        self.hidden = hidden
-            .map(|(inode, it)| (*inode, self.root.locate(it)))
-            .collect();
-        let links = &mut self.recorder.state().links;
-        let used = all
-            .iter()
-            .filter_map(|it| links.remove_entry(&it.0))
-            .collect();
-        let count = links.len();
-        discard(std::mem::replace(links, used), count);
+    /// Notes the inodes and paths of all files that the paused program has open or mapped.
+    pub fn note_used(&mut self, used: &[(u64, PathBuf)]) {
+        self.hidden.clear();
+        for (inode, path) in used {
+            // The program has deleted the file, but NFS or a backup still gives it a name.
+            if is_unlinked(path) && procfs::strip_deleted(path).is_none() {
+                self.hidden.insert(*inode, self.root.locate(path));
+            }
+        }
+        let inodes = used.iter().map(|(inode, _)| *inode);
+        self.recorder.state().hard_links.retain_latest(inodes);
     }
 
     /// Returns the index under which the contents of an unnamed file are stored.
     pub fn unnamed_index(&mut self, id: FileId) -> usize {
         let unnamed = &mut self.recorder.state().unnamed;
-        let used: BTreeSet<_> = unnamed.values().map(|it| it.0).collect();
-        let free = (0..used.len()).find(|it| !used.contains(it));
-        let new = (free.unwrap_or(used.len()), (0..u64::MAX).into());
-        unnamed.entry(id).or_insert(new).0
+        if let Some(file) = unnamed.get(&id) {
+            return file.index;
+        }
+        let used = BTreeSet::from_iter(unnamed.values().map(|file| file.index));
+        let free = (0..used.len()).find(|index| !used.contains(index));
+        let index = free.unwrap_or(used.len());
+        let written = RangeSet::from(0..u64::MAX);
+        unnamed.insert(id, UnnamedFile { index, written });
+        index
     }
 
     /// Returns the `open` unnamed files with the bytes that have changed since the last call, and
@@ -172,12 +167,14 @@ impl Files {
         is_mapped: impl Fn(usize) -> bool,
     ) -> Vec<(usize, File, RangeSet)> {
         let unnamed = &mut self.recorder.state().unnamed;
-        unnamed.retain(|_, (index, _)| open.iter().any(|it| it.0 == *index));
+        unnamed.retain(|_, file| open.iter().any(|(index, _)| *index == file.index));
         let mut written = BTreeMap::new();
-        for (index, bytes) in unnamed.values_mut() {
-            // Stores to a mapping are not observed, so assume that they change everything.
-            let next = if is_mapped(*index) { 0..u64::MAX } else { 0..0 };
-            written.insert(*index, std::mem::replace(bytes, next.into()));
+        for file in unnamed.values_mut() {
+            written.insert(file.index, std::mem::take(&mut file.written));
+            if is_mapped(file.index) {
+                // Stores to a mapping are not observed, so assume that they change everything.
+                file.written.insert(0..u64::MAX);
+            }
         }
         let with_changes =
             |(index, file)| (index, file, written.remove(&index).unwrap_or_default());
@@ -194,37 +191,37 @@ impl Files {
         let (log_position, unsynced, changes) = self.recorder.end_epoch()?;
         let unchanged = self.end_survey(survey);
         let catalog = self.inventory.lock().capture(&*self.recorder.host);
-        let state = self.recorder.state();
-        let snapshot = Snapshot {
-            log_position,
-            hidden: self.hidden.clone(),
-            has_protected_mapping: self.has_protected_mapping,
-            replays: state.replays.values().cloned().collect(),
-            anchors: state.anchors.values().cloned().collect(),
-            retained_directories: state.retained_directories.clone(),
-            paths: self
-                .former_paths
-                .iter()
-                .cloned()
-                .chain(self.root.path())
-                .map(Into::into)
-                .collect(),
-            catalog,
-            has_marker: self.recorder.marker.exists(),
-        };
-        drop(state);
+        let snapshot = self.snapshot(log_position, catalog);
         let saved = self
             .save_mapped(mapped, &changes, &unchanged)
             .and_then(|()| self.retain_write_ahead_logs(&snapshot.catalog))
             .and_then(|()| self.publish_root());
         // The program must not continue with mappings that no claim covers.
         saved.map_err(|error| Error::WritesLost(error.to_string()))?;
-        let count = changes.iter().len();
+        let count = changes.len();
         discard(changes, count);
         Ok((snapshot, unsynced))
     }
 
-    /// Saves the `files` that the program can change through a mapping at the start of an epoch.
+    /// Collects what a rollback to the epoch that starts at `log_position` needs besides the log.
+    fn snapshot(&self, log_position: u64, catalog: Catalog) -> Snapshot {
+        let state = self.recorder.state();
+        let paths = self.former_paths.iter().cloned().chain(self.root.path());
+        Snapshot {
+            log_position,
+            hidden: self.hidden.clone(),
+            has_protected_mapping: self.has_protected_mapping,
+            replays: state.shared_logs.capture(),
+            anchors: state.hard_links.anchors.values().cloned().collect(),
+            retained_directories: state.retained_directories.clone(),
+            paths: paths.map(Into::into).collect(),
+            catalog,
+            has_marker: self.recorder.marker.exists(),
+        }
+    }
+
+    /// Saves the `files` that the program can change through a mapping at the start of an epoch. The
+    /// backups of the `previous` epoch are reused, and need no comparison for the `unchanged` bytes.
     pub(crate) fn save_mapped<'a>(
         &self,
         files: impl Iterator<Item = &'a Location>,
@@ -243,107 +240,34 @@ impl Files {
             self.recorder
                 .keep_mapped(&file, claim.map(|it| (&it.contents, unchanged)))?;
         }
-        if files.is_empty() {
-            Ok(())
-        } else {
-            self.recorder.journal.admit()
+        if !files.is_empty() {
+            self.recorder.journal.admit()?;
         }
+        Ok(())
     }
 
     /// Reports the new path of the job's directory to the host if the directory has moved.
     pub(crate) fn publish_root(&mut self) -> Result<()> {
-        let is_new = |it: &PathBuf| Some(it) != self.root_path.as_ref();
-        match self.root.path().filter(is_new) {
-            Some(path) => self
-                .recorder
-                .host
-                .set_directory(self.root_path.insert(path)),
-            None => Ok(()),
+        match self.root.path() {
+            Some(path) if self.root_path.as_ref() != Some(&path) => {
+                let path = self.root_path.insert(path);
+                self.recorder.host.set_directory(path)
+            }
+            _ => Ok(()),
         }
     }
 
     /// Writes the last appended bytes of a program that has ended. Returns the files to sync.
     pub fn finish(&mut self) -> Result<Unsynced> {
-        let replays = std::mem::take(&mut self.recorder.state().replays);
-        for (location, mut replay) in replays.into_values() {
-            let mut rest = Vec::new();
-            if replay.finish(&mut rest).is_err() || replay.take_difference() {
-                self.recorder.warn_of_different_appends(&location);
-            }
-            if !rest.is_empty() {
-                let file = File::options()
-                    .append(true)
-                    .open(self.root.resolve(&location));
-                let written = file.and_then(|mut it| it.write_all(&rest));
-                written.context(format_args!("append to {}", self.root.describe(&location)))?;
-            }
+        self.recorder.finish_shared_logs()?;
+        for path in &self.former_paths {
+            former_paths::remove_link(path);
         }
-        self.former_paths
-            .iter()
-            .for_each(|it| former_paths::remove_link(it));
-        let inventory_changes = std::mem::take(&mut self.recorder.state().inventory_changes);
+        let changes = std::mem::take(&mut self.recorder.state().inventory_changes);
         self.inventory
             .lock()
-            .report_remaining(&*self.recorder.host, inventory_changes);
+            .report_remaining(&*self.recorder.host, changes);
         self.publish_root()?;
         self.recorder.finish()
-    }
-
-    /// Deletes backups durably. Failures are ignored, because they only waste space.
-    pub fn delete_backups(paths: Vec<PathBuf>) {
-        let mut parents = Unsynced::default();
-        for path in &paths {
-            backup::delete(path);
-            parents.add(&path.with_file_name(""));
-        }
-        let _ = parents.sync();
-    }
-
-    /// Deletes all hidden files of a job that has ended, without waiting for the blocks of large
-    /// ones. `entry_before` reads its log, like [`Host::entry_before`](crate::Host::entry_before).
-    pub fn clean_up(root: &Root, entry_before: &mut EntryBefore<'_>) -> Result<()> {
-        let mut paths = Vec::new();
-        journal::read(entry_before, |_, record| {
-            if let Record::BackupDirectory(location) = record {
-                paths.push(root.resolve(&location));
-            }
-        })?;
-        Self::remove_hidden(root, paths);
-        Ok(())
-    }
-
-    /// Like [`clean_up`](Self::clean_up), for the execution that has finished the job.
-    pub fn clean_up_own(&self) {
-        Self::remove_hidden(&self.root, self.recorder.take_backups(u64::MAX));
-    }
-
-    fn remove_hidden(root: &Root, mut backups: Vec<PathBuf>) {
-        let top = root.resolve(&Location::default());
-        if !crate::nfs::is_local(&top) {
-            // An earlier execution could not delete a backup directory while it had an open file.
-            let prefix = root.history.hidden_name("");
-            let paths = readable_entries(top).map(|it| it.path());
-            backups.extend(
-                paths.filter(|it| crate::location::has_name_prefix(it, &prefix) && it.is_dir()),
-            );
-        }
-        Marker::remove(root);
-        GrantTable::remove(root);
-        let entries = backups
-            .iter()
-            .flat_map(fs::read_dir)
-            .flat_map(|it| it.flatten().take(SIZED_BACKUPS_MAX));
-        let large = entries.filter(|it| {
-            it.metadata()
-                .is_ok_and(|it| it.blocks() * 512 >= LARGE_BYTES)
-        });
-        let _deferred = DeferredFree::new(large.map(|it| it.path()));
-        Self::delete_backups(backups.clone());
-        backups.retain(|it| it.exists());
-        if !backups.is_empty() {
-            std::thread::sleep(SILLY_DELETE_DELAY);
-            Self::delete_backups(backups);
-        }
-        remove_mounted_directories(root);
     }
 }

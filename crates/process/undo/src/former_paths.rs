@@ -23,7 +23,7 @@ impl Files {
     pub fn checks_paths(&self) -> bool {
         !self.former_paths.is_empty()
             || self.recorder.has_retained_directories()
-            || !self.recorder.state().lost.is_empty()
+            || !self.recorder.state().lost_staged_files.is_empty()
     }
 
     /// Returns whether `path` leads through a directory that the program has yet to create again,
@@ -31,7 +31,8 @@ impl Files {
     pub fn is_absent(&self, path: &Path, creates_directory: bool) -> bool {
         let is_created = |rest: &Path| creates_directory && rest.as_os_str().is_empty();
         self.recorder.has_retained_directories()
-            && lookups(path).any(|it| !is_created(&it.1) && self.recorder.is_retained(&it.0))
+            && lookups(path)
+                .any(|(entry, rest)| !is_created(&rest) && self.recorder.is_retained(&entry))
     }
 
     /// Prepares the program's use of `path`, which must not proceed after an error.
@@ -44,38 +45,59 @@ impl Files {
     /// checked, because another job may remove the link.
     fn link_former_paths(&self, path: &Path) -> Result<()> {
         let mut unchecked = Vec::from_iter(&self.former_paths);
+        // Each symbolic link on the way gives the path another spelling.
         for spelling in lookups(path).map(|(entry, rest)| entry.join(rest)) {
-            let is_used = |it: &mut &PathBuf| spelling.starts_with(it);
-            if let Some(old) = unchecked.extract_if(.., is_used).next()
-                && let Some(root) = self.root.path()
-                && !(root.starts_with(old) && spelling.starts_with(&root))
-            {
-                link(&*self.recorder.host, old, &root).map_err(|error| {
-                    let old = old.display();
-                    Error::Incompatible(format!(
-                        "cannot link {old}, the job's old path, to the new one: {error}; the \
-                         program uses that path, so free it or move the job back"
-                    ))
-                })?;
+            let Some(index) = unchecked.iter().position(|old| spelling.starts_with(old)) else {
+                continue;
+            };
+            let old = unchecked.remove(index);
+            let Some(root) = self.root.path() else {
+                continue;
+            };
+            // The job may have been moved into a directory below its former path.
+            let uses_new_path = root.starts_with(old) && spelling.starts_with(&root);
+            if !uses_new_path && let Err(error) = link(&*self.recorder.host, old, &root) {
+                return Err(Error::Incompatible(format!(
+                    "cannot link {}, the job's old path, to the new one: {error}; the program uses \
+                 that path, so free it or move the job back",
+                    old.display()
+                )));
             }
         }
         Ok(())
     }
 }
 
+/// Ensures that the path `old` leads to the job's directory `root`.
 fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
-    if let Some(parent) = old.parent().filter(|_| !old.exists()) {
+    if let Some(parent) = old.parent()
+        && !old.exists()
+    {
         let existing = parent.ancestors().find(|it| it.exists());
         check_owners(existing.unwrap_or(parent), root)?;
-        (DirBuilder::new().recursive(true).mode(0o755)).create(parent)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o755)
+            .create(parent)?;
+        // A link from before the latest move is dangling.
         remove_link(old);
-        symlink(root.join(SUFFIX), old).or_else(|error| old.exists().then_some(()).ok_or(error))?;
-        let text = "is in use; it is a symbolic link to the new one until the job ends";
-        host.warn(format!("{}, the job's old path, {text}", old.display()));
+        // Another process may have been faster.
+        if let Err(error) = symlink(root.join(SUFFIX), old)
+            && !old.exists()
+        {
+            return Err(error);
+        }
+        host.warn(format!(
+            "{}, the job's old path, is in use; it is a symbolic link to the new one until the job \
+             ends",
+            old.display()
+        ));
     }
     check_owners(old, root)?;
-    let is_root = FileId::of(&old.metadata()?).is_same_inode(FileId::of(&root.metadata()?));
-    (is_root.then_some(())).ok_or_else(|| io::Error::other("its name is taken"))
+    if !FileId::of(&old.metadata()?).is_same_inode(FileId::of(&root.metadata()?)) {
+        return Err(io::Error::other("its name is taken"));
+    }
+    Ok(())
 }
 
 /// Fails if another user may have planted a part of `path`. A user namespace does not reveal which
@@ -92,6 +114,7 @@ fn check_owners(path: &Path, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Deletes `path` if it is a link that [`link`] has created.
 pub(super) fn remove_link(path: &Path) {
     if fs::read_link(path).is_ok_and(|it| it.to_string_lossy().ends_with(SUFFIX)) {
         let _ = fs::remove_file(path);
@@ -101,18 +124,22 @@ pub(super) fn remove_link(path: &Path) {
 /// Resolves an absolute `path` as the kernel does. Yields each directory entry before following it,
 /// together with the part of the path that remains.
 fn lookups(path: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    let (mut entry, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0..LINKS_MAX);
+    let mut entry = PathBuf::new();
+    let mut rest = path.to_owned();
+    let mut links_left = LINKS_MAX;
     std::iter::from_fn(move || {
+        // If the previous entry is a symbolic link, its target precedes the rest.
         if let Ok(target) = fs::read_link(&entry) {
-            links.next()?;
+            links_left = links_left.checked_sub(1)?;
             entry.pop();
             rest = target.join(&rest);
         }
         let mut names = rest.iter();
-        match names.next()? {
-            name if name == ".." => _ = entry.pop(),
-            name if name == "." => {}
-            name => entry.push(name),
+        let name = names.next()?;
+        if name == ".." {
+            entry.pop();
+        } else if name != "." {
+            entry.push(name);
         }
         rest = names.as_path().to_owned();
         Some((entry.clone(), rest.clone()))

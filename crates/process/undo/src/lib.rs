@@ -42,6 +42,7 @@ mod access;
 #[allow(unsafe_code)]
 mod arch;
 mod backup;
+mod clean_up;
 mod error;
 mod files;
 mod former_paths;
@@ -67,6 +68,7 @@ mod sync;
 mod sys;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

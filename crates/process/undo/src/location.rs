@@ -56,19 +56,24 @@ impl Location {
     /// Returns whether this is `directory` or below it. No absolute location is below the root.
     pub(super) fn is_within(&self, directory: &Self) -> bool {
         // Comparing components would be a noticeable part of creating a file.
-        let (path, directory) = (self.0.as_bytes(), directory.0.as_bytes());
+        let path = self.0.as_bytes();
+        if directory.is_root() {
+            return !path.starts_with(b"/");
+        }
+        let directory = directory.0.as_bytes();
         match path.strip_prefix(directory.strip_suffix(b"/").unwrap_or(directory)) {
-            Some(_) if directory.is_empty() => !path.starts_with(b"/"),
+            // The job's directory has the empty path, but is not within `/`.
             Some([]) => !path.is_empty(),
-            rest => rest.is_some_and(|it| it.starts_with(b"/")),
+            Some(rest) => rest.starts_with(b"/"),
+            None => false,
         }
     }
 
     /// Returns the range of the locations below this directory.
     pub(super) fn descendants(&self) -> Range<Self> {
+        let followed_by = |suffix: &str| Self([&*self.0, suffix.as_ref()].into_iter().collect());
         // "0" follows "/" in ASCII.
-        let [start, end] = ["/", "0"].map(|it| Self([&*self.0, it.as_ref()].into_iter().collect()));
-        start..end
+        followed_by("/")..followed_by("0")
     }
 
     /// Returns whether this is the job's directory.
@@ -130,25 +135,25 @@ impl FileId {
     }
 
     /// Compares the parts that are the same on all hosts. Not all hosts know the time of creation.
-    pub(super) fn matches(self, inode: u64, created: Option<SystemTime>) -> bool {
-        let times = self.created.zip(created);
-        self.inode == inode && times.is_none_or(|(now, then)| now == then)
-    }
-
     pub(super) fn is_same_inode(self, other: Self) -> bool {
-        self.matches(other.inode, other.created)
+        let times = self.created.zip(other.created);
+        self.inode == other.inode && times.is_none_or(|(own, other)| own == other)
     }
 
-    /// Returns the device, the inode number, and the time of creation in nanoseconds or all ones.
+    /// Returns the device, the inode number and the [time of creation](Self::birth_word).
     pub(super) fn to_words(self) -> [u64; 3] {
-        let birth = self
-            .created
-            .map(|it| it.duration_since(UNIX_EPOCH).unwrap_or_default());
-        [
-            self.device,
-            self.inode,
-            birth.map_or(u64::MAX, |it| it.as_nanos() as u64),
-        ]
+        [self.device, self.inode, self.birth_word()]
+    }
+
+    /// Returns the time of creation in nanoseconds, or all ones if it is unknown.
+    pub(super) fn birth_word(self) -> u64 {
+        match self.created {
+            Some(time) => time
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_nanos() as u64,
+            None => u64::MAX,
+        }
     }
 
     pub(super) fn from_words([device, inode, birth]: [u64; 3]) -> Self {
@@ -217,11 +222,13 @@ impl Root {
     /// Opens the directory at `path`. `inodes` are its inode numbers when the job started, and when
     /// the user last resumed the job. They differ if the user has copied the directory.
     pub fn open(path: &Path, inodes: [u64; 2]) -> std::io::Result<Self> {
+        let [at_start, at_resumption] = inodes;
         let directory = open_directory(path)?;
         let inode = directory.metadata()?.ino();
+        let is_copy = inode == at_resumption && inode != at_start;
         Ok(Self {
-            has_original_inodes: inode == inodes[0] || !inodes.contains(&inode),
-            is_unrelated: !inodes.contains(&inode),
+            has_original_inodes: !is_copy,
+            is_unrelated: inode != at_start && inode != at_resumption,
             ..Self::new(directory)
         })
     }

@@ -45,7 +45,7 @@ struct Surveyed {
 
 impl Surveyed {
     fn saved(&self) -> RangeSet {
-        self.image.within(0..u64::MAX).map(|it| it.range).collect()
+        self.image.extents().map(|it| it.range).collect()
     }
 }
 
@@ -70,11 +70,15 @@ impl Survey {
 
     /// Makes the comparisons while the program runs. The checkpoint repeats one that fails.
     pub fn run(&mut self) {
-        let untracked = (self.files.iter_mut()).filter(|it| !self.tracked.contains(it.0));
-        for (_, it) in untracked {
-            let compare = |file| it.image.differences(&self.root, &file, &it.saved());
-            if let Ok(changed) = File::open(procfs::path_of(&it.handle)).and_then(compare) {
-                it.unchanged = it.saved().difference(&changed);
+        for (id, surveyed) in &mut self.files {
+            if self.tracked.contains(id) {
+                continue;
+            }
+            let saved = surveyed.saved();
+            if let Ok(file) = File::open(procfs::path_of(&surveyed.handle))
+                && let Ok(changed) = surveyed.image.differences(&self.root, &file, &saved)
+            {
+                surveyed.unchanged = saved.difference(&changed);
             }
         }
     }
@@ -88,17 +92,25 @@ impl Survey {
 }
 
 impl Surveys {
-    /// Starts to observe the system calls of other processes. Returns `None` if that is impossible.
-    fn watch(&mut self, id: FileId, file: &File) -> Option<()> {
+    /// Starts to observe the system calls of other processes. Returns `false` if that is impossible.
+    fn watch(&mut self, id: FileId, file: &File) -> bool {
         let path = procfs::path_of(file);
-        nfs::is_local(&path).then_some(())?;
+        // Inotify does not report the changes of other hosts.
+        if !nfs::is_local(&path) {
+            return false;
+        }
         if self.inotify.is_none() {
             self.inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         }
+        let Some(inotify) = &self.inotify else {
+            return false;
+        };
         let events = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE;
-        let watch = inotify::add_watch(self.inotify.as_ref()?, path, events).ok()?;
+        let Ok(watch) = inotify::add_watch(inotify, path, events) else {
+            return false;
+        };
         self.watches.insert(watch, id);
-        Some(())
+        true
     }
 
     /// Removes the files that other processes have changed from `valid`.
@@ -128,30 +140,31 @@ impl Files {
         if !is_new_epoch {
             self.end_survey(None);
         }
-        let (mut names, mut files) = (BTreeMap::new(), BTreeMap::new());
+        let mut names = BTreeMap::new();
+        let mut files = BTreeMap::new();
         for location in BTreeSet::from_iter(mapped) {
-            if let Ok(file) = open_as_owner(&self.root.resolve(location), OFlags::PATH)
-                && let Ok(metadata) = file.metadata()
-                && metadata.len() > Survey::FILE_BYTES_MIN
-            {
-                let id = FileId::of(&metadata);
-                let is_tracked = self.surveys.watch(id, &file).is_some() && is_new_epoch;
-                let mut state = self.recorder.state();
-                let claim = state.changes.get(id).and_then(|it| it.claim.as_ref());
-                let image = claim.map_or_else(|| BeforeImage::new(0), |it| it.contents.clone());
-                let mut surveyed = Surveyed {
-                    handle: file,
-                    image,
-                    unchanged: RangeSet::default(),
-                };
-                if is_tracked {
-                    surveyed.unchanged = surveyed.saved();
-                    self.surveys.tracked.insert(id);
-                    state.inventory_changes.on_tracked(id);
-                }
-                names.insert(location.clone(), id);
-                files.insert(id, surveyed);
+            let Some((id, handle)) = open_if_large(&self.root, location) else {
+                continue;
+            };
+            let is_watched = self.surveys.watch(id, &handle);
+            let mut state = self.recorder.state();
+            let image = match state.changes.get(id).and_then(|node| node.claim.as_ref()) {
+                Some(claim) => claim.contents.clone(),
+                None => BeforeImage::new(0),
+            };
+            let mut surveyed = Surveyed {
+                handle,
+                image,
+                unchanged: RangeSet::default(),
+            };
+            // At the start of an epoch, the whole file equals its backup.
+            if is_watched && is_new_epoch {
+                surveyed.unchanged = surveyed.saved();
+                self.surveys.tracked.insert(id);
+                state.inventory_changes.on_tracked(id);
             }
+            names.insert(location.clone(), id);
+            files.insert(id, surveyed);
         }
         self.recorder.state().surveyed = files.keys().copied().collect();
         Survey {
@@ -172,10 +185,12 @@ impl Files {
     ) -> bool {
         let mut unproven = survey.tracked.clone();
         for file in descriptions {
-            let id = file.metadata().map(|it| FileId::of(&it));
-            let id = id.ok().filter(|it| unproven.contains(it));
-            id.filter(|_| is_exclusive(file))
-                .map(|it| unproven.remove(&it));
+            if let Ok(id) = file.metadata().map(|it| FileId::of(&it))
+                && unproven.contains(&id)
+                && is_exclusive(file)
+            {
+                unproven.remove(&id);
+            }
         }
         let valid = &mut self.recorder.state().surveyed;
         valid.retain(|it| !unproven.contains(it));
@@ -189,11 +204,13 @@ impl Files {
     pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<FileId, RangeSet> {
         let mut valid = std::mem::take(&mut self.recorder.state().surveyed);
         self.surveys.read_events(&mut valid);
-        let files = survey
-            .into_iter()
-            .flat_map(|it| it.files)
-            .filter(|it| valid.contains(&it.0));
-        let mut unchanged = BTreeMap::from_iter(files.map(|(id, it)| (id, it.unchanged)));
+        let mut unchanged = BTreeMap::new();
+        for (id, surveyed) in survey.map(|it| it.files).unwrap_or_default() {
+            if valid.contains(&id) {
+                unchanged.insert(id, surveyed.unchanged);
+            }
+        }
+        // The inventory has relied on the survey for the tracked files.
         for id in std::mem::take(&mut self.surveys.tracked) {
             let changed = RangeSet::from(0..u64::MAX).difference(unchanged.entry(id).or_default());
             self.inventory.lock().invalidate(id, &changed);
@@ -207,4 +224,11 @@ fn is_exclusive(file: &File) -> bool {
     // A mapping on an overlay keeps only the underlying file open.
     let is_direct = fstatfs(file).is_ok_and(|it| it.f_type != libc::OVERLAYFS_SUPER_MAGIC);
     is_direct && sys::probe_write_lease(file).is_ok()
+}
+
+/// Returns the identity and an `O_PATH` descriptor of a file that is large enough for a survey.
+fn open_if_large(root: &Root, location: &Location) -> Option<(FileId, File)> {
+    let handle = open_as_owner(&root.resolve(location), OFlags::PATH).ok()?;
+    let metadata = handle.metadata().ok()?;
+    (metadata.len() > Survey::FILE_BYTES_MIN).then(|| (FileId::of(&metadata), handle))
 }

@@ -91,10 +91,14 @@ impl Write {
         let mut done = 0;
         while done < self.length {
             let mut part = vec![0; PART_BYTES.min(self.length - done) as usize];
-            let read = (self.read)(done, &mut part);
-            match read.map_or_else(|error| Ok(Err(error)), |()| write(&part))? {
+            let written = match (self.read)(done, &mut part) {
+                Ok(()) => write(&part)?,
+                Err(error) => Err(error),
+            };
+            match written {
                 Ok(count) if count == part.len() => done += count as u64,
                 Ok(count) => return Ok(done as i64 + count as i64),
+                // Like the kernel, report an error only if nothing has been written.
                 Err(_) if done > 0 => break,
                 Err(error) => return Ok(error_result(&error)),
             }
@@ -159,4 +163,11 @@ pub enum Outcome {
     Return(i64),
     /// The thread makes the call again after a short pause.
     Retry,
+}
+
+impl Outcome {
+    /// Returns the outcome of a call that fails with the error number `errno`.
+    pub(crate) fn failure(errno: i32) -> Self {
+        Self::Return(-i64::from(errno))
+    }
 }

@@ -133,13 +133,12 @@ pub(crate) fn refill(output: &Output, former: &[u8]) -> io::Result<()> {
     let mut file = open(&procfs::path_of(&output.file), OFlags::RDWR)?;
     let mut present = Vec::new();
     file.read_to_end(&mut present)?;
-    let mut common = former
-        .iter()
-        .zip(&present)
-        .take_while(|(old, new)| old == new)
-        .count();
+    // The present contents are the start of the former ones, and then whole new lines.
+    let pairs = former.iter().zip(&present);
+    let mut common = pairs.take_while(|(old, new)| old == new).count();
     if common < present.len() {
-        common = memchr::memrchr(b'\n', &present[..common]).map_or(0, |it| it + 1);
+        let last_line_end = memchr::memrchr(b'\n', &present[..common]);
+        common = last_line_end.map_or(0, |index| index + 1);
     }
     // The new lines are durable in their final place before they are overwritten.
     file.write_all_at(&present[common..], former.len() as u64)?;

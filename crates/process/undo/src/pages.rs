@@ -18,16 +18,21 @@ pub fn whole_pages(range: Range<u64>) -> Range<u64> {
 /// file's offset.
 pub fn data_pages(file: &std::fs::File, range: Range<u64>) -> RangeSet {
     use rustix::fs::{SeekFrom, seek};
-    let (mut pages, mut end, size) = (RangeSet::default(), range.start, range.end);
-    while end < size {
-        let start = match seek(file, SeekFrom::Data(end)) {
-            Err(rustix::io::Errno::NXIO) => break,
-            Ok(start) if start >= size => break,
-            start => start.unwrap_or(end),
+    let mut pages = RangeSet::default();
+    let mut position = range.start;
+    while position < range.end {
+        let data_start = match seek(file, SeekFrom::Data(position)) {
+            Ok(start) if start < range.end => start,
+            // Only a hole follows.
+            Ok(_) | Err(rustix::io::Errno::NXIO) => break,
+            // A file system that cannot report holes has data everywhere.
+            Err(_) => position,
         };
-        let hole = seek(file, SeekFrom::Hole(start)).ok();
-        end = hole.filter(|it| *it > start).unwrap_or(size);
-        pages.insert(whole_pages(start..end.min(size)));
+        position = match seek(file, SeekFrom::Hole(data_start)) {
+            Ok(hole) if hole > data_start => hole.min(range.end),
+            _ => range.end,
+        };
+        pages.insert(whole_pages(data_start..position));
     }
     pages
 }

@@ -39,13 +39,8 @@ pub struct Policy {
 impl Policy {
     /// Returns the error for `conflicts`, each of which names a file and its problem.
     pub(crate) fn refusal(&self, conflicts: &[String]) -> Error {
-        let command = match self.job_directory.as_ref().map(|it| it.to_string_lossy()) {
-            Some(path)
-                if path.contains(|it: char| !it.is_alphanumeric() && !"/._-".contains(it)) =>
-            {
-                format!("plurix resume '{}'", path.replace('\'', r"'\''"))
-            }
-            Some(path) => format!("plurix resume {path}"),
+        let command = match &self.job_directory {
+            Some(path) => format!("plurix resume {}", quote_for_shell(&path.to_string_lossy())),
             None => "plurix run ...".to_owned(),
         };
         Error::Incompatible(format!(
@@ -56,6 +51,18 @@ impl Policy {
              path from all rollbacks",
             summarize(conflicts)
         ))
+    }
+}
+
+/// Returns `word` as one argument of a shell command.
+fn quote_for_shell(word: &str) -> String {
+    if word
+        .chars()
+        .all(|it| it.is_alphanumeric() || "/._-".contains(it))
+    {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }
 
@@ -113,7 +120,10 @@ impl JobDirectory {
         let path = Path::new(policy.job_directory.as_ref()?);
         let location = root.locate(path);
         let id = root.stat(&location).ok()??.id;
-        (!root.path()?.starts_with(path)).then(|| Self {
+        if root.path()?.starts_with(path) {
+            return None;
+        }
+        Some(Self {
             id,
             path: path.to_owned(),
             location,

@@ -53,6 +53,12 @@ impl RangeSet {
         following.iter().map(clamp).take_while(|it| !it.is_empty())
     }
 
+    /// Returns whether the set has an integer within `bounds`.
+    #[must_use]
+    pub fn overlaps(&self, bounds: Range<u64>) -> bool {
+        self.within(bounds).next().is_some()
+    }
+
     /// Returns the number of integers in the set.
     #[must_use]
     pub fn len(&self) -> u64 {
@@ -103,18 +109,23 @@ impl RangeSet {
     /// Splits the set into ascending subsets of `size` elements. The last one may be smaller.
     #[must_use]
     pub fn chunks(&self, size: u64) -> Vec<Self> {
-        let (mut chunks, mut room) = (Vec::<Self>::new(), 0);
+        let mut chunks = Vec::new();
+        let mut chunk = Self::default();
+        let mut room = size;
         for mut range in self.iter() {
             while !range.is_empty() {
+                let count = room.min(range.end - range.start);
+                chunk.insert(range.start..range.start + count);
+                range.start += count;
+                room -= count;
                 if room == 0 {
-                    chunks.push(Self::default());
+                    chunks.push(std::mem::take(&mut chunk));
                     room = size;
                 }
-                let (end, last) = (range.end.min(range.start + room), chunks.len() - 1);
-                chunks[last].insert(range.start..end);
-                room -= end - range.start;
-                range.start = end;
             }
+        }
+        if !chunk.is_empty() {
+            chunks.push(chunk);
         }
         chunks
     }

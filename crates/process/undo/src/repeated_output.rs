@@ -52,29 +52,40 @@ fn is_line_end(byte: &u8) -> bool {
 /// With only one thread, the order of the lines identifies them, so every number is ignored.
 /// Otherwise a line is identified by its integers, and only the fractional numbers are ignored.
 fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
+    const ANY_NUMBER: &[u8] = b"0.0";
+    // A token is a run of digits and points, or any other byte.
     let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
-    let is_fraction = |token: &[u8]| token.windows(2).any(|it| it[0] == b'.' && it[1] != b'.');
     let tokens = || line.chunk_by(|one, next| is_numeric(one) && is_numeric(next));
     let is_number = |token: &[u8]| token.iter().any(u8::is_ascii_digit);
-    if !is_ordered && !tokens().any(|it| is_number(it) && !is_fraction(it)) {
+    let is_fraction = |token: &[u8]| token.windows(2).any(|it| it[0] == b'.' && it[1] != b'.');
+    let is_integer = |token: &[u8]| is_number(token) && !is_fraction(token);
+    if !is_ordered && !tokens().any(is_integer) {
+        // Without an integer, only the fractional numbers can identify the line.
         return line.to_vec();
     }
-    let mask = |token| match is_number(token) && (is_ordered || is_fraction(token)) {
-        true => &b"0.0"[..],
-        false => token,
-    };
-    // Padding and signs vary with the numbers.
-    let significant = tokens().filter(|it| *it != b" " && !(is_ordered && *it == b"-"));
-    significant.flat_map(mask).copied().collect()
+
+    let mut key = Vec::new();
+    for token in tokens() {
+        // Padding and signs vary with the numbers.
+        if token == b" " || (is_ordered && token == b"-") {
+            continue;
+        }
+        let may_vary = is_number(token) && (is_ordered || is_fraction(token));
+        key.extend_from_slice(if may_vary { ANY_NUMBER } else { token });
+    }
+    key
 }
 
 impl Replay {
     /// Returns whether `bytes` look like a part of a text.
     #[must_use]
     pub fn is_text(bytes: &[u8]) -> bool {
+        const ESCAPE: u8 = 0x1b;
+        // The permitted control characters are ESC and the seven from BEL (7) to CR.
+        let is_text = |byte: u8| (byte >= b' ') | (byte.wrapping_sub(7) < 7) | (byte == ESCAPE);
         // Without an early exit, the inner loop is vectorized.
-        let is_text = |all, it: &u8| all & ((*it >= 32) | (it.wrapping_sub(7) < 7) | (*it == 27));
-        bytes.chunks(1024).all(|it| it.iter().fold(true, is_text))
+        let is_all_text = |chunk: &[u8]| chunk.iter().fold(true, |all, byte| all & is_text(*byte));
+        bytes.chunks(1024).all(is_all_text)
     }
 
     /// Adds `bytes` to the output that an earlier execution has written.
@@ -113,7 +124,7 @@ impl Replay {
                     (self.expected, self.matched) = (Vec::new(), 0);
                 }
             } else if Self::is_text(&self.expected) && Self::is_text(bytes) {
-                self.compare_lines(is_ordered);
+                self.switch_to_lines(is_ordered);
             } else {
                 return Err(Diverged);
             }
@@ -124,7 +135,9 @@ impl Replay {
             let end = bytes.iter().position(is_line_end);
             let (part, rest) = bytes.split_at(end.map_or(bytes.len(), |it| it + 1));
             lines.push(part, output);
-            self.lines.take_if(|it| it.is_finished());
+            if lines.is_finished() {
+                self.lines = None;
+            }
             bytes = rest;
         }
         output.extend_from_slice(bytes);
@@ -140,25 +153,34 @@ impl Replay {
         {
             lines.emit(output);
         }
-        Self::is_text(&self.expected).then_some(()).ok_or(Diverged)
+        // Missing text is only a difference, but missing binary data leaves an unusable file.
+        if Self::is_text(&self.expected) {
+            Ok(())
+        } else {
+            Err(Diverged)
+        }
     }
 
-    fn compare_lines(&mut self, is_ordered: bool) {
-        let (expected, matched) = (std::mem::take(&mut self.expected), self.matched);
-        let start = expected[..matched].iter().rposition(is_line_end);
-        let start = start.map_or(0, |it| it + 1);
+    /// Switches from comparing bytes to comparing lines, from the line with the first difference on.
+    fn switch_to_lines(&mut self, is_ordered: bool) {
+        let expected = std::mem::take(&mut self.expected);
+        let matched = std::mem::take(&mut self.matched);
+        let last_line_end = expected[..matched].iter().rposition(is_line_end);
+        let line_start = last_line_end.map_or(0, |index| index + 1);
         let mut lines = Lines {
-            current: expected[start..matched].to_vec(),
+            current: expected[line_start..matched].to_vec(),
             is_ordered,
             expiry: EXPIRY_SLACK_LINES,
             ..Lines::default()
         };
-        lines.expect(&expected[start..]);
-        (self.lines, self.matched, self.has_differed) = (Some(lines), 0, true);
+        lines.expect(&expected[line_start..]);
+        self.lines = Some(lines);
+        self.has_differed = true;
     }
 }
 
 impl Lines {
+    /// Adds `bytes` to the earlier output.
     fn expect(&mut self, bytes: &[u8]) {
         for part in bytes.split_inclusive(is_line_end) {
             self.unfinished.extend_from_slice(part);
@@ -186,8 +208,10 @@ impl Lines {
         let key = key(&self.current, self.is_ordered);
         match self.remaining.remove(&key) {
             Some(count) => {
-                self.remaining
-                    .extend((count > 1).then_some((key, count - 1)));
+                // The line is a repetition, and is dropped.
+                if count > 1 {
+                    self.remaining.insert(key, count - 1);
+                }
                 self.current.clear();
             }
             None => {
@@ -202,12 +226,13 @@ impl Lines {
 
     /// Writes the current line. It completes the unfinished one, or else starts a new line.
     fn emit(&mut self, output: &mut Vec<u8>) {
-        let (line, unfinished) = (&mut self.current, std::mem::take(&mut self.unfinished));
-        match line.starts_with(&unfinished) {
-            true => drop(line.drain(..unfinished.len())),
-            false => output.push(b'\n'),
+        let unfinished = std::mem::take(&mut self.unfinished);
+        if self.current.starts_with(&unfinished) {
+            self.current.drain(..unfinished.len());
+        } else {
+            output.push(b'\n');
         }
-        output.append(line);
+        output.append(&mut self.current);
     }
 }
 

@@ -37,6 +37,10 @@ pub(crate) struct Version {
 }
 
 impl Version {
+    pub(crate) fn with_size(self, size: u64) -> Self {
+        Self { size, ..self }
+    }
+
     pub(crate) fn has_same_contents(self, other: Self) -> bool {
         (self.size, self.modified) == (other.size, other.modified)
     }
@@ -59,12 +63,8 @@ pub struct Stat {
 impl Stat {
     /// Examines an open file. This makes an NFS client write its modified pages.
     pub fn of(file: impl AsFd) -> io::Result<Self> {
-        Ok(Self::read(
-            file,
-            "".as_ref(),
-            AtFlags::empty(),
-            StatxFlags::BASIC_STATS,
-        )?)
+        let fields = StatxFlags::BASIC_STATS;
+        Ok(Self::read(file, "".as_ref(), AtFlags::empty(), fields)?)
     }
 
     /// Returns only the identity and the kind of an open file, without waiting for any server.
@@ -88,6 +88,7 @@ impl Stat {
         }
     }
 
+    /// Calls `statx(2)` for `fields` and the time of creation. An empty `path` stands for `directory`.
     fn read(
         directory: impl AsFd,
         path: &Path,
@@ -185,43 +186,52 @@ impl Attributes {
 
     /// Gives `file` these attributes, as far as this process may. Returns the first error.
     pub(crate) fn restore(&self, file: &File) -> io::Result<()> {
-        let (path, current) = (procfs::path_of(file), Self::read(file, &Stat::of(file)?));
+        let path = procfs::path_of(file);
+        let current = Self::read(file, &Stat::of(file)?);
         let mut results = Vec::new();
-        if (current.owner, current.group) != (self.owner, self.group) {
+        if current.owner != self.owner || current.group != self.group {
             let owner = (current.owner != self.owner).then(|| fs::Uid::from_raw(self.owner));
             let group = (current.group != self.group).then(|| fs::Gid::from_raw(self.group));
             results.push(fs::chown(&path, owner, group));
         }
         if current.extended != self.extended {
-            // Changing them requires write permission. A failure is reported below.
-            let _ = fs::chmod(&path, (current.mode | libc::S_IWUSR).into());
-            for (name, _) in &current.extended {
-                if self.extended.iter().all(|it| it.0 != *name) {
-                    results.push(fs::removexattr(&path, name));
-                }
-            }
-            for (name, value) in self
-                .extended
-                .iter()
-                .filter(|it| !current.extended.contains(it))
-            {
-                results.push(fs::setxattr(&path, name, value, XattrFlags::empty()));
-            }
+            results.extend(self.restore_extended(&path, &current));
         }
+        // Both steps above can change the mode.
         if Stat::of(file)?.mode != self.mode {
             results.push(fs::chmod(&path, self.mode.into()));
         }
         set_times(file, Some(self.accessed), None);
         Ok(results.into_iter().collect::<Result<(), _>>()?)
     }
+
+    /// Replaces the `current` extended attributes of `path` with these. Returns the result of each step.
+    fn restore_extended(&self, path: &Path, current: &Self) -> Vec<Result<(), Errno>> {
+        // Changing them requires write permission. Without it, the steps below fail.
+        let _ = fs::chmod(path, (current.mode | libc::S_IWUSR).into());
+        let mut results = Vec::new();
+        for (name, _) in &current.extended {
+            if !self.extended.iter().any(|(wanted, _)| wanted == name) {
+                results.push(fs::removexattr(path, name));
+            }
+        }
+        for attribute @ (name, value) in &self.extended {
+            if !current.extended.contains(attribute) {
+                results.push(fs::setxattr(path, name, value, XattrFlags::empty()));
+            }
+        }
+        results
+    }
 }
 
+/// Returns the names and values of the extended attributes of `path` that can be read.
 fn read_extended(path: &Path) -> Vec<(CString, Vec<u8>)> {
     // Most files have none, and need no large buffers.
     if fs::listxattr(path, &mut [0_u8; 1]) != Err(Errno::RANGE) {
         return Vec::new();
     }
-    let [mut names, mut value] = [(); 2].map(|()| vec![0_u8; ATTRIBUTE_BYTES_MAX]);
+    let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
+    let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
     let length = fs::listxattr(path, &mut names[..]).unwrap_or(0);
     let read = |name: &[u8]| {
         let name = CString::from_vec_with_nul(name.to_vec()).ok()?;

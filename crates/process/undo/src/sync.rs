@@ -48,6 +48,7 @@ impl Unsynced {
         };
         match Stat::identify(&handle) {
             Ok(stat) if self.is_full() => self.add_file_system(stat.id.device, path),
+            // Other kinds of objects cannot be synced.
             Ok(stat) if !stat.is_file() && !stat.is_directory() => {}
             _ => self.handles.push(handle),
         }
@@ -60,11 +61,11 @@ impl Unsynced {
 
     /// Adds everything on `device`, to which `path` belongs.
     pub(crate) fn add_file_system(&mut self, device: u64, path: &Path) {
-        if !self.has_file_system(device) {
-            let directory = path
-                .ancestors()
-                .find_map(|it| open(it, OFlags::DIRECTORY).ok());
-            self.file_systems.extend(directory.map(|it| (device, it)));
+        let open_directory = |path| open(path, OFlags::DIRECTORY).ok();
+        if !self.has_file_system(device)
+            && let Some(directory) = path.ancestors().find_map(open_directory)
+        {
+            self.file_systems.insert(device, directory);
         }
     }
 
@@ -88,56 +89,40 @@ impl Unsynced {
     /// # Errors
     /// [`Error::WritesLost`] if this or an earlier sync has failed (invariant 7).
     pub fn sync(&mut self) -> Result<()> {
-        let synced = self.sync_files().map_err(|error| {
-            Error::WritesLost(format!("cannot write the program's files to disk: {error}"))
-        });
-        let Some(recorder) = &self.recorder else {
-            return synced.map(|()| *self = Self::default());
-        };
-        if let Err(error) = synced {
-            recorder.journal.fail(&error);
-            recorder
-                .host
-                .warn(format!("{error}; rolling back to the last checkpoint"));
+        if let Err(cause) = self.sync_files() {
+            let error =
+                Error::WritesLost(format!("cannot write the program's files to disk: {cause}"));
+            if let Some(recorder) = &self.recorder {
+                recorder.journal.fail(&error);
+                recorder.warn(format!("{error}; rolling back to the last checkpoint"));
+            }
             return Err(error);
         }
-        recorder
-            .marker
-            .complete(&recorder.root, &recorder.journal)?;
+        if let Some(recorder) = &self.recorder {
+            recorder
+                .marker
+                .complete(&recorder.root, &recorder.journal)?;
+        }
         *self = Self::default();
         Ok(())
     }
 
     fn sync_files(&self) -> io::Result<()> {
-        let reopen = |handle| {
-            let path = procfs::path_of(handle);
-            match open_as_owner(&path, OFlags::RDONLY)
-                .or_else(|error| open(&path, OFlags::WRONLY).map_err(|_| error))
-            {
-                // The file has been deleted on its server, or is inaccessible to its writer too.
-                Err(error)
-                    if matches!(
-                        error.raw_os_error(),
-                        Some(libc::ESTALE | libc::ENOENT | libc::EACCES)
-                    ) =>
-                {
-                    None
-                }
-                file => Some(file),
-            }
-        };
+        let mut files = Vec::new();
+        for handle in &self.handles {
+            files.extend(reopen_for_sync(handle)?);
+        }
         // Start all writes before waiting for the first.
-        let files = self
-            .handles
-            .iter()
-            .filter_map(reopen)
-            .collect::<io::Result<Vec<_>>>()?;
-        files.iter().for_each(sys::start_writeback);
-        files.iter().try_for_each(sync_file)?;
-        Ok(self
-            .file_systems
-            .values()
-            .try_for_each(rustix::fs::syncfs)?)
+        for file in &files {
+            sys::start_writeback(file);
+        }
+        for file in &files {
+            sync_file(file)?;
+        }
+        for directory in self.file_systems.values() {
+            rustix::fs::syncfs(directory)?;
+        }
+        Ok(())
     }
 }
 
@@ -148,5 +133,20 @@ pub(crate) fn sync_file(file: &File) -> io::Result<()> {
         // Some file systems cannot sync a directory, and a stale file has been deleted.
         Err(rustix::io::Errno::INVAL | rustix::io::Errno::STALE) => Ok(()),
         result => Ok(result?),
+    }
+}
+
+/// Opens the file of the `O_PATH` descriptor `handle`. Returns `None` if the file has been deleted
+/// on its server, or is inaccessible to its writer too.
+fn reopen_for_sync(handle: &File) -> io::Result<Option<File>> {
+    let path = procfs::path_of(handle);
+    let opened = open_as_owner(&path, OFlags::RDONLY)
+        .or_else(|error| open(&path, OFlags::WRONLY).map_err(|_| error));
+    match opened {
+        Ok(file) => Ok(Some(file)),
+        Err(error) => match error.raw_os_error() {
+            Some(libc::ESTALE | libc::ENOENT | libc::EACCES) => Ok(None),
+            _ => Err(error),
+        },
     }
 }

@@ -14,7 +14,10 @@ const F_GETSIG: c_int = 11;
 
 /// The start of a file as atomic words, which other processes may map as well.
 #[derive(Debug)]
-pub struct SharedWords(*mut AtomicU64, usize);
+pub struct SharedWords {
+    start: *mut AtomicU64,
+    count: usize,
+}
 
 // SAFETY: the value owns its mapping, which shared references access only atomically.
 unsafe impl Send for SharedWords {}
@@ -32,10 +35,23 @@ impl SharedWords {
         if file.metadata()?.len().saturating_sub(offset) / 8 < count as u64 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let (any, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        let any_address = std::ptr::null_mut();
+        let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the kernel chooses an unused address.
-        let start = unsafe { mmap(any, count * 8, access, MapFlags::SHARED, file, offset) }?;
-        Ok(Self(start.cast(), count))
+        let start = unsafe {
+            mmap(
+                any_address,
+                count * 8,
+                access,
+                MapFlags::SHARED,
+                file,
+                offset,
+            )
+        }?;
+        Ok(Self {
+            start: start.cast(),
+            count,
+        })
     }
 
     /// Wakes a thread that waits on the futex in the lower half of word `index`.
@@ -50,8 +66,8 @@ impl SharedWords {
     /// # Panics
     /// If the range is not mapped.
     pub fn read(&mut self, offset: usize, buffer: &mut [u8]) {
-        assert!(offset.saturating_add(buffer.len()) <= self.1 * 8);
-        let source = self.0.cast::<u8>().wrapping_add(offset);
+        assert!(offset.saturating_add(buffer.len()) <= self.count * 8);
+        let source = self.start.cast::<u8>().wrapping_add(offset);
         // SAFETY: the range is mapped, no other thread has access to it, and any byte is valid.
         unsafe { source.copy_to_nonoverlapping(buffer.as_mut_ptr(), buffer.len()) };
     }
@@ -62,14 +78,14 @@ impl std::ops::Deref for SharedWords {
 
     fn deref(&self) -> &[AtomicU64] {
         // SAFETY: the mapping is aligned, has this length, and lives as long as `self`.
-        unsafe { std::slice::from_raw_parts(self.0, self.1) }
+        unsafe { std::slice::from_raw_parts(self.start, self.count) }
     }
 }
 
 impl Drop for SharedWords {
     fn drop(&mut self) {
         // SAFETY: no reference to the mapping outlives `self`.
-        let _ = unsafe { munmap(self.0.cast(), self.1 * 8) };
+        let _ = unsafe { munmap(self.start.cast(), self.count * 8) };
     }
 }
 
@@ -81,26 +97,49 @@ pub(crate) fn write_from_mapping(
     target: &File,
     offset: u64,
 ) -> io::Result<()> {
-    let (any, length) = (std::ptr::null_mut(), (range.end - range.start) as usize);
+    let any_address = std::ptr::null_mut();
+    let length = (range.end - range.start) as usize;
     let flags = MapFlags::SHARED | MapFlags::POPULATE;
     // SAFETY: the kernel chooses an unused address.
-    let start = unsafe { mmap(any, length, ProtFlags::READ, flags, source, range.start) }?;
+    let start = unsafe {
+        mmap(
+            any_address,
+            length,
+            ProtFlags::READ,
+            flags,
+            source,
+            range.start,
+        )
+    }?;
 
     // SAFETY: the buffer is the mapping. The kernel reports a failed access as an error.
     let written = unsafe { libc::pwrite(target.as_raw_fd(), start, length, offset as i64) };
     // SAFETY: there is no reference to the mapping.
     unsafe { munmap(start, length) }?;
-    (written == length as isize)
-        .then_some(())
-        .ok_or(io::ErrorKind::WriteZero.into())
+    if written != length as isize {
+        return Err(io::ErrorKind::WriteZero.into());
+    }
+    Ok(())
+}
+
+/// A kind of lease of `fcntl(2)`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum LeaseKind {
+    /// Requires that no other process has the file open for writing.
+    Read,
+    /// Requires that no other process has the file open.
+    Write,
 }
 
 /// Takes a lease on `file`, which lasts until it is closed. Fails with `WouldBlock` if another
-/// process has the file open: in any mode for an exclusive lease, and otherwise for writing.
-pub(crate) fn lease(file: &File, is_exclusive: bool) -> io::Result<()> {
+/// process has the file open in a way that `kind` excludes.
+pub(crate) fn lease(file: &File, kind: LeaseKind) -> io::Result<()> {
     // A process that opens the file triggers a signal. Choose one that is ignored by default.
     fcntl(file, F_SETSIG, libc::SIGURG)?;
-    let kind = [libc::F_RDLCK, libc::F_WRLCK][usize::from(is_exclusive)];
+    let kind = match kind {
+        LeaseKind::Read => libc::F_RDLCK,
+        LeaseKind::Write => libc::F_WRLCK,
+    };
     fcntl(file, libc::F_SETLEASE, kind).map(drop)
 }
 
@@ -110,7 +149,8 @@ pub(crate) fn probe_write_lease(file: &File) -> io::Result<()> {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
     let signal = fcntl(file, F_GETSIG, 0)?;
-    let probed = lease(file, true).and_then(|()| fcntl(file, libc::F_SETLEASE, libc::F_UNLCK));
+    let probed =
+        lease(file, LeaseKind::Write).and_then(|()| fcntl(file, libc::F_SETLEASE, libc::F_UNLCK));
     fcntl(file, F_SETSIG, signal).and(probed).map(drop)
 }
 

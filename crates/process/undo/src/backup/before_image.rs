@@ -39,6 +39,11 @@ pub(crate) enum Source {
 }
 
 impl Extent {
+    /// Returns the number of bytes.
+    pub(crate) fn len(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
     /// Returns the part of the extent that is in `range`, which must overlap it.
     fn slice(&self, range: &Range<u64>) -> Self {
         let range = range.start.max(self.range.start)..range.end.min(self.range.end);
@@ -80,6 +85,20 @@ impl BeforeImage {
         RangeSet::from(range.clone()).difference(&self.writable.within(range).collect())
     }
 
+    pub(crate) fn all_unsaved(&self) -> RangeSet {
+        self.unsaved(0..u64::MAX)
+    }
+
+    /// Iterates over all saved ranges.
+    pub(crate) fn extents(&self) -> impl Iterator<Item = Extent> {
+        self.extents.values().cloned()
+    }
+
+    /// Returns whether no old bytes are saved.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.extents.is_empty()
+    }
+
     /// Iterates over the saved parts of `range`.
     pub(crate) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Extent> {
         let following = self.extents.range(range.start + 1..).map(|it| it.1);
@@ -97,16 +116,17 @@ impl BeforeImage {
         if self.unsaved(range.clone()).is_empty() {
             return RangeSet::default();
         }
-        let block =
+        let aligned_to =
             |size: u64| range.start / size * size..range.end.div_ceil(size).saturating_mul(size);
-        let is_paid = |size: &u64| {
-            let near = self.within(block(*size).start.saturating_sub(*size)..block(*size).end);
-            near.map(|it| it.range.end - it.range.start + EXTENT_COST_BYTES)
-                .sum::<u64>()
-                >= *size
+        let is_paid_for = |&size: &u64| {
+            let block = aligned_to(size);
+            let nearby = self.within(block.start.saturating_sub(size)..block.end);
+            let cost: u64 = nearby.map(|extent| extent.len() + EXTENT_COST_BYTES).sum();
+            cost >= size
         };
-        let mut sizes = (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2()).map(|it| 1 << it);
-        self.unsaved(block(sizes.rfind(is_paid).unwrap_or(BLOCK_BYTES_MIN)))
+        let mut sizes = (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2()).map(|bits| 1 << bits);
+        let size = sizes.rfind(is_paid_for).unwrap_or(BLOCK_BYTES_MIN);
+        self.unsaved(aligned_to(size))
     }
 
     /// Returns the saved pages among `candidates` in which `file` differs.
@@ -116,33 +136,35 @@ impl BeforeImage {
         file: &File,
         candidates: &RangeSet,
     ) -> io::Result<RangeSet> {
-        let (mut reader, mut different) = (Reader::new(root), RangeSet::default());
-        let mut current = Vec::new();
-        for extent in candidates.iter().flat_map(|it| self.within(it)) {
+        let mut reader = Reader::new(root);
+        let mut different = RangeSet::default();
+        let mut buffer = Vec::new();
+        for extent in candidates.iter().flat_map(|range| self.within(range)) {
+            let range = extent.range.clone();
             let compared: RangeSet = match extent.source {
-                Source::Hole => data_pages(file, extent.range.clone())
-                    .within(extent.range.clone())
-                    .collect(),
-                _ => extent.range.clone().into(),
+                // A hole that is still a hole needs no comparison.
+                Source::Hole => data_pages(file, range.clone()).within(range).collect(),
+                Source::Inline(_) | Source::Backup(..) => range.into(),
             };
-            for part in compared
-                .chunks(COMPARED_BYTES)
-                .iter()
-                .flat_map(RangeSet::iter)
-            {
+            let chunks = compared.chunks(COMPARED_BYTES);
+            for part in chunks.iter().flat_map(RangeSet::iter) {
                 let old = reader.read(&extent.slice(&part))?;
-                current.resize(old.len(), 0);
-                let count = file.read_at(&mut current, part.start)?;
-                for start in (0..old.len()).step_by(PAGE_BYTES as usize) {
-                    let end = old.len().min(start + PAGE_BYTES as usize);
-                    if end > count || old[start..end] != current[start..end] {
-                        different.insert(part.start + start as u64..part.start + end as u64);
-                    }
-                }
+                buffer.resize(old.len(), 0);
+                let count = file.read_at(&mut buffer, part.start)?;
+                different.extend(different_pages(part.start, old, &buffer[..count]));
             }
         }
         Ok(different)
     }
+}
+
+/// Iterates over the pages of the `old` bytes at `offset` that `current` lacks or has changed.
+fn different_pages(offset: u64, old: &[u8], current: &[u8]) -> impl Iterator<Item = Range<u64>> {
+    (0..old.len())
+        .step_by(PAGE_BYTES as usize)
+        .map(|start| start..old.len().min(start + PAGE_BYTES as usize))
+        .filter(|page| current.get(page.clone()) != old.get(page.clone()))
+        .map(move |page| offset + page.start as u64..offset + page.end as u64)
 }
 
 /// Reads extents, and keeps the latest backup open.
@@ -161,26 +183,30 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns the old bytes of `extent`.
     pub(crate) fn read(&mut self, extent: &Extent) -> io::Result<&[u8]> {
-        self.buffer
-            .resize((extent.range.end - extent.range.start) as usize, 0);
+        self.buffer.resize(extent.len() as usize, 0);
         match &extent.source {
             Source::Hole => self.buffer.fill(0),
             Source::Inline(bytes) => self.buffer.copy_from_slice(bytes),
             Source::Backup(location, offset) => {
-                let file = match self.open.take().filter(|it| it.0 == *location) {
-                    Some((_, file)) => file,
-                    None => {
-                        let inode = Inode::at(&self.root.resolve(location))?;
-                        let inode = inode.filter(|it| it.metadata.is_file());
-                        inode.ok_or(io::ErrorKind::NotFound)?.open(OFlags::RDONLY)?
-                    }
+                let file = match self.open.take() {
+                    Some((open, file)) if open == *location => file,
+                    _ => open_backup(self.root, location)?,
                 };
                 file.read_exact_at(&mut self.buffer, *offset)?;
                 self.open = Some((Arc::clone(location), file));
             }
         }
         Ok(&self.buffer)
+    }
+}
+
+/// Opens a backup for reading, unless another kind of object has taken its place.
+fn open_backup(root: &Root, location: &Location) -> io::Result<File> {
+    match Inode::at(&root.resolve(location))? {
+        Some(inode) if inode.metadata.is_file() => inode.open(OFlags::RDONLY),
+        _ => Err(io::ErrorKind::NotFound.into()),
     }
 }
 

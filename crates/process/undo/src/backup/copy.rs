@@ -11,8 +11,9 @@ use crate::access::{create_private, open, open_as_owner};
 use crate::stat::{Attributes, set_times};
 use crate::{PAGE_BYTES, RangeSet, Stat, data_pages, procfs, sys};
 
-/// The smallest and the largest direct write.
-const DIRECT_BYTES: Range<u64> = 1 << 20..32 << 20;
+/// The sizes of the smallest and the largest direct write.
+const DIRECT_BYTES_MIN: u64 = 1 << 20;
+const DIRECT_BYTES_MAX: u64 = 32 << 20;
 
 /// Copies `range` of `source` to `offset` in `target`. Bytes after the end of `source` are zeros.
 ///
@@ -20,30 +21,45 @@ const DIRECT_BYTES: Range<u64> = 1 << 20..32 << 20;
 /// it would fill the page cache with bytes that only a rollback reads, so direct I/O is preferred.
 pub(crate) fn copy_range(
     source: &File,
-    mut range: Range<u64>,
+    range: Range<u64>,
     target: &File,
-    mut offset: u64,
+    offset: u64,
 ) -> io::Result<()> {
-    let end = offset + (range.end - range.start);
+    let length = range.end - range.start;
+    let mut copied = 0;
     if fstatfs(target)?.f_type == libc::EXT4_SUPER_MAGIC
         && fcntl_setfl(target, OFlags::DIRECT).is_ok()
     {
-        while let length = DIRECT_BYTES.end.min(range.end - range.start) / PAGE_BYTES * PAGE_BYTES
-            && length >= DIRECT_BYTES.start
-            && sys::write_from_mapping(source, range.start..range.start + length, target, offset)
-                .is_ok()
-        {
-            (range.start, offset) = (range.start + length, offset + length);
-        }
+        copied = copy_directly(source, range.clone(), target, offset);
         fcntl_setfl(target, OFlags::empty())?;
     }
-    let (mut reader, mut writer) = (source, target);
-    reader.seek(SeekFrom::Start(range.start))?;
-    writer.seek(SeekFrom::Start(offset))?;
-    if offset + io::copy(&mut reader.take(range.end - range.start), &mut writer)? < end {
-        target.set_len(end)?;
+
+    let mut reader = source;
+    let mut writer = target;
+    reader.seek(SeekFrom::Start(range.start + copied))?;
+    writer.seek(SeekFrom::Start(offset + copied))?;
+    copied += io::copy(&mut reader.take(length - copied), &mut writer)?;
+    if copied < length {
+        target.set_len(offset + length)?;
     }
     Ok(())
+}
+
+/// Copies the start of `range` to `offset` in a `target` with `O_DIRECT`, until a write fails or
+/// too little remains. Returns the number of copied bytes.
+fn copy_directly(source: &File, range: Range<u64>, target: &File, offset: u64) -> u64 {
+    let mut copied = 0;
+    loop {
+        let start = range.start + copied;
+        let length = DIRECT_BYTES_MAX.min(range.end - start) / PAGE_BYTES * PAGE_BYTES;
+        if length < DIRECT_BYTES_MIN
+            || sys::write_from_mapping(source, start..start + length, target, offset + copied)
+                .is_err()
+        {
+            return copied;
+        }
+        copied += length;
+    }
 }
 
 /// Creates a durable file of the size of `source` that has only the bytes in `ranges`.
@@ -51,10 +67,8 @@ pub(crate) fn copy_sparse(source: &File, ranges: &RangeSet, target: &Path) -> io
     let source = open_as_owner(&procfs::path_of(source), OFlags::RDONLY)?;
     let (size, copy) = (source.metadata()?.len(), create_private(target)?);
     let fill = || {
-        for range in data_pages(&source, 0..size)
-            .intersection(ranges)
-            .within(0..size)
-        {
+        let data = data_pages(&source, 0..size).intersection(ranges);
+        for range in data.within(0..size) {
             copy_range(&source, range.clone(), &copy, range.start)?;
         }
         copy.set_len(size)?;
@@ -72,13 +86,10 @@ pub(crate) fn duplicate(source: &File, target: &Path) -> io::Result<()> {
         FileType::RegularFile => copy_sparse(source, &(0..u64::MAX).into(), &draft)?,
         FileType::Directory => fs::create_dir(&draft)?,
         FileType::Symlink => symlink(readlinkat(source, "", [])?, &draft)?,
-        kind => mknodat(
-            CWD,
-            &draft,
-            kind,
-            0o600.into(),
-            rustix::fs::fstat(source)?.st_rdev,
-        )?,
+        special => {
+            let device = rustix::fs::fstat(source)?.st_rdev;
+            mknodat(CWD, &draft, special, 0o600.into(), device)?;
+        }
     }
     let copy = open(&draft, OFlags::PATH | OFlags::NOFOLLOW)?;
     // The copy of another user's file cannot get that owner, and must not run as this user.

@@ -39,37 +39,49 @@ impl<'a> BackupName<'a> {
     /// Maximum length of the name in an `origin`.
     pub(crate) const NAME_BYTES_MAX: usize = 128;
 
+    pub(crate) fn without_origin(id: FileId) -> Self {
+        Self { id, origin: None }
+    }
+
+    /// Returns whether a rollback can reconstruct the deletion from this name alone.
+    pub(crate) fn records_deletion(&self) -> bool {
+        self.origin.is_some()
+    }
+
+    /// Returns `PREFIX ID-DIRECTORY-NAME`, or `PREFIX ID-RANDOM` if there is no origin. An identity
+    /// consists of three hexadecimal numbers with dots between them.
     pub(crate) fn encode(&self) -> OsString {
-        let text = |id: FileId| {
+        let encode_id = |id: FileId| {
             let [device, inode, birth] = id.to_words();
             format!("{device:x}.{inode:x}.{birth:x}")
         };
-        let mut encoded = OsString::from(format!("{BACKUP_PREFIX}{}-", text(self.id)));
+        let mut encoded = OsString::from(format!("{BACKUP_PREFIX}{}-", encode_id(self.id)));
         match self.origin {
             Some((directory, name)) => {
-                encoded.extend([text(directory).as_ref(), "-".as_ref(), name])
+                encoded.push(encode_id(directory));
+                encoded.push("-");
+                encoded.push(name);
             }
             None => encoded.push(format!("{:x}", random())),
         }
         encoded
     }
 
+    /// Reverses [`encode`](Self::encode). Returns `None` for any other name.
     pub(crate) fn decode(name: &'a OsStr) -> Option<Self> {
-        let id = |text: &[u8]| {
+        let decode_id = |text: &[u8]| {
             let mut words = str::from_utf8(text).ok()?.split('.');
             let mut next = || u64::from_str_radix(words.next()?, 16).ok();
             Some(FileId::from_words([next()?, next()?, next()?]))
         };
-        let mut parts = name
-            .as_bytes()
-            .strip_prefix(BACKUP_PREFIX.as_bytes())?
-            .splitn(3, |it| *it == b'-');
+        let fields = name.as_bytes().strip_prefix(BACKUP_PREFIX.as_bytes())?;
+        let mut fields = fields.splitn(3, |byte| *byte == b'-');
+        let id = decode_id(fields.next()?)?;
+        let directory = fields.next().and_then(decode_id);
+        let entry = fields.next().map(OsStr::from_bytes);
         Some(Self {
-            id: id(parts.next()?)?,
-            origin: parts
-                .next()
-                .and_then(id)
-                .zip(parts.next().map(OsStr::from_bytes)),
+            id,
+            origin: directory.zip(entry),
         })
     }
 }
@@ -89,6 +101,7 @@ pub(crate) struct BackupDirectory {
 }
 
 impl BackupDirectory {
+    /// Opens the directory at `location`, which belongs to the epoch of the log `position`.
     fn open(root: &Root, location: Location, position: u64) -> io::Result<Self> {
         let handle = open(
             &root.resolve(&location),
@@ -159,27 +172,29 @@ impl Backups {
 
     /// Searches for the backup of a deleted file.
     pub(crate) fn find(&self, inode: u64) -> Option<PathBuf> {
-        let directory = self
-            .all()
-            .into_iter()
-            .find(|it| lock(&it.links).contains_key(&(it.device, inode)))?;
-        let mut entries = fs::read_dir(directory.path("".as_ref())).ok()?.flatten();
-        entries
-            .find(|it| BackupName::decode(&it.file_name()).is_some_and(|it| it.id.inode == inode))
-            .map(|it| it.path())
+        let has_link = |directory: &Arc<BackupDirectory>| {
+            lock(&directory.links).contains_key(&(directory.device, inode))
+        };
+        let is_backup = |entry: &fs::DirEntry| {
+            BackupName::decode(&entry.file_name()).is_some_and(|name| name.id.inode == inode)
+        };
+        let directory = self.all().into_iter().find(has_link)?;
+        let backup = readable_entries(directory.path("".as_ref())).find(is_backup)?;
+        Some(backup.path())
     }
 
     /// Lets the directories of the epochs before `position` expire. Returns all expired ones.
     pub(crate) fn take(&self, position: u64) -> Vec<PathBuf> {
-        let taken =
-            Vec::from_iter(lock(&self.directories).extract_if(.., |it| it.position < position));
+        let is_expired = |directory: &mut Arc<BackupDirectory>| directory.position < position;
+        let taken = Vec::from_iter(lock(&self.directories).extract_if(.., is_expired));
         let mut expired = lock(&self.expired);
-        expired.retain(|it| it.exists());
-        expired.extend(
-            taken
-                .iter()
-                .flat_map(|it| procfs::path_of(&it.handle).read_link()),
-        );
+        expired.retain(|path| path.exists());
+        for directory in &taken {
+            // The job may have renamed a directory above this one.
+            if let Ok(path) = procfs::path_of(&directory.handle).read_link() {
+                expired.push(path);
+            }
+        }
         expired.clone()
     }
 
@@ -188,8 +203,10 @@ impl Backups {
     /// or the reason why there is no directory.
     pub(crate) fn store<T>(
         &self,
-        (root, journal): (&Root, &Journal),
-        (file, device): (&Location, u64),
+        root: &Root,
+        journal: &Journal,
+        file: &Location,
+        device: u64,
         mut store: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
     ) -> Result<io::Result<T>> {
         let mut tried = 0;
@@ -197,50 +214,53 @@ impl Backups {
             let epoch = lock(&self.epoch);
             let mut existing = self.all();
             existing.retain(|it| it.position >= *epoch && it.device == device);
-            if existing.len() <= tried {
-                let is_unused = |parent: &Location| {
-                    existing
-                        .iter()
-                        .all(|it| it.location.parent().path() != parent.path())
-                };
-                let Some(parent) = parents(root, file, device).find(is_unused) else {
-                    return Ok(Err(ErrorKind::CrossesDevices.into()));
-                };
-                let location = parent.child(
-                    root.history
-                        .hidden_name(format_args!("{:x}", random()))
-                        .as_ref(),
-                );
-                journal.append(&Record::BackupDirectory(location.clone()));
-                journal.sync()?;
-                match create(root, location, *epoch) {
-                    Ok(directory) => lock(&self.directories).push(directory.into()),
-                    Err(error) => return Ok(Err(error)),
+            if let Some(directory) = existing.get(tried) {
+                drop(epoch);
+                match store(directory) {
+                    Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
+                    result => return Ok(result),
                 }
                 continue;
             }
-            drop(epoch);
-            match store(&existing[tried]) {
-                Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
-                result => return Ok(result),
+
+            // All directories have been tried, so create another.
+            let is_unused = |parent: &Location| {
+                existing
+                    .iter()
+                    .all(|it| it.location.parent().path() != parent.path())
+            };
+            let Some(parent) = parents(root, file, device).find(is_unused) else {
+                return Ok(Err(ErrorKind::CrossesDevices.into()));
+            };
+            let name = root.history.hidden_name(format_args!("{:x}", random()));
+            let location = parent.child(name.as_ref());
+            // Without a durable record, the directory could never be found and deleted.
+            journal.append(&Record::BackupDirectory(location.clone()));
+            journal.sync()?;
+            match create(root, location, *epoch) {
+                Ok(directory) => lock(&self.directories).push(directory.into()),
+                Err(error) => return Ok(Err(error)),
             }
         }
     }
 }
 
-/// Iterates over the directories that could hold the backups of `file`, starting with the best.
+/// Iterates over the writable directories on `device` that could hold the backups of `file`: the
+/// job's directory, and then those above the file, from the top down.
 fn parents(root: &Root, file: &Location, device: u64) -> impl Iterator<Item = Location> {
-    let mut all = Vec::from_iter(file.ancestors().skip(1));
-    if file.path().has_root() && !all.is_empty() {
-        // Even the superuser's backups do not belong in `/`.
-        all.rotate_right(1);
+    let mut above = Vec::from_iter(file.ancestors().skip(1));
+    above.reverse();
+    if file.path().has_root() && !above.is_empty() {
+        // `/` is the last resort, because even the superuser's backups do not belong there.
+        above.rotate_left(1);
     }
-    all.push(Location::default());
-    all.into_iter().rev().filter(move |it| {
-        root.stat(it)
-            .is_ok_and(|it| it.is_some_and(|it| it.id.device == device && it.links > 0))
-            && access(root.resolve(it), Access::WRITE_OK | Access::EXEC_OK).is_ok()
-    })
+    let is_usable = move |directory: &Location| {
+        matches!(root.stat(directory), Ok(Some(stat)) if stat.id.device == device && stat.links > 0)
+            && access(root.resolve(directory), Access::WRITE_OK | Access::EXEC_OK).is_ok()
+    };
+    std::iter::once(Location::default())
+        .chain(above)
+        .filter(is_usable)
 }
 
 fn create(root: &Root, location: Location, position: u64) -> io::Result<BackupDirectory> {
@@ -284,10 +304,13 @@ fn delete_entries(path: &Path, prefix: &str) {
     entries.sort_by_key(std::os::unix::fs::DirEntryExt::ino);
     entries.retain(|it| it.file_name().as_bytes().starts_with(prefix.as_bytes()));
     let batches = Mutex::new(entries.chunks(DELETED_PER_BATCH));
-    let next = || lock(&batches).next();
+    let next_batch = || lock(&batches).next();
     let delete_all = || {
-        let entries = std::iter::from_fn(next).flatten();
-        entries.for_each(|it| delete_entry(&directory, it));
+        while let Some(batch) = next_batch() {
+            for entry in batch {
+                delete_entry(&directory, entry);
+            }
+        }
     };
     std::thread::scope(|scope| {
         for _ in 1..DELETING_THREADS_MAX.min(entries.len() / DELETED_PER_BATCH) {
@@ -298,12 +321,14 @@ fn delete_entries(path: &Path, prefix: &str) {
     });
 }
 
+/// Deletes a backup in `directory`, which may itself be a directory.
 fn delete_entry(directory: &File, entry: &fs::DirEntry) {
     let name = entry.file_name();
-    if unlinkat(directory, &name, AtFlags::empty()).is_err() {
-        // Another process may have created files in a directory that the job has deleted.
-        let prefix = BackupName::decode(&name).map_or("", |_| BACKUP_PREFIX);
-        delete_entries(&entry.path(), prefix);
-        let _ = unlinkat(directory, &name, AtFlags::REMOVEDIR);
+    if unlinkat(directory, &name, AtFlags::empty()).is_ok() {
+        return;
     }
+    // Another process may have created files in a directory that the job has deleted.
+    let was_visible = BackupName::decode(&name).is_some();
+    delete_entries(&entry.path(), if was_visible { BACKUP_PREFIX } else { "" });
+    let _ = unlinkat(directory, &name, AtFlags::REMOVEDIR);
 }

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use libc::{S_IRUSR, S_IWUSR};
 use rustc_hash::FxHashMap;
 
 use super::{
@@ -22,12 +23,18 @@ enum Event {
     Deleted(Location),
 }
 
+#[derive(Debug)]
+struct QueuedEvent {
+    event: Event,
+    /// Whether the event may concern scratch space. Such an event is never dropped.
+    is_scratch: bool,
+}
+
 /// The program's changes that the [`Inventory`] does not know yet.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// Each event comes with whether it concerns scratch space.
-    events: Vec<(Event, bool)>,
-    /// Number of the other events. Only the latest are retained.
+    events: Vec<QueuedEvent>,
+    /// Number of the events outside scratch space. Only the latest are retained.
     permanent_events: usize,
     /// The inodes whose link counts may include backups.
     backed_up: BTreeSet<u64>,
@@ -37,11 +44,13 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
+    /// Notes that the program has created or changed `file`, as `role` says.
     pub(crate) fn on_changed(&mut self, scratch_space: &ScratchSpace, file: &Location, role: Role) {
-        self.push(
-            Event::Changed(file.clone(), role),
-            scratch_space.may_be_scratch(file),
-        );
+        let event = Event::Changed(file.clone(), role);
+        self.push(QueuedEvent {
+            event,
+            is_scratch: scratch_space.may_be_scratch(file),
+        });
     }
 
     pub(crate) fn on_renamed(
@@ -50,35 +59,45 @@ impl Changes {
         from: &Location,
         to: &Location,
     ) {
-        self.push(
-            Event::Renamed(from.clone(), to.clone()),
-            scratch_space.may_be_scratch(from) || scratch_space.may_be_scratch(to),
-        );
+        let event = Event::Renamed(from.clone(), to.clone());
+        let is_scratch = scratch_space.may_be_scratch(from) || scratch_space.may_be_scratch(to);
+        self.push(QueuedEvent { event, is_scratch });
     }
 
+    /// Notes that the object with `stat` has lost the name `file`.
     pub(crate) fn on_deleted(
         &mut self,
         scratch_space: &ScratchSpace,
         file: &Location,
         stat: &Stat,
     ) {
+        // A backup takes the place of this name in the link count of the remaining ones.
         if stat.is_file() && stat.links > 1 {
             self.backed_up.insert(stat.id.inode);
         }
-        self.push(
-            Event::Deleted(file.clone()),
-            scratch_space.may_be_scratch(file),
-        );
+        let event = Event::Deleted(file.clone());
+        self.push(QueuedEvent {
+            event,
+            is_scratch: scratch_space.may_be_scratch(file),
+        });
     }
 
-    fn push(&mut self, event: Event, is_scratch: bool) {
-        self.events.push((event, is_scratch));
-        self.permanent_events += usize::from(!is_scratch);
-        if self.permanent_events > (2 * CLOSED_FILES_MAX).max(self.events.len() / 2) {
-            let mut excess = 0..self.permanent_events - CLOSED_FILES_MAX;
-            self.events
-                .retain(|(_, is_scratch)| *is_scratch || excess.next().is_none());
-            self.permanent_events = CLOSED_FILES_MAX;
+    /// Adds an event, and drops the oldest ones outside scratch space if there are too many.
+    fn push(&mut self, event: QueuedEvent) {
+        if !event.is_scratch {
+            self.permanent_events += 1;
+        }
+        self.events.push(event);
+        // With this limit, dropping events takes constant time per event on average.
+        let limit = (2 * CLOSED_FILES_MAX).max(self.events.len() / 2);
+        if self.permanent_events > limit {
+            self.events.retain(|event| {
+                let is_dropped = !event.is_scratch && self.permanent_events > CLOSED_FILES_MAX;
+                if is_dropped {
+                    self.permanent_events -= 1;
+                }
+                !is_dropped
+            });
         }
     }
 
@@ -87,11 +106,19 @@ impl Changes {
         self.written.remove(&id);
     }
 
-    /// Notes that the metadata of a file and its `bytes` may have changed.
-    pub(crate) fn on_written(&mut self, id: FileId, bytes: Range<u64>, is_append: bool) {
-        let written = self.written.entry(id).or_default();
-        written.bytes.insert(bytes);
-        written.is_log |= is_append;
+    /// Notes that the metadata of file `id` and its `bytes` may have changed.
+    pub(crate) fn on_written(&mut self, id: FileId, bytes: Range<u64>) {
+        self.written.entry(id).or_default().bytes.insert(bytes);
+    }
+
+    /// Notes that the metadata of file `id` may have changed.
+    pub(crate) fn on_metadata_changed(&mut self, id: FileId) {
+        self.written.entry(id).or_default();
+    }
+
+    /// Notes that the program appends to file `id`.
+    pub(crate) fn mark_as_log(&mut self, id: FileId) {
+        self.written.entry(id).or_default().is_log = true;
     }
 }
 
@@ -104,31 +131,39 @@ pub(super) struct Used {
     role: Role,
     uses_locks: bool,
     lock: RangeLock,
+    /// Set for an output file, to the first standard stream that it is on.
     output: Option<usize>,
 }
 
-/// Returns the lock that is held through a `descriptor` in `/proc/PID/fd`.
+impl Used {
+    /// Adds a descriptor or a mapping with `usage`, which permits `access`.
+    fn add(&mut self, usage: Usage, access: u32) {
+        self.usage = self.usage.max(usage);
+        self.access |= access;
+    }
+}
+
+/// Returns the strongest range lock that is held through a `descriptor` in `/proc/PID/fd`, if that
+/// permits both reading and writing.
 fn held_lock(descriptor: &fs::DirEntry) -> RangeLock {
-    const READ_WRITE: u32 = libc::S_IRUSR | libc::S_IWUSR;
-    if !descriptor
-        .metadata()
-        .is_ok_and(|it| it.mode() & READ_WRITE == READ_WRITE)
-    {
+    // The mode of the symbolic link shows the access mode of the descriptor.
+    let mode = descriptor.metadata().map_or(0, |link| link.mode());
+    if mode & S_IRUSR == 0 || mode & S_IWUSR == 0 {
         return RangeLock::None;
     }
-    let info = descriptor
-        .path()
-        .with_file_name("../fdinfo")
-        .join(descriptor.file_name());
-    let info = fs::read_to_string(info).unwrap_or_default();
-    let ranges = info
-        .lines()
-        .filter(|it| Lock::parse(it) == Some(Lock::Range));
-    let locks = ranges.map(|it| match it.contains("WRITE") {
-        true => RangeLock::Write,
-        false => RangeLock::Read,
-    });
-    locks.max().unwrap_or_default()
+    let info_directory = descriptor.path().with_file_name("../fdinfo");
+    let info = fs::read_to_string(info_directory.join(descriptor.file_name())).unwrap_or_default();
+    info.lines()
+        .filter(|line| Lock::parse(line) == Some(Lock::Range))
+        .map(|line| {
+            if line.contains("WRITE") {
+                RangeLock::Write
+            } else {
+                RangeLock::Read
+            }
+        })
+        .max()
+        .unwrap_or_default()
 }
 
 /// An open transaction on a database. Other processes could invalidate a checkpoint that has it.
@@ -148,20 +183,33 @@ impl Files {
         &self,
         descriptors: impl Iterator<Item = fs::DirEntry>,
     ) -> Option<Transaction> {
-        let examine = |descriptor: fs::DirEntry| {
-            let lock = Some(held_lock(&descriptor)).filter(|it| *it > RangeLock::None)?;
-            let link = descriptor.path();
-            let id = FileId::of(&fs::metadata(&link).ok().filter(|it| it.len() > 0)?);
-            let location = self.root.locate(&fs::read_link(&link).ok()?);
-            let is_shared = self.recorder.shared_paths.contains(&location)
-                || self.recorder.state().neighbors.is_contended(id);
-            Some(match lock {
-                _ if !is_shared => Transaction::Private,
-                RangeLock::Write => Transaction::SharedWrite,
-                _ => Transaction::SharedRead,
-            })
+        descriptors
+            .filter_map(|descriptor| self.transaction_of(&descriptor))
+            .max()
+    }
+
+    /// Returns the transaction that a lock on the file of a `descriptor` in `/proc/PID/fd` implies.
+    fn transaction_of(&self, descriptor: &fs::DirEntry) -> Option<Transaction> {
+        let if_shared = match held_lock(descriptor) {
+            RangeLock::None => return None,
+            RangeLock::Read => Transaction::SharedRead,
+            RangeLock::Write => Transaction::SharedWrite,
         };
-        descriptors.filter_map(examine).max()
+        let link = descriptor.path();
+        // An empty file is a lock file, not a database.
+        let metadata = fs::metadata(&link).ok().filter(|file| file.len() > 0)?;
+        let location = self.root.locate(&fs::read_link(&link).ok()?);
+        let is_shared = self.recorder.shared_paths.contains(&location)
+            || self
+                .recorder
+                .state()
+                .neighbors
+                .is_contended(FileId::of(&metadata));
+        Some(if is_shared {
+            if_shared
+        } else {
+            Transaction::Private
+        })
     }
 
     /// Updates the inventory while the program is paused. `descriptors` and `directories` are
@@ -173,53 +221,102 @@ impl Files {
         mapped: impl Iterator<Item = &'a Location>,
         writable: impl Iterator<Item = &'a Location>,
     ) {
-        let locate = |link: &Path| match fs::read_link(link).ok()? {
-            path if is_unlinked(&path) => self.other_name(fs::metadata(link).ok()?.ino()),
-            path => path.is_absolute().then(|| self.root.locate(&path)),
-        };
         let mut used = BTreeMap::<Location, Used>::new();
-        for link in descriptors {
-            let Some((file, metadata)) = locate(&link.path()).zip(link.metadata().ok()) else {
-                continue;
-            };
-            let it = used.entry(file).or_default();
-            it.usage = Usage::Open;
-            it.access |= metadata.mode() & (libc::S_IRUSR | libc::S_IWUSR);
-            it.lock = it.lock.max(held_lock(&link));
-        }
-        let mapped = mapped.map(|it| (it, Usage::Open, libc::S_IRUSR));
-        for (file, usage, access) in
-            mapped.chain(writable.map(|it| (it, Usage::MappedForWriting, libc::S_IWUSR)))
-        {
-            let it = used.entry(file.clone()).or_default();
-            (it.usage, it.access) = (it.usage.max(usage), it.access | access);
-        }
-        for (index, output) in self.root.outputs.iter().enumerate().rev() {
-            if let Some(file) = output.as_ref().and_then(|it| it.location(&self.root)) {
-                let it = used.entry(file).or_default();
-                (it.usage, it.output) = (it.usage.max(Usage::Open), Some(index));
-                it.access |= libc::S_IWUSR;
+        for descriptor in descriptors {
+            if let Some(file) = self.locate_link(&descriptor.path())
+                && let Ok(link) = descriptor.metadata()
+            {
+                let file = used.entry(file).or_default();
+                file.add(Usage::Open, link.mode() & (S_IRUSR | S_IWUSR));
+                file.lock = file.lock.max(held_lock(&descriptor));
             }
         }
-        for (file, it) in used
-            .iter_mut()
-            .filter(|it| it.1.access & libc::S_IWUSR != 0)
-        {
-            let Ok(Some(Stat { id, .. })) = self.root.stat(file) else {
-                continue;
-            };
-            let state = self.recorder.state();
-            it.uses_locks = state.neighbors.uses_locks(id);
-            it.role = match state.changes.get(id) {
-                Some(node) if node.is_new() => Role::Created,
-                Some(node) if node.is_tracked() => Role::Changed,
-                _ => Role::Input,
-            };
+        for file in mapped {
+            used.entry(file.clone())
+                .or_default()
+                .add(Usage::Open, S_IRUSR);
         }
-        let directories = directories.filter_map(|it| locate(&it)).collect();
+        for file in writable {
+            used.entry(file.clone())
+                .or_default()
+                .add(Usage::MappedForWriting, S_IWUSR);
+        }
+        // If both streams are on one file, the first prevails.
+        for (stream, output) in self.root.outputs.iter().enumerate().rev() {
+            if let Some(file) = output.as_ref().and_then(|it| it.location(&self.root)) {
+                let file = used.entry(file).or_default();
+                file.add(Usage::Open, S_IWUSR);
+                file.output = Some(stream);
+            }
+        }
+        for (location, file) in &mut used {
+            if file.access & S_IWUSR != 0 {
+                self.add_recorded_facts(location, file);
+            }
+        }
+
+        let directories = directories
+            .filter_map(|link| self.locate_link(&link))
+            .collect();
         let mut changes = std::mem::take(&mut self.recorder.state().inventory_changes);
         changes.tracked = self.surveys.tracked.clone();
         self.inventory.lock().apply(changes, used, directories);
+    }
+
+    /// Returns a name of the file that a symbolic `link` in `/proc/PID` leads to.
+    fn locate_link(&self, link: &Path) -> Option<Location> {
+        let path = fs::read_link(link).ok()?;
+        if is_unlinked(&path) {
+            return self.other_name(fs::metadata(link).ok()?.ino());
+        }
+        // The link of a pipe or a socket has no absolute path.
+        path.is_absolute().then(|| self.root.locate(&path))
+    }
+
+    /// Adds to `used` what the recorder knows about the program's writes to the file at `location`.
+    fn add_recorded_facts(&self, location: &Location, used: &mut Used) {
+        let Ok(Some(Stat { id, .. })) = self.root.stat(location) else {
+            return;
+        };
+        let state = self.recorder.state();
+        used.uses_locks = state.neighbors.uses_locks(id);
+        used.role = match state.changes.get(id) {
+            Some(node) if node.is_new() => Role::Created,
+            Some(node) if node.is_tracked() => Role::Changed,
+            _ => Role::Input,
+        };
+    }
+}
+
+impl Entry {
+    /// Invalidates the bytes that `changes` may have affected, and marks the file as closed.
+    fn apply_writes_and_close(&mut self, changes: &Changes) {
+        let id = self.status.id;
+        let was_mapped = self.usage == Usage::MappedForWriting;
+        let written = changes.written.get(&id);
+        if was_mapped && !changes.tracked.contains(&id) {
+            // Stores to a mapping are not observed.
+            self.invalidate(&RangeSet::from(0..u64::MAX));
+        } else if let Some(written) = written {
+            self.invalidate(&written.bytes.iter().map(whole_pages).collect());
+        }
+        self.is_touched |= was_mapped || written.is_some();
+        self.usage = Usage::Closed;
+        self.access = 0;
+        self.lock = RangeLock::None;
+        self.output = None;
+    }
+
+    /// Takes over how the paused program uses the file.
+    fn apply_use(&mut self, used: Used) {
+        self.usage = used.usage;
+        self.access = used.access;
+        self.lock = used.lock;
+        self.output = used.output;
+        self.role = self.role.max(used.role);
+        self.uses_locks |= used.uses_locks;
+        // The metadata of a new entry has yet to be read.
+        self.is_touched |= self.status == Status::default();
     }
 }
 
@@ -228,12 +325,12 @@ impl Inventory {
     /// and is in `directories`.
     pub(super) fn apply(
         &mut self,
-        changes: Changes,
+        mut changes: Changes,
         used: BTreeMap<Location, Used>,
         mut directories: Vec<Location>,
     ) {
-        self.catalog.backed_up.extend(changes.backed_up);
-        for (event, _) in changes.events {
+        self.catalog.backed_up.extend(&changes.backed_up);
+        for QueuedEvent { event, .. } in std::mem::take(&mut changes.events) {
             match event {
                 Event::Changed(file, role) => self.touch(file, role),
                 Event::Renamed(from, to) => self.rename(&from, &to),
@@ -248,56 +345,49 @@ impl Inventory {
         for directory in scratch_space.named.clone().into_iter().chain(directories) {
             self.touch(directory, Role::Parent);
         }
-        let everything = RangeSet::from(0..u64::MAX);
+
         for entry in self.catalog.entries.values_mut() {
-            (entry.access, entry.lock, entry.output) = (0, RangeLock::None, None);
-            let was_mapped = std::mem::take(&mut entry.usage) == Usage::MappedForWriting;
-            let dirty = changes
-                .written
-                .get(&entry.status.id)
-                .map(|it| RangeSet::from_iter(it.bytes.iter().map(whole_pages)));
-            entry.is_touched |= was_mapped;
-            let is_unknown = was_mapped && !changes.tracked.contains(&entry.status.id);
-            if let Some(bytes) = is_unknown.then_some(&everything).or(dirty.as_ref()) {
-                entry.invalidate(bytes);
-                entry.is_touched = true;
-            }
+            entry.apply_writes_and_close(&changes);
         }
         for (file, used) in used {
-            let entry = self.catalog.entries.entry(file).or_default();
-            (entry.usage, entry.access, entry.lock) = (used.usage, used.access, used.lock);
-            entry.role = entry.role.max(used.role);
-            entry.uses_locks |= used.uses_locks;
-            entry.output = used.output;
-            entry.is_touched |= entry.status == Status::default();
+            self.catalog
+                .entries
+                .entry(file)
+                .or_default()
+                .apply_use(used);
         }
         self.catalog.entries.retain(|file, entry| {
-            let is_output = entry.role > Role::Input
+            // Other programs may clear a cache at any time, so the job cannot depend on it.
+            let is_result = entry.role > Role::Input
                 && (!scratch_space::is_cache(file)
                     || self.catalog.scratch_space.is_temporary(file));
-            (entry.usage > Usage::Closed || is_output || entry.is_staged)
-                && !scratch_space::is_generated(file)
-                && !file.is_root()
+            let is_needed = entry.usage > Usage::Closed || is_result || entry.is_staged;
+            is_needed && !scratch_space::is_generated(file) && !file.is_root()
         });
         self.written.push(changes.written);
     }
 
     /// Notes that `bytes` of file `id` may have changed.
     pub(crate) fn invalidate(&mut self, id: FileId, bytes: &RangeSet) {
-        let entries = self.catalog.entries.values_mut();
-        let names = entries.filter(|it| it.status.id == id);
-        names.for_each(|it| it.invalidate(bytes));
+        for entry in self.catalog.entries.values_mut() {
+            if entry.status.id == id {
+                entry.invalidate(bytes);
+            }
+        }
     }
 
+    /// Adds or updates the entry of a `file` that the program has used in `role`.
     fn touch(&mut self, file: Location, role: Role) {
         let entry = self.catalog.entries.entry(file).or_default();
         if role == Role::Created {
             *entry = Entry::default();
         }
         entry.is_staged = false;
-        (entry.role, entry.is_touched) = (entry.role.max(role), true);
+        entry.role = entry.role.max(role);
+        entry.is_touched = true;
     }
 
+    /// Moves the entries at and below `from` to `to`.
     fn rename(&mut self, from: &Location, to: &Location) {
         self.catalog.unlisted.on_rename(from, to);
         let entries = &mut self.catalog.entries;

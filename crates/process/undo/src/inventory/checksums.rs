@@ -48,28 +48,34 @@ pub(super) struct Checksums {
 impl Checksums {
     /// Drops the checksums that cover `bytes`.
     pub(super) fn invalidate(&mut self, bytes: &RangeSet) {
-        let is_valid = |index| bytes.within(block(index, u64::MAX)).next().is_none();
+        let is_valid = |index| !bytes.overlaps(block(index, u64::MAX));
         self.blocks.retain(|index, _| is_valid(*index));
     }
 
     /// Returns the size below which a file of `size` bytes must not shrink.
     pub(super) fn required_size(&self, size: u64) -> u64 {
-        let last = self.own.within(0..size).last().filter(|_| self.is_log);
-        last.map_or(size, |it| it.end)
+        match self.own.within(0..size).last() {
+            Some(last_append) if self.is_log => last_append.end,
+            _ => size,
+        }
     }
 
     /// Returns whether all bytes that the program has written below `size` have a checksum.
     pub(super) fn covers_own(&self, size: u64) -> bool {
         let covered = self.blocks.keys().map(|it| block(*it, size)).collect();
         let uncovered = self.own.difference(&covered);
-        uncovered.within(0..size).next().is_none()
+        !uncovered.overlaps(0..size)
     }
 
+    /// Adds the `written` bytes to those of the program, and drops the checksums that this affects.
     pub(super) fn add_own(&mut self, written: &Written) {
         self.is_log |= written.is_log;
         let mut own = self.own.union(&written.bytes);
-        if written.is_log {
-            own.insert(0..written.bytes.iter().last().map_or(0, |it| it.end));
+        // The program depends on everything that precedes its appends.
+        if written.is_log
+            && let Some(last) = written.bytes.iter().last()
+        {
+            own.insert(0..last.end);
         }
         if own.iter().nth(RANGES_MAX).is_some() {
             own = (0..u64::MAX).into();
@@ -87,6 +93,7 @@ impl Checksums {
         budget: &mut u64,
     ) -> io::Result<()> {
         let count = size.div_ceil(BLOCK_BYTES);
+        // Only every `stride`-th block of a huge file gets a checksum.
         let stride = count.div_ceil(BLOCKS_MAX).next_power_of_two();
         self.blocks.retain(|index, _| index % stride == 0);
         let mut missing: Vec<_> = (0..count).step_by(stride as usize).collect();
@@ -118,33 +125,42 @@ impl Checksums {
         size: u64,
         mut read: impl FnMut(Range<u64>) -> Result<Vec<u8>, E>,
     ) -> Result<Likeness, E> {
-        let mut likeness = match self.blocks.len() as u64 == size.div_ceil(BLOCK_BYTES) {
-            true => Likeness::Equal,
-            false => Likeness::SamplesEqual,
+        let is_complete = self.blocks.len() as u64 == size.div_ceil(BLOCK_BYTES);
+        let mut likeness = if is_complete {
+            Likeness::Equal
+        } else {
+            Likeness::SamplesEqual
         };
-        for (index, then) in &self.blocks {
-            let now = self.of_block(block(*index, size), &read(block(*index, size))?);
-            if now[0] != then[0] || (now != *then && self.own.is_empty()) {
+        for (&index, &[old_own, old_rest]) in &self.blocks {
+            let range = block(index, size);
+            let [own, rest] = self.of_block(range.clone(), &read(range)?);
+            // A file that the program has not written is an input, and must be equal entirely.
+            if own != old_own || (rest != old_rest && self.own.is_empty()) {
                 return Ok(Likeness::Different);
-            } else if now != *then && !self.is_log {
+            }
+            if rest != old_rest && !self.is_log {
                 likeness = Likeness::OwnPartsEqual;
             }
         }
         Ok(likeness)
     }
 
+    /// Returns the checksums of the program's own part of the `bytes` in `block`, and of the rest.
     fn of_block(&self, block: Range<u64>, bytes: &[u8]) -> [u32; 2] {
         let own: RangeSet = self.own.within(block.clone()).collect();
         let rest = RangeSet::from(block.clone()).difference(&own);
-        let at = |offset| (offset - block.start) as usize;
+        let index_of = |offset| (offset - block.start) as usize;
         [own, rest].map(|ranges| {
             let mut crc = crc32fast::Hasher::new();
-            (ranges.iter()).for_each(|it| crc.update(&bytes[at(it.start)..at(it.end)]));
+            for range in ranges.iter() {
+                crc.update(&bytes[index_of(range.start)..index_of(range.end)]);
+            }
             crc.finalize()
         })
     }
 }
 
+/// Returns the bytes of the block with `index` in a file of `size` bytes.
 fn block(index: u64, size: u64) -> Range<u64> {
     index * BLOCK_BYTES..size.min((index + 1) * BLOCK_BYTES)
 }

@@ -25,15 +25,18 @@ impl InodeNumbers {
     /// Compares the files at a checkpoint with the restored ones.
     pub(super) fn new(saved: &Catalog, restored: &Catalog) -> Self {
         let number = |id: FileId| [id.device, id.inode];
-        let changed = saved.entries.iter().filter_map(|(file, entry)| {
-            let real = number(restored.entries.get(file)?.status.id);
-            let visible = saved.numbers.translate(number(entry.status.id));
-            (![0, visible[1]].contains(&real[1])
-                && !entry.is_system(file)
-                && entry.output.is_none())
-            .then_some((real, visible))
-        });
-        let visible: BTreeMap<_, _> = changed.collect();
+        let mut visible = BTreeMap::new();
+        for (file, entry) in &saved.entries {
+            let Some(present) = restored.entries.get(file).map(|it| it.status.id) else {
+                continue;
+            };
+            let seen @ [_, seen_inode] = saved.numbers.translate(number(entry.status.id));
+            // The inode number of a missing file is zero.
+            let has_other_inode = present.inode != 0 && present.inode != seen_inode;
+            if has_other_inode && !entry.is_system(file) && entry.output.is_none() {
+                visible.insert(number(present), seen);
+            }
+        }
         let taken = visible.values().copied().collect();
         Self { visible, taken }
     }
@@ -48,6 +51,7 @@ impl InodeNumbers {
         if let Some(visible) = self.visible.get(&number) {
             return *visible;
         }
+        // The program must not see two files with the same number.
         while self.taken.contains(&number) {
             number[1] = number[1].wrapping_add(DISPLACEMENT);
         }

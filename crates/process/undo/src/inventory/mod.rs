@@ -2,8 +2,8 @@
 //!
 //! The undo log covers only the program's own changes, on the disk where they happened. The
 //! inventory lets a restore [detect](verify) all other changes. A checkpoint also
-//! [contains](stored_contents) the files in [scratch space](scratch_space) and the small open files, so that they
-//! can be [re-created](recreate).
+//! [contains](stored_contents) the files in [scratch space](scratch_space) and the small open
+//! files, so that they can be [re-created](recreate).
 //!
 //! Like memory, files are examined while the program runs ([`Inventory::survey`]), and only the
 //! latest changes are examined during the pause ([`Inventory::capture`]).
@@ -17,6 +17,7 @@ mod recreate;
 mod scratch_space;
 mod staged_files;
 mod stored_contents;
+mod verdict;
 mod verify;
 mod write_ahead_logs;
 
@@ -24,11 +25,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
+use rustix::fs::OFlags;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::{FileId, Host, Location, RangeSet, Root};
@@ -115,6 +118,7 @@ pub(super) enum Role {
     Created,
 }
 
+/// What a checkpoint knows about one name of a file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Entry {
     status: Status,
@@ -145,7 +149,14 @@ struct Entry {
 impl Entry {
     fn invalidate(&mut self, bytes: &RangeSet) {
         self.checksums.invalidate(bytes);
-        self.stored.iter_mut().for_each(|it| it.invalidate(bytes));
+        if let Some(stored) = &mut self.stored {
+            stored.invalidate(bytes);
+        }
+    }
+
+    /// Returns whether the program has closed the file, which is outside scratch space.
+    fn is_closed_result(&self) -> bool {
+        self.usage == Usage::Closed && !self.is_scratch
     }
 
     /// Returns whether this is a file of the host's operating system that the program only reads.
@@ -153,50 +164,61 @@ impl Entry {
         self.role == Role::Input && !self.is_own && scratch_space::is_system(location)
     }
 
-    /// Reads the metadata again. Returns `false` if the entry is no longer needed.
+    /// Reads the metadata of the entry at `location` again. Returns `false` if the entry is no
+    /// longer needed.
     fn refresh(&mut self, root: &Root, scratch_space: &ScratchSpace, location: &Location) -> bool {
         let path = root.resolve(location);
         let metadata = match fs::symlink_metadata(&path) {
-            Ok(it) if !location.is_hidden() => it,
+            Ok(metadata) if !location.is_hidden() => metadata,
             _ => return false,
         };
-        let (then, now) = (self.status, Status::of(&metadata));
-        let has_new_lines = self.output.is_some() && now.size > then.size;
-        if now.id != then.id {
-            (self.checksums, self.stored) = Default::default();
-        } else if !self.is_touched && now.modified != then.modified && !has_new_lines {
-            self.invalidate(&(0..u64::MAX).into());
-        } else if now.size != then.size {
-            self.invalidate(&(now.size.min(then.size)..u64::MAX).into());
-        }
-        self.is_scratch = match self.role {
-            _ if self.output.is_some() => false,
-            Role::Input => scratch_space.is_temporary(location),
-            _ => scratch_space.is_scratch(location) || self.role == Role::Parent,
-        };
+        self.set_status(Status::of(&metadata));
+        self.is_scratch = self.output.is_none()
+            && match self.role {
+                Role::Input => scratch_space.is_temporary(location),
+                Role::Parent => true,
+                Role::Changed | Role::Created => scratch_space.is_scratch(location),
+            };
         self.is_own = self.is_scratch && is_own(&path);
         if metadata.is_symlink() {
             self.target = fs::read_link(&path).unwrap_or_default().into();
         }
-        let is_name = metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
+
+        let can_be_recreated =
+            metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
         // The job's own subdirectories are needed for their inode numbers.
-        let is_tracked = self.is_scratch || (metadata.is_dir() && location.path().is_relative());
+        let is_relevant = self.is_scratch || (metadata.is_dir() && location.path().is_relative());
         let is_used = self.role > Role::Input || self.is_staged;
-        let is_needed = metadata.is_file() || (is_name && is_tracked && is_used);
-        (self.status, self.is_touched, self.is_suspect) = (now, false, false);
-        is_needed
+        metadata.is_file() || (can_be_recreated && is_relevant && is_used)
+    }
+
+    /// Replaces the metadata with `now`, and invalidates the contents as far as that reveals a
+    /// change.
+    fn set_status(&mut self, now: Status) {
+        let then = std::mem::replace(&mut self.status, now);
+        // The job's caller may add lines to an output file.
+        let has_new_lines = self.output.is_some() && now.size > then.size;
+        let has_foreign_write = !self.is_touched && now.modified != then.modified && !has_new_lines;
+        if now.id != then.id {
+            self.checksums = Checksums::default();
+            self.stored = None;
+        } else if has_foreign_write {
+            self.invalidate(&RangeSet::from(0..u64::MAX));
+        } else if now.size != then.size {
+            self.invalidate(&RangeSet::from(now.size.min(then.size)..u64::MAX));
+        }
+        self.is_touched = false;
+        self.is_suspect = false;
     }
 }
 
-/// Opens the regular file at `path` if it is the file `id`.
-fn open(path: &Path, id: FileId, is_for_writing: bool) -> io::Result<File> {
-    let mut options = File::options();
-    options.read(true).write(is_for_writing);
-    let file = (options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)).open(path)?;
-    match FileId::of(&file.metadata()?) == id {
-        true => Ok(file),
-        false => Err(io::Error::other("it has been replaced")),
+/// Opens the regular file at `path` with the `access` mode, if it is the file `id`.
+fn open(path: &Path, id: FileId, access: OFlags) -> io::Result<File> {
+    let file = crate::access::open(path, access | OFlags::NOFOLLOW | OFlags::NONBLOCK)?;
+    if FileId::of(&file.metadata()?) != id {
+        return Err(io::Error::other("it has been replaced"));
     }
+    Ok(file)
 }
 
 /// Fills `buffer` with the bytes at `offset`, and with zeros beyond the end of the file.
@@ -207,16 +229,20 @@ fn read_padded(mut file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()
 
 /// Returns whether the user owns the entry at `path`.
 pub(super) fn is_own(path: &Path) -> bool {
-    use rustix::fs::OFlags;
+    let Ok(metadata) = fs::symlink_metadata(path) else {
+        return false;
+    };
+    if metadata.uid() != rustix::process::geteuid().as_raw() {
+        return false;
+    }
+    // Opening a named pipe would wake its writer.
+    if metadata.file_type().is_fifo() {
+        return true;
+    }
     // In a user namespace, all other users appear as `nobody`, who may be the user. The kernel
     // permits `O_NOATIME` only to the real owner.
     let flags = OFlags::NOATIME | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let is_denied =
-        || rustix::fs::open(path, flags, 0.into()).err() == Some(rustix::io::Errno::PERM);
-    fs::symlink_metadata(path).is_ok_and(|it| {
-        it.uid() == rustix::process::geteuid().as_raw()
-            && (it.file_type().is_fifo() || !is_denied())
-    })
+    !matches!(rustix::fs::open(path, flags, 0.into()), Err(Errno::PERM))
 }
 
 /// The inventory as a checkpoint contains it.
@@ -290,13 +316,16 @@ impl Inventory {
     /// results later, in [`crate::Files::update_inventory`].
     pub fn survey(&mut self) {
         for (file, entry) in &mut self.catalog.entries {
-            entry.is_suspect = match entry.is_touched {
-                true => !entry.refresh(&self.root, &self.catalog.scratch_space, file),
-                false => Status::at(&self.root.resolve(file)) != Some(entry.status),
+            entry.is_suspect = if entry.is_touched {
+                // The running program may be replacing the file, so only the pause removes entries.
+                !entry.refresh(&self.root, &self.catalog.scratch_space, file)
+            } else {
+                Status::at(&self.root.resolve(file)) != Some(entry.status)
             };
         }
         self.update_checksums(SURVEY_BYTES_MAX);
-        self.update_pages(false);
+        self.pages.is_paused = false;
+        self.update_pages();
     }
 
     /// Completes the inventory of the paused program.
@@ -307,28 +336,37 @@ impl Inventory {
             let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
             is_current || entry.refresh(&self.root, scratch_space, file)
         });
-        let linked = entries.values().filter(|it| it.status.links > 1);
-        let linked = BTreeSet::from_iter(linked.map(|it| it.status.id.inode));
-        self.catalog.backed_up.retain(|it| linked.contains(it));
+        let linked = entries.values().filter(|entry| entry.status.links > 1);
+        let linked_inodes = BTreeSet::from_iter(linked.map(|entry| entry.status.id.inode));
+        self.catalog
+            .backed_up
+            .retain(|inode| linked_inodes.contains(inode));
         self.add_parents();
         let is_recent = self.recency_test();
         self.catalog.entries.retain(|_, it| is_recent(it));
+
         self.update_checksums(PAUSE_BYTES_MAX);
         let count = self.written.iter().map(|it| it.len()).sum();
         crate::files::discard(std::mem::take(&mut self.written), count);
-        self.update_pages(true);
+        self.pages.is_paused = true;
+        self.update_pages();
         self.pages.warn_if_incomplete(host);
         self.catalog.clone()
     }
 
+    /// Adds the directories above the scratch files, which another host may have to re-create.
     fn add_parents(&mut self) {
         let (entries, scratch_space) = (&mut self.catalog.entries, &self.catalog.scratch_space);
-        let is_scratch = |(file, it): &(&Location, &Entry)| it.is_scratch && !it.is_system(file);
-        let parents = entries.iter().filter(is_scratch).flat_map(|(file, _)| {
-            (file.ancestors().skip(1))
-                .take_while(|it| it.path().parent().is_some() && !entries.contains_key(it))
-        });
-        for parent in parents.collect::<BTreeSet<_>>() {
+        let mut missing = BTreeSet::new();
+        for (file, entry) in entries.iter() {
+            if entry.is_scratch && !entry.is_system(file) {
+                let is_missing = |parent: &Location| {
+                    parent.path().parent().is_some() && !entries.contains_key(parent)
+                };
+                missing.extend(file.ancestors().skip(1).take_while(is_missing));
+            }
+        }
+        for parent in missing {
             let mut entry = Entry {
                 role: Role::Parent,
                 ..Entry::default()
@@ -341,32 +379,40 @@ impl Inventory {
 
     /// Returns a predicate that rejects the oldest closed files beyond [`CLOSED_FILES_MAX`].
     fn recency_test(&self) -> impl Fn(&Entry) -> bool + use<> {
-        let age =
-            |it: &Entry| (!it.is_scratch && it.usage == Usage::Closed).then_some(it.status.changed);
-        let mut times: Vec<_> = self.catalog.entries.values().filter_map(age).collect();
-        let excess = times.len().checked_sub(CLOSED_FILES_MAX);
-        let oldest = excess.and_then(|it| *times.select_nth_unstable(it).1);
-        move |it| age(it).is_none_or(|time| time >= oldest)
+        // Open files and scratch files are never forgotten.
+        let change_time = |entry: &Entry| entry.is_closed_result().then_some(entry.status.changed);
+        let mut times: Vec<_> = self
+            .catalog
+            .entries
+            .values()
+            .filter_map(change_time)
+            .collect();
+        let mut oldest_retained = None;
+        if let Some(excess) = times.len().checked_sub(CLOSED_FILES_MAX) {
+            let (_, time, _) = times.select_nth_unstable(excess);
+            oldest_retained = *time;
+        }
+        move |entry| change_time(entry).is_none_or(|time| time >= oldest_retained)
     }
 
+    /// Computes missing checksums until `budget` bytes are read, starting with the smallest files.
     fn update_checksums(&mut self, mut budget: u64) {
         let is_recent = self.recency_test();
-        let entries = self.catalog.entries.iter_mut().filter(|it| is_recent(it.1));
-        let mut files: Vec<_> = entries
-            .filter(|it| it.1.status.kind() == libc::S_IFREG && !it.1.is_only_staged())
-            .collect();
-        files.sort_by_key(|it| it.1.status.size);
+        let mut files = Vec::from_iter(self.catalog.entries.iter_mut().filter(|(_, entry)| {
+            is_recent(entry) && entry.status.kind() == libc::S_IFREG && !entry.is_only_staged()
+        }));
+        files.sort_by_key(|(_, entry)| entry.status.size);
         for (file, entry) in files {
             let Status { id, size, .. } = entry.status;
             for bytes in self.written.iter().filter_map(|it| it.get(&id)) {
                 entry.checksums.add_own(bytes);
             }
-            // A change to any other file causes only a warning, for which its metadata suffices.
-            if entry.usage == Usage::Closed && !entry.is_scratch {
+            // A change to such a file causes only a warning, for which its metadata suffices.
+            if entry.is_closed_result() {
                 continue;
             }
             // A file that cannot be read is compared by its metadata.
-            let open = || open(&self.root.resolve(file), id, false);
+            let open = || open(&self.root.resolve(file), id, OFlags::RDONLY);
             let _ = entry.checksums.update(open, size, &mut budget);
         }
     }
@@ -377,20 +423,24 @@ impl Inventory {
             return;
         }
         self.apply(changes, BTreeMap::new(), Vec::new());
-        let files = self.catalog.entries.keys();
-        let mut files = files.filter(|it| !it.is_hidden());
-        if let Some(file) = files
-            .find(|it| self.catalog.scratch_space.is_scratch(it) && self.root.resolve(it).is_file())
-        {
-            let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-            let place = recreate::mounted_directories(&self.root).next();
-            host.warn(format!(
-                "the program's node-local files, such as {}, were re-created from a checkpoint; \
-                 their final versions are on host {}{}",
-                self.root.describe(file),
-                name.trim(),
-                place.map_or(String::new(), |it| format!(", in {}", it.display()))
-            ));
+        let is_scratch_file = |file: &&Location| {
+            !file.is_hidden()
+                && self.catalog.scratch_space.is_scratch(file)
+                && self.root.resolve(file).is_file()
+        };
+        let Some(example) = self.catalog.files().find(is_scratch_file) else {
+            return;
+        };
+        let host_name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let mut warning = format!(
+            "the program's node-local files, such as {}, were re-created from a checkpoint; their \
+             final versions are on host {}",
+            self.root.describe(example),
+            host_name.trim(),
+        );
+        if let Some(directory) = recreate::mounted_directories(&self.root).next() {
+            warning += &format!(", in {}", directory.display());
         }
+        host.warn(warning);
     }
 }

@@ -1,8 +1,9 @@
 //! Checks that the [output files](crate::output_files) still have what the job has written to them.
 
 use super::checksums::Likeness;
-use super::verify::{OUTDATED, Present, compare};
-use super::{Recovery, Role, Status};
+use super::verdict::{OUTDATED, Present};
+use super::verify::compare;
+use super::{Entry, Recovery, Role, Status};
 use crate::error::{Context as _, Result};
 use crate::output_files::{OUTPUT_BYTES_MAX, refill};
 use crate::rollback::Context;
@@ -16,41 +17,27 @@ impl Recovery {
         context: &Context<'_>,
         scan: &Scan,
     ) -> Result<Vec<String>> {
-        let (root, mut conflicts) = (context.root, Vec::new());
-        let written = self
-            .catalog
-            .entries
-            .iter()
-            .filter(|it| it.1.role > Role::Input);
-        for (file, entry) in written.filter(|_| context.host.is_resumable()) {
-            let output = entry.output.and_then(|it| root.outputs[it].as_ref());
-            let Some((id, location)) = output.and_then(|it| Some((it.id, it.location(root)?)))
-            else {
+        let root = context.root;
+        let mut conflicts = Vec::new();
+        // Only a later command can have truncated the files.
+        if !context.host.is_resumable() {
+            return Ok(conflicts);
+        }
+        for (file, entry) in &self.catalog.entries {
+            let Some(present) = find_output(root, scan, entry) else {
                 continue;
             };
-            let present = Present {
-                status: Status::at(&root.resolve(&location)).unwrap_or_default(),
-                claim: scan
-                    .find(id)
-                    .and_then(|it| scan.changes[it].claim.as_deref()),
-                location,
-                is_recorded: true,
-            };
-            let (then, now) = (entry.status, present.status);
-            let has_shrunk = now.size < entry.checksums.required_size(then.size);
-            if self.has_lost_marker && now.size > then.size {
-                conflicts.push(format!("{}: {OUTDATED}", root.describe(&present.location)));
-            } else if now == then
-                || !has_shrunk && compare(root, entry, &present)? <= Likeness::SamplesEqual
-            {
+            let name = root.describe(&present.location);
+            if self.has_lost_marker && present.status.size > entry.status.size {
+                conflicts.push(format!("{name}: {OUTDATED}"));
+            } else if is_intact(root, entry, &present)? {
                 continue;
-            } else if entry.stored.is_some() && now.size <= OUTPUT_BYTES_MAX {
+            } else if entry.stored.is_some() && present.status.size <= OUTPUT_BYTES_MAX {
                 self.truncated.push(file.clone());
             } else {
                 conflicts.push(format!(
-                    "{}: it lacks what the job has printed, which was too large to retain, so put \
-                     the earlier file back and redirect with >>",
-                    root.describe(&present.location)
+                    "{name}: it lacks what the job has printed, which was too large to retain, so \
+                     put the earlier file back and redirect with >>"
                 ));
             }
         }
@@ -71,4 +58,30 @@ impl Recovery {
         }
         Ok(())
     }
+}
+
+/// Returns the file that is now on the standard stream of `entry`, if the job has written to that
+/// stream before the checkpoint.
+fn find_output<'a>(root: &Root, scan: &'a Scan, entry: &Entry) -> Option<Present<'a>> {
+    if entry.role == Role::Input {
+        return None;
+    }
+    let output = root.outputs[entry.output?].as_ref()?;
+    let location = output.location(root)?;
+    let node = scan.find(output.id);
+    Some(Present {
+        status: Status::at(&root.resolve(&location)).unwrap_or_default(),
+        claim: node.and_then(|id| scan.changes[id].claim.as_deref()),
+        location,
+        is_recorded: true,
+    })
+}
+
+/// Returns whether the `present` file still has what the job had printed to `entry`.
+fn is_intact(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<bool> {
+    if present.status == entry.status {
+        return Ok(true);
+    }
+    Ok(!entry.has_shrunk(present.status)
+        && compare(root, entry, present)? <= Likeness::SamplesEqual)
 }

@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use plurix_wire::envelope::{Format, FormatError};
+use rustix::fs::OFlags;
 
 use super::{Status, is_own, open};
 use crate::access::create_private;
@@ -39,6 +40,7 @@ impl History {
         format!("{BACKUP_PREFIX}{:016x}-{suffix}", self.job)
     }
 
+    /// Returns the location of the [`Marker`].
     pub(crate) fn marker(&self) -> Location {
         Location::default().sibling(&self.hidden_name("position"))
     }
@@ -70,16 +72,23 @@ impl Marker {
         lock(&self.0).position.is_some()
     }
 
+    /// Prevents further writes, which could create the marker again after its removal.
     pub(crate) fn freeze(&self) {
         lock(&self.0).is_frozen = true;
     }
 
+    /// Opens the marker, unless another user or a hard link has taken its place.
     fn open(root: &Root) -> io::Result<File> {
         let path = root.resolve(&root.history.marker());
-        let status = Status::at(&path).filter(|it| it.links == 1 && is_own(&path));
-        open(&path, status.ok_or(io::ErrorKind::NotFound)?.id, true)
+        match Status::at(&path) {
+            Some(status) if status.links == 1 && is_own(&path) => {
+                open(&path, status.id, OFlags::RDWR)
+            }
+            _ => Err(io::ErrorKind::NotFound.into()),
+        }
     }
 
+    /// Returns the log position in the marker, or `None` if there is no marker.
     pub(crate) fn read(root: &Root) -> Result<Option<u64>> {
         let mut bytes = [0; 64];
         let read = Self::open(root).and_then(|it| it.read_at(&mut bytes, 0));
@@ -96,7 +105,9 @@ impl Marker {
     /// Records `position`, unless the job's directory is read-only or full.
     fn write(&self, root: &Root, position: u64) {
         let mut state = lock(&self.0);
-        if state.is_frozen || (state.written_at.is_some() && state.position >= Some(position)) {
+        // The first write of an execution may lower the position, after `--on-conflict`.
+        let is_current = state.written_at.is_some() && state.position >= Some(position);
+        if state.is_frozen || is_current {
             return;
         }
         let path = root.resolve(&root.history.marker());
@@ -105,7 +116,8 @@ impl Marker {
         });
         let written = file.and_then(|it| it.write_all_at(&FORMAT.wrap(&position.to_le_bytes()), 0));
         state.position = written.is_ok().then_some(position);
-        (state.written_at, state.is_unsynced) = (Some(Instant::now()), true);
+        state.written_at = Some(Instant::now());
+        state.is_unsynced = true;
     }
 
     /// Creates or updates the marker before a change to a file, unless it is recent.
@@ -123,10 +135,9 @@ impl Marker {
     /// Like [`advance`](Self::advance), for a marker that exists.
     pub(crate) fn refresh(&self, root: &Root, journal: &Journal) -> Result<()> {
         if self.exists() {
-            self.advance(root, journal)
-        } else {
-            Ok(())
+            self.advance(root, journal)?;
         }
+        Ok(())
     }
 
     /// Makes the log durable, and an existing marker that covers all of it.

@@ -17,12 +17,13 @@ use serde::{Deserialize, Serialize};
 
 use super::write_ahead_logs::AppliedLog;
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
-use crate::access::create_private;
+use crate::access::{create_private, readable_entries};
 use crate::error::{Context as _, Error, Result};
 use crate::location::has_name_prefix;
 use crate::log::record::{Note, Record};
 use crate::rollback::Context;
 use crate::rollback::scan::Scan;
+use crate::warnings::name_first;
 use crate::{FileId, Files, Host, LoadPages, Location, OnConflict, Policy, Root, Unsynced};
 
 /// Maximum number of files that are remembered from before the latest move.
@@ -44,37 +45,63 @@ pub(crate) enum Relocation {
 }
 
 impl Catalog {
+    /// Applies a `relocation` that has happened after the checkpoint.
     pub(super) fn relocate(&mut self, relocation: &Relocation) {
         let (Relocation::Abandoned(files, _)
         | Relocation::Recreated(files)
         | Relocation::RolledBack(files)) = relocation;
         for (file, id) in files {
-            self.entries
-                .entry(file.clone())
-                .and_modify(|it| it.status.changed = None);
-            if let Relocation::RolledBack(_) = relocation {
-                continue;
+            if let Some(entry) = self.entries.get_mut(file) {
+                entry.status.changed = None;
             }
-            let copies = self.abandoned.entry(file.clone()).or_default();
-            copies.retain(|it| !it.0.is_same_inode(*id));
-            if let Relocation::Abandoned(_, time) = relocation {
-                copies.push((*id, *time));
-            } else if let Some(entry) = self.entries.get_mut(file) {
-                entry.status.id = *id;
-                self.has_moved |= entry.is_scratch && entry.stored.is_some();
+            match relocation {
+                Relocation::RolledBack(_) => {}
+                Relocation::Abandoned(_, time) => {
+                    let copies = self.abandoned.entry(file.clone()).or_default();
+                    copies.retain(|(copy, _)| !copy.is_same_inode(*id));
+                    copies.push((*id, *time));
+                }
+                Relocation::Recreated(_) => self.on_recreated(file, *id),
             }
         }
+    }
+
+    /// Notes that `file` has been re-created with the identity `id`.
+    fn on_recreated(&mut self, file: &Location, id: FileId) {
+        // The new file may reuse the inode of an abandoned one.
+        let copies = self.abandoned.entry(file.clone()).or_default();
+        copies.retain(|(copy, _)| !copy.is_same_inode(id));
+        if let Some(entry) = self.entries.get_mut(file) {
+            entry.status.id = id;
+            self.has_moved |= entry.is_scratch && entry.stored.is_some();
+        }
+    }
+
+    /// Forgets the abandoned files that the job no longer uses, beyond [`ABANDONED_MAX`].
+    fn limit_abandoned(&mut self) {
+        let mut unused = 0;
+        self.abandoned.retain(|file, copies| {
+            if copies.is_empty() {
+                return false;
+            }
+            if self.entries.contains_key(file) {
+                return true;
+            }
+            unused += 1;
+            unused <= ABANDONED_MAX
+        });
     }
 
     /// If the job has left `file` on this host, returns whether it is unchanged since.
     pub(super) fn is_abandoned(&self, file: &Location, now: &Status) -> Option<bool> {
         let copies = self.abandoned.get(file)?;
-        let (_, time) = copies.iter().find(|it| it.0.is_same_inode(now.id))?;
+        let (_, time) = copies.iter().find(|(copy, _)| copy.is_same_inode(now.id))?;
         Some(now.modified <= Some(*time) || now.kind() == libc::S_IFDIR)
     }
 }
 
 impl Entry {
+    /// Returns whether the checkpoint has everything that is needed to create the file again.
     pub(super) fn can_be_recreated(&self) -> bool {
         self.stored.is_some() || self.status.kind() != libc::S_IFREG
     }
@@ -120,25 +147,31 @@ impl Entry {
         };
         source(&stored.pages(), &mut |range, bytes| {
             let offset = (range.start - stored.addresses.start).min(self.status.size);
-            write(
-                offset,
-                &bytes[..bytes.len().min((self.status.size - offset) as usize)],
-            );
+            // The last page extends beyond the end of the file.
+            let count = bytes.len().min((self.status.size - offset) as usize);
+            write(offset, &bytes[..count]);
         })
     }
 
     /// Gives an empty file the stored contents and metadata.
     fn fill(&self, file: &File, action: &str, source: &mut LoadPages<'_>) -> Result<()> {
-        let (size, mode, modified) = (self.status.size, self.status.mode, self.status.modified);
+        let Status {
+            size,
+            mode,
+            modified,
+            ..
+        } = self.status;
         let mut written = file.set_len(size);
         self.load(source, |offset, bytes| {
             if written.is_ok() {
                 written = file.write_all_at(bytes, offset);
             }
         })?;
-        written
-            .and_then(|()| modified.map_or(Ok(()), |it| file.set_modified(it)))
-            .and_then(|()| file.set_permissions(PermissionsExt::from_mode(mode & 0o777)))
+        written.context(action)?;
+        if let Some(time) = modified {
+            file.set_modified(time).context(action)?;
+        }
+        file.set_permissions(PermissionsExt::from_mode(mode & 0o777))
             .context(action)
     }
 }
@@ -153,10 +186,13 @@ fn mount_sources(root: &Root) -> ([PathBuf; 3], String) {
     (parents, format!("plurix-scratch-{:x}-", root.history.job))
 }
 
+/// Iterates over the directories on this host that were mounted for the job's scratch files.
 pub(super) fn mounted_directories(root: &Root) -> impl Iterator<Item = PathBuf> {
     let (parents, prefix) = mount_sources(root);
-    let entries = parents.into_iter().flat_map(fs::read_dir).flatten();
-    let paths = entries.flatten().map(|it| it.path());
+    let paths = parents
+        .into_iter()
+        .flat_map(readable_entries)
+        .map(|entry| entry.path());
     paths.filter(move |it| has_name_prefix(it, &prefix) && is_own(it))
 }
 
@@ -176,39 +212,55 @@ pub(crate) fn remove_mounted_directories(root: &Root) {
 /// Creates a directory. If only the scheduler could, as for the `TMPDIR` of an earlier job, a
 /// directory in the current `TMPDIR` is mounted in its place.
 fn provide_directory(root: &Root, location: &Location) -> Result<()> {
-    let denied = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
-    let created = match create_directory(&root.resolve(location)) {
-        Err(error) if denied.contains(&error.kind()) && location.path().has_root() => {
-            let crc = crc32fast::hash(location.path().as_os_str().as_encoded_bytes());
-            let (parents, prefix) = mount_sources(root);
-            let mut spares = parents.iter().map(|it| it.join(format!("{prefix}{crc:x}")));
-            let spare =
-                spares.find(|it| create_directory(it).is_ok() || (!it.is_symlink() && is_own(it)));
-            let is_mounted = spare
-                .zip(root.graft)
-                .is_some_and(|(it, graft)| graft(&it, location.path()).is_ok());
-            if is_mounted { Ok(()) } else { Err(error) }
-        }
-        created => created,
+    let Err(error) = create_directory(&root.resolve(location)) else {
+        return Ok(());
     };
-    let name = root.describe(location);
-    created.context(format_args!("re-create the directory {name}"))
+    let is_denied = matches!(
+        error.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
+    );
+    if is_denied && location.path().has_root() && mount_substitute(root, location.path()) {
+        return Ok(());
+    }
+    Err(error).context(format_args!(
+        "re-create the directory {}",
+        root.describe(location)
+    ))
+}
+
+/// Mounts a private temporary directory at `target`. Returns `false` if that fails.
+fn mount_substitute(root: &Root, target: &Path) -> bool {
+    let checksum = crc32fast::hash(target.as_os_str().as_encoded_bytes());
+    let (parents, prefix) = mount_sources(root);
+    let mut candidates = parents
+        .iter()
+        .map(|parent| parent.join(format!("{prefix}{checksum:x}")));
+    // An earlier execution on this host may have created the directory.
+    let is_usable =
+        |path: &PathBuf| create_directory(path).is_ok() || (!path.is_symlink() && is_own(path));
+    match (candidates.find(is_usable), root.graft) {
+        (Some(source), Some(graft)) => graft(&source, target).is_ok(),
+        _ => false,
+    }
 }
 
 impl Recovery {
     /// Iterates over the scratch directories. Each precedes its subdirectories.
     fn directories(&self) -> impl DoubleEndedIterator<Item = (&Location, &Entry)> {
-        (self.catalog.entries.iter())
-            .filter(|it| it.1.is_scratch && it.1.status.kind() == libc::S_IFDIR)
+        self.catalog
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.is_scratch && entry.status.kind() == libc::S_IFDIR)
     }
 
     /// Checks the scratch directories, and creates those that the program has found in place.
     pub(super) fn prepare_directories(&self, root: &Root) -> Result<()> {
-        for (location, entry) in self.directories().filter(|it| !self.is_moved(it.0)) {
-            if !entry.check_directory(root, location)?
-                && entry.role == Role::Parent
-                && root.resolve(&location.parent()).exists()
-            {
+        for (location, entry) in self.directories() {
+            if self.is_moved(location) {
+                continue;
+            }
+            let exists = entry.check_directory(root, location)?;
+            if !exists && entry.role == Role::Parent && root.resolve(&location.parent()).exists() {
                 provide_directory(root, location)?;
             }
         }
@@ -218,79 +270,101 @@ impl Recovery {
     /// Warns of scratch directories that any user could have created. They are not refused, because
     /// a user namespace does not reveal whether their owner is root.
     pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
-        let known = self.directories().map(|it| it.0);
+        let known = self.directories().map(|(location, _)| location);
+        let mut foreign = Vec::new();
         for location in BTreeSet::from_iter(known.chain(&self.catalog.scratch_space.named)) {
-            let (path, then) = (root.resolve(location), self.catalog.entries.get(location));
-            let is_new = |now: Status| {
-                now.mode & libc::S_ISVTX == 0
-                    && then.is_none_or(|it| !it.status.id.is_same_inode(now.id))
+            let path = root.resolve(location);
+            let Some(now) = Status::at(&path) else {
+                continue;
             };
-            if Status::at(&path).is_some_and(is_new)
-                && Status::at(&path.join("..")).is_some_and(|it| it.mode & libc::S_IWOTH != 0)
-                && !is_own(&path)
-            {
-                host.warn(format!(
-                    "{} belongs to another user, who can read and replace the program's scratch \
-                     files; unless that user is root, choose another TMPDIR",
-                    root.describe(location)
-                ));
+            let then = self.catalog.entries.get(location);
+            let is_known = then.is_some_and(|entry| entry.status.id.is_same_inode(now.id));
+            // A directory such as `/tmp` is meant to be shared.
+            let is_sticky = now.mode & libc::S_ISVTX != 0;
+            let has_public_parent = || {
+                Status::at(&path.join("..")).is_some_and(|parent| parent.mode & libc::S_IWOTH != 0)
+            };
+            if !is_known && !is_sticky && has_public_parent() && !is_own(&path) {
+                foreign.push(root.describe(location));
             }
+        }
+        if let Some(directory) = name_first(&foreign) {
+            host.warn(format!(
+                "{directory} belongs to another user, who can read and replace the program's \
+                 scratch files; unless that user is root, choose another TMPDIR"
+            ));
         }
     }
 
-    fn log(&mut self, context: &Context<'_>, relocation: Relocation) -> Result<()> {
-        self.catalog.relocate(&relocation);
-        context
-            .journal
-            .append(&Record::Note(Note::Relocated(relocation)));
-        context.journal.sync().map(drop)
+    /// Applies the relocation that `describe` returns for each batch of `files`, and logs it
+    /// durably.
+    fn log_relocation(
+        &mut self,
+        context: &Context<'_>,
+        files: &[(Location, FileId)],
+        describe: impl Fn(Vec<(Location, FileId)>) -> Relocation,
+    ) -> Result<()> {
+        for batch in files.chunks(BATCH_FILES) {
+            let relocation = describe(batch.to_vec());
+            self.catalog.relocate(&relocation);
+            context
+                .journal
+                .append(&Record::Note(Note::Relocated(relocation)));
+            context.journal.sync()?;
+        }
+        Ok(())
     }
 
     /// Returns whether `file` is an outdated copy that the job has left on this host earlier.
     pub(crate) fn is_stale(&self, root: &Root, file: &Location) -> bool {
-        let is_stale =
-            |it| self.catalog.is_abandoned(file, &it) == Some(true) && is_own(&root.resolve(file));
-        self.catalog.abandoned.contains_key(file)
-            && Status::at(&root.resolve(file)).is_some_and(is_stale)
+        if !self.catalog.abandoned.contains_key(file) {
+            return false;
+        }
+        let path = root.resolve(file);
+        let is_unchanged = |now| self.catalog.is_abandoned(file, &now) == Some(true);
+        Status::at(&path).is_some_and(is_unchanged) && is_own(&path)
     }
 
-    /// Returns the job's own scratch files that are on another host, under their latest names.
+    /// Returns the job's own scratch files that are on another host, under their old and their
+    /// latest names.
     fn left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
+        let scratch_space = &self.catalog.scratch_space;
         let mut files = Vec::new();
         for (file, entry) in &self.catalog.entries {
             let is_own = entry.role == Role::Created
                 || (entry.role == Role::Changed && entry.stored.is_some());
-            let is_here = || {
-                scan.follow(file)
-                    .1
-                    .and_then(|it| Status::at(&root.resolve(&it)))
-                    .is_some_and(|it| it.id.is_same_inode(entry.status.id))
+            let is_on_this_host = || {
+                let location = scan.follow(file).location;
+                let present = location.and_then(|it| Status::at(&root.resolve(&it)));
+                present.is_some_and(|now| now.id.is_same_inode(entry.status.id))
             };
             if is_own
                 && entry.can_be_recreated()
-                && self.catalog.scratch_space.is_scratch(file)
-                && !is_here()
+                && scratch_space.is_scratch(file)
+                && !is_on_this_host()
             {
                 files.push((file.clone(), entry.status.id));
             }
         }
-        // The job may have renamed or deleted them, or their directories.
-        let moved = files.iter().filter_map(|(file, id)| {
-            let (old, node) = file
-                .ancestors()
-                .find_map(|it| Some((it.clone(), scan.follow(&it).0?)))?;
-            let mut latest = file.clone();
-            latest.on_rename(&old, &scan.changes.location(node)?);
-            (latest != *file).then_some((latest, *id))
-        });
-        files.extend(Vec::from_iter(moved));
-        for (id, node) in scan.changes.iter().filter(|it| it.1.is_new()) {
-            let names = node.names.iter().filter(|_| !scan.found.contains_key(&id));
-            files.extend(
-                names.filter_map(|it| Some((scan.changes.location(it.0)?.child(&it.1), node.id?))),
-            );
+        let renamed = files
+            .iter()
+            .filter_map(|(file, id)| Some((new_name(scan, file)?, *id)));
+        files.extend(Vec::from_iter(renamed));
+
+        // The job has also left the objects that it has created after the checkpoint.
+        for (id, node) in scan.changes.iter() {
+            if node.is_new()
+                && !scan.found.contains_key(&id)
+                && let Some(file_id) = node.id
+            {
+                let names = node
+                    .names
+                    .iter()
+                    .filter_map(|place| scan.changes.location_of(place));
+                files.extend(names.map(|name| (name, file_id)));
+            }
         }
-        files.retain(|it| self.catalog.scratch_space.is_scratch(&it.0));
+        files.retain(|(file, _)| scratch_space.is_scratch(file));
         files
     }
 
@@ -305,24 +379,23 @@ impl Recovery {
                 let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
             }
         }
-        let (entries, abandoned) = (&self.catalog.entries, &mut self.catalog.abandoned);
-        let mut room = 0..ABANDONED_MAX;
-        abandoned.retain(|file, it| {
-            !it.is_empty() && (entries.contains_key(file) || room.next().is_some())
-        });
-        let known = entries.iter().filter(|it| it.1.status.changed.is_some());
-        let mut changed = Vec::from_iter(known.map(|(file, it)| (file.clone(), it.status.id)));
-        changed.retain(|it| scan.follow(&it.0).0.is_some() || scan.changes.get(it.1).is_some());
-        for batch in changed.chunks(BATCH_FILES) {
-            self.log(context, Relocation::RolledBack(batch.to_vec()))?;
+        self.catalog.limit_abandoned();
+
+        // The rollback is about to advance the status change times of these files.
+        let mut rolled_back = Vec::new();
+        for (file, Entry { status, .. }) in &self.catalog.entries {
+            let is_recorded =
+                || scan.follow(file).node.is_some() || scan.changes.get(status.id).is_some();
+            if status.changed.is_some() && is_recorded() {
+                rolled_back.push((file.clone(), status.id));
+            }
         }
-        for batch in self.left_behind(context.root, scan).chunks(BATCH_FILES) {
-            self.log(
-                context,
-                Relocation::Abandoned(batch.to_vec(), SystemTime::now()),
-            )?;
-        }
-        Ok(())
+        self.log_relocation(context, &rolled_back, Relocation::RolledBack)?;
+
+        let abandoned = self.left_behind(context.root, scan);
+        self.log_relocation(context, &abandoned, |batch| {
+            Relocation::Abandoned(batch, SystemTime::now())
+        })
     }
 
     /// Re-creates the files that are missing after the rollback. Returns the private copies.
@@ -331,34 +404,61 @@ impl Recovery {
         context: &Context<'_>,
         source: &mut LoadPages<'_>,
     ) -> Result<BTreeMap<Location, Arc<File>>> {
-        let mut created = Vec::new();
-        for (location, entry) in self.directories() {
-            if !entry.check_directory(context.root, location)? {
-                provide_directory(context.root, location)?;
-                created.push((location.clone(), entry.status.mode));
-            }
-        }
-        let id = |it| Status::at(&context.root.resolve(it)).unwrap_or_default().id;
-        let directories = self.directories().map(|(location, _)| location);
-        let directories = directories.filter(|it| self.catalog.abandoned.contains_key(it));
-        let directories: Vec<_> = directories.map(|it| (it.clone(), id(it))).collect();
-        for batch in directories.chunks(BATCH_FILES) {
-            self.log(context, Relocation::Recreated(batch.to_vec()))?;
-        }
+        let root = context.root;
+        let new_directories = self.recreate_directories(context)?;
         for AppliedLog { log, backup, .. } in &self.applied_logs {
-            let linked = fs::hard_link(backup, context.root.resolve(log));
-            linked.context(format_args!("re-create {}", context.root.describe(log)))?;
+            let linked = fs::hard_link(backup, root.resolve(log));
+            linked.context(format_args!("re-create {}", root.describe(log)))?;
         }
+
         let mut drafts = Vec::new();
         let recreated = self.recreate(context, source, &mut drafts);
-        drafts.iter().for_each(|it| drop(fs::remove_file(it)));
-        recreated?;
-        let (root, mut substitutes) = (context.root, BTreeMap::new());
-        for (location, mode) in created.iter().rev() {
-            let (path, name) = (root.resolve(location), root.describe(location));
-            let changed = fs::set_permissions(path, PermissionsExt::from_mode(*mode));
-            changed.context(format_args!("re-create the directory {name}"))?;
+        for draft in drafts {
+            let _ = fs::remove_file(draft);
         }
+        recreated?;
+
+        // A directory may be read-only, so it gets its mode after its entries.
+        for directory in new_directories.iter().rev() {
+            let mode = PermissionsExt::from_mode(self.catalog.entries[directory].status.mode);
+            let changed = fs::set_permissions(root.resolve(directory), mode);
+            changed.context(format_args!(
+                "re-create the directory {}",
+                root.describe(directory)
+            ))?;
+        }
+        self.create_substitutes(root, source)
+    }
+
+    /// Creates the missing scratch directories with mode 0700, and returns them.
+    fn recreate_directories(&mut self, context: &Context<'_>) -> Result<Vec<Location>> {
+        let root = context.root;
+        let mut created = Vec::new();
+        let mut relocated = Vec::new();
+        for (location, entry) in self.directories() {
+            let exists = entry.check_directory(root, location)?;
+            if !exists {
+                provide_directory(root, location)?;
+                created.push(location.clone());
+            }
+        }
+        for (location, _) in self.directories() {
+            if self.catalog.abandoned.contains_key(location) {
+                let now = Status::at(&root.resolve(location)).unwrap_or_default();
+                relocated.push((location.clone(), now.id));
+            }
+        }
+        self.log_relocation(context, &relocated, Relocation::Recreated)?;
+        Ok(created)
+    }
+
+    /// Returns in-memory copies of the files that the program gets instead of this host's versions.
+    fn create_substitutes(
+        &self,
+        root: &Root,
+        source: &mut LoadPages<'_>,
+    ) -> Result<BTreeMap<Location, Arc<File>>> {
+        let mut substitutes = BTreeMap::new();
         for file in &self.substituted {
             let action = format!("restore a copy of {}", root.describe(file));
             let copy =
@@ -369,25 +469,29 @@ impl Recovery {
         Ok(substitutes)
     }
 
-    /// Hands the inventory to `files`.
+    /// Updates the `saved` catalog of the checkpoint to the restored files, and hands it to `files`.
     pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
         let root = &files.root;
         for (file, entry) in &mut self.catalog.entries {
             let now = Status::at(&root.resolve(file)).unwrap_or_default();
+            // Another process has used the database meanwhile.
             if entry.uses_locks && now.modified != entry.status.modified {
                 files.recorder.state().neighbors.mark_contended(now.id);
             }
             entry.status.id = now.id;
-            (entry.stored, entry.is_touched) = (None, true);
+            // The next checkpoint examines and stores the file again.
+            entry.stored = None;
+            entry.is_touched = true;
         }
         if !self.applied_logs.is_empty() {
             // Another rollback to this checkpoint could no longer account for the database.
             files.recorder.state().neighbors.needs_checkpoint = true;
         }
         if policy.on_conflict != OnConflict::Stop {
+            // The user has chosen to continue without the lost staged files.
             self.catalog.unlisted.take_missing(root);
         }
-        files.recorder.state().lost = self.catalog.unlisted.clone().take_missing(root);
+        files.recorder.state().lost_staged_files = self.catalog.unlisted.clone().take_missing(root);
         self.catalog.numbers = InodeNumbers::new(saved, &self.catalog);
         files.numbers = self.catalog.numbers.clone();
         files.inventory.lock().catalog = self.catalog;
@@ -401,45 +505,68 @@ impl Recovery {
         source: &mut LoadPages<'_>,
         drafts: &mut Vec<PathBuf>,
     ) -> Result<()> {
-        let mut unsynced = Unsynced::default();
-        let (mut inodes, mut links) = (Vec::new(), BTreeMap::<FileId, PathBuf>::new());
+        let root = context.root;
+        // One existing name of each file, to which the file's further names are linked.
+        let mut links = BTreeMap::<FileId, PathBuf>::new();
         for (file, entry) in &self.catalog.entries {
             if entry.status.links > 1 && !self.missing.contains(file) {
-                links.insert(entry.status.id, context.root.resolve(file));
+                links.insert(entry.status.id, root.resolve(file));
             }
         }
+
+        let mut unsynced = Unsynced::default();
+        let mut inodes = Vec::new();
         for (index, file) in self.missing.iter().enumerate() {
             context.host.check_lease()?;
-            let (entry, name) = (&self.catalog.entries[file], context.root.describe(file));
-            let draft = file.sibling(&context.root.history.hidden_name(index));
-            let path = context.root.resolve(&draft);
+            let entry = &self.catalog.entries[file];
+            let name = root.describe(file);
+            let draft = root.resolve(&file.sibling(&root.history.hidden_name(index)));
             // An interrupted restore may have left the draft.
-            let _ = fs::remove_file(&path);
-            drafts.push(path.clone());
-            match links.insert(entry.status.id, path.clone()) {
+            let _ = fs::remove_file(&draft);
+            drafts.push(draft.clone());
+            match links.insert(entry.status.id, draft.clone()) {
                 Some(other) => {
-                    fs::hard_link(other, &path).context(format_args!("re-create {name}"))?
+                    fs::hard_link(other, &draft).context(format_args!("re-create {name}"))?
                 }
-                None => entry.create(&path, &name, source)?,
+                None => entry.create(&draft, &name, source)?,
             }
-            inodes.push((file.clone(), Status::at(&path).unwrap_or_default().id));
-            unsynced.add(&path);
-            if !entry.is_scratch && !self.is_part_of_applied(file) {
-                context.host.warn(format!(
-                    "{name} is missing on this host, and is re-created from the checkpoint; unless \
-                     it was deleted, its directory is not shared between the hosts"
-                ));
-            }
+            inodes.push((file.clone(), Status::at(&draft).unwrap_or_default().id));
+            unsynced.add(&draft);
         }
+        self.warn_of_unshared_files(context);
         unsynced.sync()?;
-        for batch in inodes.chunks(BATCH_FILES) {
-            self.log(context, Relocation::Recreated(batch.to_vec()))?;
-        }
+        self.log_relocation(context, &inodes, Relocation::Recreated)?;
+
         for (file, draft) in self.missing.iter().zip(drafts) {
-            let linked = fs::hard_link(draft, context.root.resolve(file));
-            linked.context(format_args!("re-create {}", context.root.describe(file)))?;
-            unsynced.add(&context.root.resolve(&file.parent()));
+            let linked = fs::hard_link(draft, root.resolve(file));
+            linked.context(format_args!("re-create {}", root.describe(file)))?;
+            unsynced.add(&root.resolve(&file.parent()));
         }
         unsynced.sync()
     }
+
+    /// Warns of the missing files outside scratch space, which all hosts should see.
+    fn warn_of_unshared_files(&self, context: &Context<'_>) {
+        let is_unexpected = |file: &&Location| {
+            !self.catalog.entries[*file].is_scratch && !self.is_part_of_applied(file)
+        };
+        let unexpected = self.missing.iter().filter(is_unexpected);
+        let names = Vec::from_iter(unexpected.map(|file| context.root.describe(file)));
+        if let Some(file) = name_first(&names) {
+            context.host.warn(format!(
+                "{file} is missing on this host, and is re-created from the checkpoint; unless it \
+                 was deleted, its directory is not shared between the hosts"
+            ));
+        }
+    }
+}
+
+/// Returns the name that `file` has got since the checkpoint, if the job has renamed it or a
+/// directory above it.
+fn new_name(scan: &Scan, file: &Location) -> Option<Location> {
+    let with_node = |ancestor: Location| scan.follow(&ancestor).node.map(|node| (ancestor, node));
+    let (recorded_ancestor, node) = file.ancestors().find_map(with_node)?;
+    let mut latest = file.clone();
+    latest.on_rename(&recorded_ancestor, &scan.changes.location(node)?);
+    (latest != *file).then_some(latest)
 }

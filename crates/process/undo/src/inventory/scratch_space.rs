@@ -29,6 +29,7 @@ const LOCAL_TYPES: [i64; 4] = [
     libc::TMPFS_MAGIC,
 ];
 
+/// Returns whether the file system of `path` has one of the `statfs` types in `types`.
 fn has_type(path: &Path, types: &[i64]) -> bool {
     rustix::fs::statfs(path).is_ok_and(|it| types.contains(&it.f_type))
 }
@@ -44,18 +45,21 @@ pub fn is_on_file_server(path: &Path) -> bool {
 pub(crate) struct ScratchSpace {
     /// The temporary directories that the program's environment names.
     pub(super) named: Vec<Location>,
+    /// The temporary directories that every host has.
     pub(super) standard: Vec<Location>,
     /// Whether the job's directory is on a file server. Every local disk is then scratch space.
     is_root_remote: bool,
 }
 
 impl ScratchSpace {
+    /// Finds the scratch space of a program with `environment`, and creates the temporary
+    /// directories that the environment names.
     pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
         let here = root.resolve(&Location::default());
         let locate = |path: &OsStr| {
-            let path = fs::canonicalize(here.join(path)).ok();
-            path.filter(|it| it.is_dir() && !is_on_file_server(it))
-                .map(|it| root.locate(&it))
+            let path = fs::canonicalize(here.join(path)).ok()?;
+            let is_local_directory = path.is_dir() && !is_on_file_server(&path);
+            is_local_directory.then(|| root.locate(&path))
         };
         let values = environment.iter().filter_map(|variable| {
             let value = |name: &&str| variable.as_bytes().strip_prefix(name.as_bytes());

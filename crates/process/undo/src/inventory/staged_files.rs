@@ -3,7 +3,8 @@
 //! checked, and a missing one stops the job only when the program looks for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::{fs, mem::replace, path::Path};
+use std::mem::replace;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,17 +14,24 @@ use crate::error::{Error, Result};
 use crate::log::record::{Note, Record};
 use crate::{Files, Host, Location, Root, location::has_name_prefix};
 
+/// Maximum number and total size of the staged files that checkpoints contain.
 const FILES_MAX: usize = 1000;
 pub(super) const BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of files whose loss is noticed. It bounds the delay of the job's start.
 const NAMES_MAX: usize = 200_000;
 /// The prefixes of the names that Plurix creates in `TMPDIR`.
-const INTERNAL: &str = ".plurix- plurix-doctor- plurix-scratch- plurix-temporary-";
+const INTERNAL: [&str; 4] = [
+    ".plurix-",
+    "plurix-doctor-",
+    "plurix-scratch-",
+    "plurix-temporary-",
+];
 
 /// A compact set of files: the checksums of their names, by directory.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Names(BTreeMap<Location, BTreeSet<u32>>);
 
+/// Returns the checksum of the last component of `file`.
 fn checksum(file: &Path) -> u32 {
     crc32fast::hash(file.file_name().unwrap_or_default().as_encoded_bytes())
 }
@@ -62,13 +70,16 @@ impl Names {
 
     /// Removes and returns the files that do not exist.
     pub(super) fn take_missing(&mut self, root: &Root) -> Self {
-        let missing = self.0.iter_mut().map(|(directory, names)| {
-            let entries = fs::read_dir(root.resolve(directory)).into_iter().flatten();
-            let present = BTreeSet::from_iter(entries.flatten().map(|it| checksum(&it.path())));
-            let missing = names.extract_if(.., |it| !present.contains(it));
-            (directory.clone(), BTreeSet::from_iter(missing))
-        });
-        Self(missing.filter(|it| !it.1.is_empty()).collect())
+        let mut all_missing = Self::default();
+        for (directory, names) in &mut self.0 {
+            let entries = readable_entries(root.resolve(directory));
+            let present = BTreeSet::from_iter(entries.map(|entry| checksum(&entry.path())));
+            let missing = BTreeSet::from_iter(names.extract_if(.., |name| !present.contains(name)));
+            if !missing.is_empty() {
+                all_missing.0.insert(directory.clone(), missing);
+            }
+        }
+        all_missing
     }
 }
 
@@ -77,10 +88,8 @@ impl Files {
     /// so that a restart without a checkpoint notices their loss.
     pub(crate) fn add_staged(&mut self) -> Result<()> {
         let mut inventory = self.inventory.lock();
-        let logged = replace(
-            &mut inventory.catalog.unlisted,
-            self.recorder.state().lost.clone(),
-        );
+        let lost = self.recorder.state().lost_staged_files.clone();
+        let logged = replace(&mut inventory.catalog.unlisted, lost);
         let names = inventory.add_staged(&*self.recorder.host);
         drop(inventory);
         if logged.is_empty() && !names.is_empty() {
@@ -95,7 +104,10 @@ impl Files {
     /// Fails if `entry` is a lost staged file.
     pub(crate) fn check_staged(&self, entry: &Path) -> Result<()> {
         let state = self.recorder.state();
-        let names = state.lost.0.get(&parent(&self.root.locate(entry)));
+        let names = state
+            .lost_staged_files
+            .0
+            .get(&parent(&self.root.locate(entry)));
         if names.is_some_and(|it| it.contains(&checksum(entry))) && Status::at(entry).is_none() {
             return Err(refusal(entry, "is missing"));
         }
@@ -105,11 +117,18 @@ impl Files {
     /// Fails if `directory` has lost staged files.
     pub fn check_listing(&self, directory: &Path) -> Result<()> {
         let state = self.recorder.state();
-        let names = state.lost.0.get(&self.root.locate(directory));
-        names.map_or(Ok(()), |_| Err(refusal(directory, "is incomplete")))
+        if state
+            .lost_staged_files
+            .0
+            .contains_key(&self.root.locate(directory))
+        {
+            return Err(refusal(directory, "is incomplete"));
+        }
+        Ok(())
     }
 }
 
+/// Returns the error for a lost staged file at `path`, or for its directory.
 fn refusal(path: &Path, problem: &str) -> Error {
     Error::Incompatible(format!(
         "{} {problem}, and the program uses it; put back what was in TMPDIR at the job's start, \
@@ -128,14 +147,17 @@ impl Entry {
 fn is_internal(file: &Path) -> bool {
     let has = |name| file.join(name).is_file() || file.join("server-1").join(name).is_file();
     let is_heap = has("cluster") && has("lock");
-    is_heap || INTERNAL.split(' ').any(|it| has_name_prefix(file, it))
+    is_heap || INTERNAL.iter().any(|it| has_name_prefix(file, it))
 }
 
 impl Inventory {
     /// Adds the staged files, and returns their names.
     fn add_staged(&mut self, host: &dyn Host) -> Names {
-        let (mut names, mut has_omitted) = (Names::default(), false);
-        let (catalog, job) = (&mut self.catalog, self.root.path().unwrap_or_default());
+        let mut names = Names::default();
+        let mut has_omitted = false;
+        let catalog = &mut self.catalog;
+        let job = self.root.path().unwrap_or_default();
+        // Search breadth-first, except in the job's directory and in directories such as `/tmp`.
         let mut pending = VecDeque::from(catalog.scratch_space.named.clone());
         pending.retain(|it| it.path().has_root() && !job.starts_with(it.path()));
         pending.retain(|it| !catalog.scratch_space.standard.contains(it));
@@ -146,7 +168,8 @@ impl Inventory {
             let is_directory = Status::at(file.path()).is_some_and(|it| it.kind() == libc::S_IFDIR);
             if !is_own(file.path()) || is_internal(file.path()) {
                 continue;
-            } else if catalog.entries.len() > FILES_MAX {
+            }
+            if catalog.entries.len() > FILES_MAX {
                 catalog.unlisted.insert(&file);
                 has_omitted = true;
             } else {
@@ -165,8 +188,10 @@ impl Inventory {
                 pending.extend(children.map(|it| file.child(&it.file_name())));
             }
         }
-        let sizes = catalog.entries.values().map(|it| it.status.size);
-        if has_omitted || sizes.fold(0, u64::saturating_add) > BYTES_MAX {
+
+        let sizes = catalog.entries.values().map(|entry| entry.status.size);
+        let total_bytes = sizes.fold(0, u64::saturating_add);
+        if has_omitted || total_bytes > BYTES_MAX {
             host.warn(format!(
                 "TMPDIR has more than {FILES_MAX} files or {} MiB, and checkpoints omit the rest; \
                  keep such inputs on a file system that all hosts share",
@@ -181,19 +206,34 @@ impl Recovery {
     /// Retains only the names of the missing staged files that are not stored, or that another
     /// process has deleted from an intact `TMPDIR`.
     pub(super) fn forget_staged(&mut self, root: &Root) {
+        // These temporary directories are still those of the checkpoint.
         let mut intact = self.catalog.scratch_space.named.clone();
-        intact.retain(|it| {
-            let both = Status::at(&root.resolve(it)).zip(self.catalog.entries.get(it));
-            both.is_some_and(|(now, then)| now.id.is_same_inode(then.status.id))
+        intact.retain(|directory| {
+            match (
+                Status::at(&root.resolve(directory)),
+                self.catalog.entries.get(directory),
+            ) {
+                (Some(now), Some(then)) => now.id.is_same_inode(then.status.id),
+                _ => false,
+            }
         });
+
+        // The entries of a directory precede the directory in this order.
         for file in Vec::from_iter(self.catalog.entries.keys().rev().cloned()) {
-            let (entries, entry) = (&self.catalog.entries, &self.catalog.entries[&file]);
-            if entry.is_only_staged()
-                && Status::at(file.path()).is_none_or(|it| it.kind() != entry.status.kind())
-                && (!entry.can_be_recreated() || file.ancestors().any(|it| intact.contains(&it)))
-                && entries.range(file.descendants()).next().is_none()
-                && !self.is_moved(&file)
-            {
+            let entry = &self.catalog.entries[&file];
+            let is_missing =
+                || Status::at(file.path()).is_none_or(|now| now.kind() != entry.status.kind());
+            if !entry.is_only_staged() || !is_missing() {
+                continue;
+            }
+            let was_deleted = file.ancestors().any(|it| intact.contains(&it));
+            let has_entries = self
+                .catalog
+                .entries
+                .range(file.descendants())
+                .next()
+                .is_some();
+            if (was_deleted || !entry.can_be_recreated()) && !has_entries && !self.is_moved(&file) {
                 self.catalog.entries.remove(&file);
                 self.catalog.unlisted.insert(&file);
             }

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, Inventory, Role, Usage, open, read_padded, staged};
+use super::{Entry, Inventory, Role, Status, Usage, open, read_padded, staged_files};
 use crate::pages::{NAMED_FILES, data_pages, whole_pages};
+use crate::warnings::WarnOnce;
 use crate::{FileId, Host, Location, OUTPUT_BYTES_MAX, PAGE_BYTES, RangeSet};
 
 /// Maximum size of an open file that is stored wherever it is.
@@ -31,6 +33,7 @@ pub(super) struct Stored {
 }
 
 impl Stored {
+    /// Reserves addresses for a file of `size` bytes, and adds them to the `allocated` ones.
     fn allocate(allocated: &mut u64, size: u64) -> Self {
         // Small files are packed, because sparse addresses waste space in the heap.
         let least = if size > SMALL_BYTES_MAX {
@@ -51,11 +54,29 @@ impl Stored {
         self.dirty = self.dirty.union(bytes);
     }
 
+    /// Finds the pages with data in the file at `path`, which has `status`, if some are dirty.
+    /// Returns `false` if the file is unreadable.
+    fn find_data(&mut self, path: &Path, status: Status) -> bool {
+        if status.size == 0 {
+            self.data = RangeSet::default();
+            return true;
+        }
+        if self.dirty.is_empty() {
+            return status.mode & libc::S_IRUSR != 0;
+        }
+        let Ok(file) = open(path, status.id, OFlags::RDONLY) else {
+            return false;
+        };
+        self.data = data_pages(&file, 0..status.size);
+        true
+    }
+
     /// Returns the addresses of the stored pages.
     pub(super) fn pages(&self) -> RangeSet {
         self.locate(&self.data)
     }
 
+    /// Returns the addresses of the pages that contain the bytes at `offsets`.
     fn locate(&self, offsets: &RangeSet) -> RangeSet {
         let base = self.addresses.start;
         let pages = |it: Range<u64>| whole_pages(base + it.start..base + it.end);
@@ -82,21 +103,25 @@ pub(super) struct Pages {
     /// Hashes of the stored pages of mapped files, because stores to a mapping are not observed.
     hashes: BTreeMap<u64, u64>,
     hasher: RandomState,
-    is_paused: bool,
-    /// A scratch file that exceeds the limit, and whether the user knows about such a file.
-    omitted: (Option<String>, bool),
+    /// Whether the program is paused, so that it cannot move a file while that is read.
+    pub(super) is_paused: bool,
+    /// The name of a scratch file that is unreadable or exceeds the limit.
+    omitted: Option<String>,
+    omission_warning: WarnOnce,
 }
 
 impl Pages {
+    /// Warns once if checkpoints omit a scratch file.
     pub(super) fn warn_if_incomplete(&mut self, host: &dyn Host) {
-        if let (Some(name), false) = &self.omitted {
+        if let Some(name) = &self.omitted
+            && self.omission_warning.is_first()
+        {
             host.warn(format!(
                 "the node-local file {name} is not in the checkpoint, because it is unreadable or \
                  such files exceed {} GiB; the job can only continue on this host while the file \
                  exists, so put it on a file system that all hosts share",
                 TOTAL_BYTES_MAX >> 30
             ));
-            self.omitted.1 = true;
         }
     }
 
@@ -106,9 +131,9 @@ impl Pages {
         let source = self.sources.range(..=address).next_back();
         let (base, source) = source.ok_or(io::ErrorKind::NotFound)?;
         let next = self.sources.range(address + 1..).next();
-        let distance = next.map_or(u64::MAX, |it| it.0 - address);
+        let distance = next.map_or(u64::MAX, |(start, _)| start - address);
         let count = buffer.len().min(distance as usize);
-        let file = open(&source.path, source.id, false)?;
+        let file = open(&source.path, source.id, OFlags::RDONLY)?;
         read_padded(&file, address - base, &mut buffer[..count])?;
         Ok((count, source.is_mapped))
     }
@@ -118,12 +143,19 @@ impl Pages {
         let mut unchanged = RangeSet::default();
         for start in pages.clone().step_by(SMALL_BYTES_MAX as usize) {
             let end = pages.end.min(start + SMALL_BYTES_MAX);
-            let mut hashes = self.hashes.range(start..end).peekable();
-            let mut bytes = vec![0; hashes.peek().map_or(0, |_| (end - start) as usize)];
-            if !bytes.is_empty() && self.read(start, &mut bytes).is_ok() {
-                let page = |at: u64| &bytes[(at - start) as usize..][..PAGE_BYTES as usize];
-                let equal = hashes.filter(|(at, hash)| self.hasher.hash_one(page(**at)) == **hash);
-                unchanged.extend(equal.map(|(at, _)| *at..at + PAGE_BYTES));
+            let hashes = self.hashes.range(start..end);
+            if hashes.clone().next().is_none() {
+                continue;
+            }
+            let mut bytes = vec![0; (end - start) as usize];
+            if self.read(start, &mut bytes).is_err() {
+                continue;
+            }
+            for (&address, &hash) in hashes {
+                let page = &bytes[(address - start) as usize..][..PAGE_BYTES as usize];
+                if self.hasher.hash_one(page) == hash {
+                    unchanged.insert(address..address + PAGE_BYTES);
+                }
             }
         }
         unchanged
@@ -131,54 +163,56 @@ impl Pages {
 }
 
 impl Entry {
-    fn should_be_stored(&self, file: &Location, is_resumable: bool) -> bool {
-        let limit = if self.output.is_some() {
-            return is_resumable && self.role > Role::Input && self.status.size <= OUTPUT_BYTES_MAX;
-        } else if self.is_system(file) {
+    /// Returns whether checkpoints contain `file`, if it is not an output file.
+    fn is_worth_storing(&self, file: &Location) -> bool {
+        let limit = if self.is_system(file) {
             SYSTEM_BYTES_MAX
         } else {
             SMALL_BYTES_MAX
         };
-        self.status.kind() == libc::S_IFREG
-            && (self.is_scratch || (self.usage > Usage::Closed && self.status.size <= limit))
+        let is_small_and_open = self.usage > Usage::Closed && self.status.size <= limit;
+        self.status.kind() == libc::S_IFREG && (self.is_scratch || is_small_and_open)
     }
 }
 
 impl Inventory {
     /// Decides which files are stored, and collects their changed pages.
-    pub(super) fn update_pages(&mut self, is_paused: bool) {
-        let (pages, mut room) = (&mut self.pages, TOTAL_BYTES_MAX);
-        (pages.sources, pages.omitted.0, pages.is_paused) = (BTreeMap::new(), None, is_paused);
+    pub(super) fn update_pages(&mut self) {
+        let pages = &mut self.pages;
+        pages.sources.clear();
+        pages.omitted = None;
+        let mut room = TOTAL_BYTES_MAX;
         let mut staged_room = staged_files::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
-            let (id, size) = (entry.status.id, entry.status.size);
-            let fits = |it: &Stored| size <= it.addresses.end - it.addresses.start;
-            let old = entry.stored.take().filter(fits);
+            let Status { id, size, .. } = entry.status;
+            let fits = |stored: &Stored| size <= stored.addresses.end - stored.addresses.start;
+            let previous = entry.stored.take().filter(fits);
+            let is_wanted = match entry.output {
+                // Only a later command truncates an output file.
+                Some(_) => {
+                    self.is_resumable && entry.role > Role::Input && size <= OUTPUT_BYTES_MAX
+                }
+                None => entry.is_worth_storing(file),
+            };
             let staged_size = if entry.is_only_staged() { size } else { 0 };
-            if !entry.should_be_stored(file, self.is_resumable) || staged_size > staged_room {
+            if !is_wanted || staged_size > staged_room {
                 continue;
             }
             staged_room -= staged_size;
+
             let mut stored =
-                old.unwrap_or_else(|| Stored::allocate(&mut self.catalog.allocated, size));
-            let (path, dirty) = (self.root.resolve(file), std::mem::take(&mut stored.dirty));
-            let is_readable = match dirty.is_empty() {
-                _ if size == 0 => {
-                    stored.data = RangeSet::default();
-                    true
-                }
-                true => entry.status.mode & libc::S_IRUSR != 0,
-                false => open(&path, id, false)
-                    .map(|it| stored.data = data_pages(&it, 0..size))
-                    .is_ok(),
-            };
+                previous.unwrap_or_else(|| Stored::allocate(&mut self.catalog.allocated, size));
+            let path = self.root.resolve(file);
+            let is_readable = stored.find_data(&path, entry.status);
             if !is_readable || stored.data.len() > room {
                 if entry.is_scratch && !entry.is_system(file) {
-                    pages.omitted.0 = Some(self.root.describe(file));
+                    pages.omitted = Some(self.root.describe(file));
                 }
                 continue;
             }
             room -= stored.data.len();
+
+            let dirty = std::mem::take(&mut stored.dirty);
             let changed = stored.locate(&dirty.intersection(&stored.data));
             pages.dirty.extend(changed.iter());
             let source = Source {
@@ -196,9 +230,11 @@ impl Inventory {
     pub fn take_pages(&mut self) -> (RangeSet, RangeSet) {
         let pages = &mut self.pages;
         let needed = RangeSet::from_iter(pages.sources.values().flat_map(|it| it.pages.iter()));
-        let is_needed = |at: u64| needed.within(at..at + 1).next().is_some();
-        pages.hashes.retain(|at, _| is_needed(*at));
-        let (mut dirty, mut changed) = (std::mem::take(&mut pages.dirty), RangeSet::default());
+        pages
+            .hashes
+            .retain(|&address, _| needed.overlaps(address..address + 1));
+        let mut changed = RangeSet::default();
+        let mut dirty = std::mem::take(&mut pages.dirty);
         dirty.sort_by_key(|it| it.start);
         for range in dirty {
             let unchanged = pages.unchanged(range.clone());
@@ -217,10 +253,11 @@ impl Inventory {
         };
         let addresses = (address..).step_by(PAGE_BYTES as usize);
         for (at, page) in addresses.zip(buffer[..count].chunks(PAGE_BYTES as usize)) {
-            match is_mapped {
-                true => pages.hashes.insert(at, pages.hasher.hash_one(page)),
-                false => pages.hashes.remove(&at),
-            };
+            if is_mapped {
+                pages.hashes.insert(at, pages.hasher.hash_one(page));
+            } else {
+                pages.hashes.remove(&at);
+            }
         }
         Ok(count)
     }

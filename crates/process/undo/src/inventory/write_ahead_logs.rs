@@ -11,7 +11,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::{Catalog, Entry, RangeLock, Recovery, Status, Usage};
+use super::{Catalog, RangeLock, Recovery, Status, Usage};
 use crate::log::change_set::ChangeSet;
 use crate::{Error, FileId, Files, Location, Result, Root};
 
@@ -27,16 +27,66 @@ fn backup_name(log: FileId) -> String {
     format!("wal-{:x}", log.inode)
 }
 
+/// An open database in WAL mode at the checkpoint.
+struct OpenDatabase<'a> {
+    database: &'a Location,
+    database_id: FileId,
+    log: &'a Location,
+    log_status: Status,
+}
+
 impl Catalog {
-    /// Iterates over the open databases, each with its write-ahead log.
-    fn write_ahead_logs(&self) -> impl Iterator<Item = [(&Location, &Entry); 2]> {
-        let databases = self.entries.iter();
-        let locked = databases.filter(|it| it.1.lock == RangeLock::Read && !it.1.is_scratch);
-        locked.filter_map(|database| {
-            let name = database.0.path().file_name()?.to_str()?;
-            let log = database.0.sibling(&format!("{name}-wal"));
-            let log = self.entries.get_key_value(&log)?;
-            (log.1.usage == Usage::Open).then_some([database, log])
+    /// Iterates over the open databases that have a write-ahead log.
+    fn open_databases(&self) -> impl Iterator<Item = OpenDatabase<'_>> {
+        // A connection in WAL mode holds a read lock on its database until it is closed.
+        let locked = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.lock == RangeLock::Read && !entry.is_scratch);
+        locked.filter_map(|(database, entry)| {
+            let name = database.path().file_name()?.to_str()?;
+            let (log, log_entry) = self
+                .entries
+                .get_key_value(&database.sibling(&format!("{name}-wal")))?;
+            (log_entry.usage == Usage::Open).then_some(OpenDatabase {
+                database,
+                database_id: entry.status.id,
+                log,
+                log_status: log_entry.status,
+            })
+        })
+    }
+}
+
+impl OpenDatabase<'_> {
+    /// Returns the log if another process has copied it into the database and deleted it, and if
+    /// the database has had no other change since the checkpoint. `changes` are those of the job.
+    fn find_applied_log(&self, root: &Root, changes: &ChangeSet) -> Option<AppliedLog> {
+        let name = backup_name(self.log_status.id);
+        let (backup, log_now) = changes
+            .backup_directories
+            .iter()
+            .rev()
+            .find_map(|directory| {
+                let path = root.resolve(&changes.location(*directory)?).join(&name);
+                Status::at(&path).map(|status| (path, status))
+            })?;
+        let database_now = Status::at(&root.resolve(self.database))?;
+
+        let is_log_deleted = Status::at(&root.resolve(self.log)).is_none();
+        let is_log_unchanged =
+            log_now.size == self.log_status.size && log_now.modified == self.log_status.modified;
+        // The deletion is the last change to the status of the log.
+        let is_database_unchanged_since = database_now.id.is_same_inode(self.database_id)
+            && changes.get(self.database_id).is_none()
+            && database_now.changed <= log_now.changed;
+        if !(is_log_deleted && is_log_unchanged && is_database_unchanged_since) {
+            return None;
+        }
+        Some(AppliedLog {
+            database: self.database.clone(),
+            log: self.log.clone(),
+            backup,
         })
     }
 }
@@ -44,15 +94,17 @@ impl Catalog {
 impl Files {
     /// Links the write-ahead logs of a checkpoint among the backups of the epoch that follows it.
     pub(crate) fn retain_write_ahead_logs(&self, catalog: &Catalog) -> Result<()> {
-        for [_, (log, entry)] in catalog.write_ahead_logs() {
-            let (recorder, id) = (&self.recorder, entry.status.id);
-            let linked = recorder.backups.store(
-                (&self.root, &recorder.journal),
-                (log, id.device),
-                |it| fs::hard_link(self.root.resolve(log), it.path(backup_name(id).as_ref())),
-            )?;
-            // Without the link, a query is a conflict.
-            drop(linked);
+        for OpenDatabase {
+            log, log_status, ..
+        } in catalog.open_databases()
+        {
+            let name = backup_name(log_status.id);
+            // After an inner error, a query by another process is a conflict.
+            let _ = self
+                .recorder
+                .store_backup(log, log_status.id.device, |directory| {
+                    fs::hard_link(self.root.resolve(log), directory.path(name.as_ref()))
+                })?;
         }
         Ok(())
     }
@@ -62,15 +114,15 @@ impl Recovery {
     /// Fails if `file`, which stays as another process has left it, is an open database in WAL mode
     /// or its log.
     pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
-        let mut pairs = self.catalog.write_ahead_logs();
-        let Some([database, _]) = pairs.find(|pair| pair.iter().any(|it| it.0 == file)) else {
+        let mut databases = self.catalog.open_databases();
+        let Some(open) = databases.find(|it| it.database == file || it.log == file) else {
             return Ok(());
         };
         Err(Error::Incompatible(format!(
             "cannot resume the program's connection to {}, because another process has that \
              database open or has changed it, and continuing would corrupt it; close it or put it \
              back as it was, or start over with a new --dir",
-            root.describe(database.0)
+            root.describe(open.database)
         )))
     }
 
@@ -80,29 +132,11 @@ impl Recovery {
         databases.any(|it| crate::policy::is_journal_of(file.path(), it))
     }
 
+    /// Returns the logs that other processes have copied into their databases since the checkpoint.
     pub(super) fn find_applied_logs(&self, root: &Root, changes: &ChangeSet) -> Vec<AppliedLog> {
-        let examine = |[database, log]: [(&Location, &Entry); 2]| {
-            let (then, name) = (log.1.status, backup_name(log.1.status.id));
-            let directories = changes.backup_directories.iter();
-            let (backup, now) = directories.rev().find_map(|it| {
-                let path = root.resolve(&changes.location(*it)?).join(&name);
-                Status::at(&path).map(|status| (path, status))
-            })?;
-            let present = Status::at(&root.resolve(database.0))?;
-            let is_applied = Status::at(&root.resolve(log.0)).is_none()
-                && (now.size, now.modified) == (then.size, then.modified)
-                && present.id.is_same_inode(database.1.status.id)
-                && changes.get(database.1.status.id).is_none()
-                && present.changed <= now.changed;
-            is_applied.then(|| AppliedLog {
-                database: database.0.clone(),
-                log: log.0.clone(),
-                backup,
-            })
-        };
-        self.catalog
-            .write_ahead_logs()
-            .filter_map(examine)
+        let databases = self.catalog.open_databases();
+        databases
+            .filter_map(|it| it.find_applied_log(root, changes))
             .collect()
     }
 }

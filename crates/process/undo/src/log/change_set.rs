@@ -11,16 +11,16 @@ use std::path::Component;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
+pub(crate) use super::authorship::Author;
+use super::authorship::TIMESTAMP_LAG;
 pub(crate) use super::node::{Access, Binding, Claim, Node};
-use super::record::{Change, ChangeKind, Event, Lease, Record, Sharing};
+use super::record::{Change, ChangeKind, Event, Lease, Record};
 use crate::backup::BeforeImage;
-use crate::stat::{MILLISECOND, Time, Version};
-use crate::{Creation, FileId, Location, Stat};
+use crate::stat::{Attributes, Time, Version};
+use crate::{Creation, FileId, Location};
 
-/// Maximum time by which the timestamps of a local file system precede the clock.
-const TIMESTAMP_LAG: Time = 10 * MILLISECOND;
 /// No path has more components. Renames by other processes can make the known names cyclic.
-pub(crate) const DEPTH_MAX: usize = 2048;
+const DEPTH_MAX: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct NodeId(usize);
@@ -31,16 +31,24 @@ impl NodeId {
     pub(crate) const ROOT: Self = Self(1);
 }
 
-/// A directory and the name of an entry.
-pub(crate) type Place = (NodeId, OsString);
+/// An entry of a directory in the change set.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place {
+    pub(crate) directory: NodeId,
+    pub(crate) name: OsString,
+}
 
-/// The author of the version of an object that a rollback finds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Author {
-    Job,
-    /// Probably the job, in the moment of its failure.
-    Unknown,
-    Other,
+impl Place {
+    pub(crate) fn new(directory: NodeId, name: OsString) -> Self {
+        Self { directory, name }
+    }
+}
+
+/// An `object` that is gaining or losing a name in `directory`.
+#[derive(Debug)]
+struct Renaming {
+    directory: NodeId,
+    object: NodeId,
 }
 
 #[derive(Debug)]
@@ -49,34 +57,32 @@ pub(crate) struct ChangeSet {
     by_id: FxHashMap<FileId, NodeId>,
     claimed: Vec<NodeId>,
     pub(crate) backup_directories: Vec<NodeId>,
+    /// For each device with a server, the bounds of the difference between its clock and ours.
     pub(crate) clocks: BTreeMap<u64, Range<Time>>,
     pub(crate) lease: Option<Lease>,
     /// The objects that have changed under the current lease.
     leased: FxHashSet<NodeId>,
-    /// The directories whose entries are changing, each with an object that gains or loses a name.
-    renamed: Vec<(NodeId, NodeId)>,
+    /// The changes of names that the next version of their directory will date.
+    renamings: Vec<Renaming>,
     /// The periods in which changes may have lost their records.
     pub(crate) unrecorded: Vec<Range<Time>>,
     pub(crate) is_forfeited: bool,
     /// Whether a rollback has preserved the data of unknown authors, and begun to change entries.
-    is_rolling_back: bool,
+    pub(super) is_rolling_back: bool,
 }
 
 impl Default for ChangeSet {
     fn default() -> Self {
-        let directory = || Node {
-            kind: libc::S_IFDIR,
-            ..Node::default()
-        };
         Self {
-            nodes: vec![directory(), directory()],
+            // These are `NodeId::WORKING` and `NodeId::ROOT`.
+            nodes: vec![Node::of_kind(libc::S_IFDIR), Node::of_kind(libc::S_IFDIR)],
             by_id: FxHashMap::default(),
             claimed: Vec::new(),
             backup_directories: Vec::new(),
             clocks: BTreeMap::new(),
             lease: None,
             leased: FxHashSet::default(),
-            renamed: Vec::new(),
+            renamings: Vec::new(),
             unrecorded: Vec::new(),
             is_forfeited: false,
             is_rolling_back: false,
@@ -104,13 +110,19 @@ impl ChangeSet {
         Some(&self[self.find(id)?])
     }
 
-    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, &Node)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.nodes
             .iter()
             .enumerate()
             .map(|(index, node)| (NodeId(index), node))
     }
 
+    /// Returns the number of objects.
+    pub(crate) fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Iterates over the old objects that the job has changed.
     pub(crate) fn claimed(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.claimed.iter().map(|it| (*it, &self[*it]))
     }
@@ -123,7 +135,11 @@ impl ChangeSet {
             .unwrap_or_default()
     }
 
-    /// Returns whether the job is changing the entry at `location`.
+    pub(crate) fn binding_at(&self, place: &Place) -> Binding {
+        self.binding(place.directory, &place.name)
+    }
+
+    /// Returns whether the job is changing the entry at `location`, or is creating a directory above it.
     pub(crate) fn is_pending(&self, location: &Location) -> bool {
         let mut binding = Binding {
             current: Some(NodeId::WORKING),
@@ -144,6 +160,16 @@ impl ChangeSet {
         location_by(node, |it| self[it].names.last())
     }
 
+    /// Returns the current location of the object `id`, if it is known and has a name.
+    pub(crate) fn location_of_file(&self, id: FileId) -> Option<Location> {
+        self.location(self.find(id)?)
+    }
+
+    /// Returns the current location of the entry at `place`.
+    pub(crate) fn location_of(&self, place: &Place) -> Option<Location> {
+        Some(self.location(place.directory)?.child(&place.name))
+    }
+
     /// Returns the location that an old `node` had before the job's changes.
     pub(crate) fn old_location(&self, node: NodeId) -> Option<Location> {
         location_by(node, |it| self[it].old_name.as_ref())
@@ -152,88 +178,18 @@ impl ChangeSet {
     /// Returns whether the job has taken the old name of `node` from it.
     pub(crate) fn was_moved(&self, node: NodeId) -> bool {
         let old_name = self[node].old_name.as_ref();
-        old_name.is_some_and(|it| self.binding(it.0, &it.1).current != Some(node))
+        old_name.is_some_and(|it| self.binding_at(it).current != Some(node))
     }
 
-    /// Converts a `period` of the job's clock to the timestamps that files on `device` get in it.
-    fn timestamps(&self, device: u64, period: &Range<Time>) -> Range<Time> {
-        let skew = self.clocks.get(&device).unwrap_or(&(-TIMESTAMP_LAG..0));
-        period.start.saturating_add(skew.start)..period.end.saturating_add(skew.end)
-    }
-
-    /// Returns whether a change with the timestamp `time` may have lost its record.
-    pub(crate) fn may_be_unrecorded(&self, node: &Node, time: Time) -> bool {
-        let device = node.id.unwrap_or_default().device;
-        let contains = |period| self.timestamps(device, period).contains(&time);
-        !node.sharing.is_contended && self.unrecorded.iter().any(contains)
-    }
-
-    /// Returns whether the timestamp `time` may be that of the unfinished change to `node`.
-    pub(crate) fn is_during_change(&self, node: &Node, time: Time) -> bool {
-        let period = 0..node.deadline.unwrap_or(Time::MAX);
-        let end = self
-            .timestamps(node.id.unwrap_or_default().device, &period)
-            .end;
-        node.change.is_some() && (node.version.changed..end).contains(&time)
-    }
-
-    /// Returns whether the job accounts for the status change time of the file `node`. Otherwise,
-    /// another process may have overwritten it and set its modification time back, as `tar` does.
-    pub(crate) fn explains_status(&self, node: &Node, now: &Stat) -> bool {
-        let time = now.version.changed;
-        // A change to any other name of the file advances that time too.
-        now.is_empty()
-            || now.links > 1
-            || self.is_rolling_back
-            || time <= node.version.changed.max(node.renamed_until)
-            || self.is_during_change(node, time)
-    }
-
-    /// Decides who has changed `node` from its recorded version to `now` (invariant 3).
-    pub(crate) fn author(&self, node: &Node, now: Version) -> Author {
-        let recorded = node.version;
-        // A power failure can return a file to an earlier version.
-        let is_earlier = (now.changed, now.size) <= (recorded.changed, recorded.size);
-        // It can also preserve a later rename, but lose data whose blocks were not allocated yet.
-        let lacks_data = now.size < recorded.size
-            && now.modified <= recorded.modified
-            && now.changed <= node.renamed_until;
-        if now.has_same_contents(recorded) || is_earlier || lacks_data {
-            return Author::Job;
-        }
-        // The program can set the first time, and `ln` or `chmod` advance the second.
-        let times = [now.modified, now.changed];
-        if let Some(change) = &node.change
-            && (change.permits(now.size) || now.size <= change.size.max(recorded.size))
-            && times.iter().any(|it| self.is_during_change(node, *it))
-        {
-            return match node.sharing {
-                Sharing {
-                    is_contended: true, ..
-                } => Author::Other,
-                Sharing {
-                    is_locked: true, ..
-                } if node.access < Access::Mapped => Author::Unknown,
-                _ if node.is_result_lost && node.access < Access::Mapped => Author::Unknown,
-                _ => Author::Job,
-            };
-        }
-        match times.iter().any(|it| self.may_be_unrecorded(node, *it)) {
-            true => Author::Unknown,
-            false => Author::Other,
-        }
-    }
-
+    /// Updates the state with the next `record` of the log.
     pub(crate) fn apply(&mut self, record: Record) {
         match record {
             Record::Found(id, kind, location) => self.on_found(id, kind, location),
             Record::Created(id, kind, version, creation) => {
-                let creation = Some(creation);
                 let node = self.add(Node {
-                    kind,
-                    creation,
+                    creation: Some(creation),
                     version,
-                    ..Node::default()
+                    ..Node::of_kind(kind)
                 });
                 self.identify(node, id);
             }
@@ -255,109 +211,76 @@ impl ChangeSet {
         }
     }
 
+    /// Ends the lease, and with it all unfinished changes. `time` is `None` if the lease was lost with
+    /// its host, so that it has lasted until it expired.
     fn on_released(&mut self, time: Option<Time>) {
         let Some(lease) = self.lease.take() else {
             return;
         };
-        if let (None, Some(since)) = (time, lease.lazy_since) {
+        let is_lost = time.is_none();
+        if is_lost && let Some(since) = lease.lazy_since {
             self.unrecorded.push(since..lease.until);
         }
-        for node in self.leased.drain() {
-            self.nodes[node.0].deadline = time.or(Some(lease.until));
-            self.nodes[node.0].is_result_lost |= time.is_none();
+        for id in self.leased.drain() {
+            let node = &mut self.nodes[id.0];
+            node.deadline = Some(time.unwrap_or(lease.until));
+            node.is_result_lost |= is_lost;
         }
     }
 
+    /// Adds the old object `id` of the file type `kind`, or a further name of a known one.
     fn on_found(&mut self, id: FileId, kind: u32, location: Option<Location>) {
-        let place = match location.as_ref().map(|it| (it, it.path().file_name())) {
-            Some((location, Some(name))) => {
-                Some((self.directory_at(&location.parent()), name.to_owned()))
-            }
-            Some((top, None)) => {
-                let node = self.directory_at(top);
-                return self.identify(node, id);
-            }
-            None => None,
-        };
+        let mut place = None;
+        if let Some(location) = location {
+            let Some(name) = location.path().file_name() else {
+                // This is the job's directory or the root of the file system.
+                let top = self.directory_at(&location);
+                return self.identify(top, id);
+            };
+            place = Some(Place::new(
+                self.directory_at(&location.parent()),
+                name.to_owned(),
+            ));
+        }
+
+        let by_identity = self.find(id).filter(|node| self[*node].kind == kind);
         // The device differs between hosts, and an overlay changes the time of creation.
-        let is_same = |it: &NodeId| {
-            let node = &self[*it];
-            node.kind == kind && node.id.is_none_or(|it| it.inode == id.inode)
+        let has_same_inode = |node: &NodeId| {
+            self[*node].kind == kind && self[*node].id.is_none_or(|it| it.inode == id.inode)
         };
-        let occupant = place
-            .as_ref()
-            .and_then(|it| self.binding(it.0, &it.1).current);
-        let known = self
-            .find(id)
-            .filter(|it| self[*it].kind == kind)
-            .or(occupant.filter(is_same));
-        let node = known.unwrap_or_else(|| {
-            self.add(Node {
-                kind,
-                ..Node::default()
-            })
-        });
+        let occupant = place.as_ref().and_then(|it| self.binding_at(it).current);
+        let known = by_identity.or(occupant.filter(has_same_inode));
+
+        let node = known.unwrap_or_else(|| self.add(Node::of_kind(kind)));
         self.identify(node, id);
         if let Some(place) = place {
             self.observe(place, Some(node));
         }
     }
 
+    /// Applies an `event` of the object `id`.
     fn on_event(&mut self, id: NodeId, event: Event) {
         let node = &mut self.nodes[id.0];
         match event {
-            Event::Claimed(version, _) if node.is_tracked() => {
-                match self.author(&self[id], version) {
-                    Author::Other => self.nodes[id.0].on_foreign_change(version),
-                    Author::Job | Author::Unknown => self.nodes[id.0].set_version(version),
-                }
-            }
-            Event::Claimed(version, attributes) => {
-                self.claimed.push(id);
-                node.version = version;
-                node.claim = Some(Box::new(Claim {
-                    version,
-                    attributes,
-                    contents: BeforeImage::new(version.size),
-                    listing: FxHashSet::default(),
-                    is_listed: false,
-                }));
-            }
+            Event::Claimed(version, attributes) => self.on_claimed(id, version, attributes),
             Event::Saved(extents) => {
                 if let Some(claim) = &mut node.claim {
-                    extents.into_iter().for_each(|it| claim.contents.insert(it));
+                    for extent in extents {
+                        claim.contents.insert(extent);
+                    }
                 }
             }
             Event::Listed(hashes) => {
                 if let Some(claim) = &mut node.claim {
+                    // An empty list ends the listing.
                     claim.is_listed |= hashes.is_empty();
                     claim.listing.extend(hashes);
                 }
             }
-            Event::Binding(name, occupant) => {
-                let occupant = occupant.and_then(|it| self.find(it));
-                occupant.inspect(|it| self.on_renaming(id, *it));
-                let binding = self.observe((id, name), occupant);
-                (binding.is_changed, binding.is_pending) = (true, true);
-                self.on_changing(
-                    id,
-                    Change {
-                        kind: ChangeKind::Write,
-                        size: 0,
-                        next_size: 0,
-                    },
-                );
-            }
-            Event::Bound(name, occupant) => self.on_bound((id, name), occupant),
+            Event::Binding(name, occupant) => self.on_binding(Place::new(id, name), occupant),
+            Event::Bound(name, occupant) => self.on_bound(Place::new(id, name), occupant),
             Event::Changing(change) => self.on_changing(id, change),
-            Event::Changed(version) => {
-                node.extend_to(version.size);
-                node.appended.remove(version.size..u64::MAX);
-                node.set_version(version);
-                for (_, entry) in self.renamed.extract_if(.., |it| it.0 == id) {
-                    self.nodes[entry.0].renamed_until = version.changed + TIMESTAMP_LAG;
-                }
-            }
+            Event::Changed(version) => self.on_changed(id, version),
             Event::Foreign(version) => node.on_foreign_change(version),
             Event::Sharing(sharing) => node.sharing = sharing,
             Event::Copied(copy) => self.identify(id, copy),
@@ -366,30 +289,60 @@ impl ChangeSet {
         }
     }
 
+    /// Adds the claim of an old object. That of a later epoch only reveals the object's version.
+    fn on_claimed(&mut self, id: NodeId, version: Version, attributes: Attributes) {
+        if self[id].is_tracked() {
+            match self.author(&self[id], version) {
+                Author::Other => self.nodes[id.0].on_foreign_change(version),
+                Author::Job | Author::Unknown => self.nodes[id.0].set_version(version),
+            }
+            return;
+        }
+        self.claimed.push(id);
+        let node = &mut self.nodes[id.0];
+        node.version = version;
+        node.claim = Some(Box::new(Claim {
+            version,
+            attributes,
+            contents: BeforeImage::new(version.size),
+            listing: FxHashSet::default(),
+            is_listed: false,
+        }));
+    }
+
+    /// Notes that the job's changes have led to `version`.
+    fn on_changed(&mut self, id: NodeId, version: Version) {
+        let node = &mut self.nodes[id.0];
+        node.extend_to(version.size);
+        node.appended.remove(version.size..u64::MAX);
+        node.set_version(version);
+        for renaming in self.renamings.extract_if(.., |it| it.directory == id) {
+            self.nodes[renaming.object.0].renamed_until = version.changed + TIMESTAMP_LAG;
+        }
+    }
+
+    /// Notes that the job is about to change the entry at `place`, which refers to `occupant`.
+    fn on_binding(&mut self, place: Place, occupant: Option<FileId>) {
+        let directory = place.directory;
+        let occupant = occupant.and_then(|id| self.find(id));
+        if let Some(occupant) = occupant {
+            self.on_renaming(directory, occupant);
+        }
+        let binding = self.observe(place, occupant);
+        binding.is_changed = true;
+        binding.is_pending = true;
+        let change = Change {
+            kind: ChangeKind::Write,
+            size: 0,
+            next_size: 0,
+        };
+        self.on_changing(directory, change);
+    }
+
     fn on_changing(&mut self, id: NodeId, change: Change) {
         let node = &mut self.nodes[id.0];
         self.is_rolling_back |= change.kind == ChangeKind::Undo && node.is_directory();
-        node.has_new_attributes |= change.kind == ChangeKind::Attributes;
-        node.access = node.access.max(match change.kind {
-            ChangeKind::Attributes | ChangeKind::Undo => Access::None,
-            ChangeKind::Append(_) => Access::Appended,
-            ChangeKind::Write => Access::Written,
-            ChangeKind::Map => Access::Mapped,
-        });
-        if let ChangeKind::Append(head) = &change.kind {
-            // A grant reports only the latest of its appends.
-            let is_first = head.offset == node.size();
-            let bytes = || {
-                if is_first {
-                    head.bytes.clone()
-                } else {
-                    Vec::new()
-                }
-            };
-            node.first_append.get_or_insert_with(bytes);
-        }
-        node.extend_to(change.size);
-        (node.change, node.deadline) = (Some(change), None);
+        node.on_changing(change);
         // The recorder's own change set has no leases.
         if self.lease.is_some() {
             self.leased.insert(id);
@@ -399,24 +352,26 @@ impl ChangeSet {
     /// Notes that `entry` gains or loses a name in `directory`, whose next version dates that.
     fn on_renaming(&mut self, directory: NodeId, entry: NodeId) {
         self.nodes[entry.0].renamed_until = Time::MAX;
-        self.renamed.push((directory, entry));
+        self.renamings.push(Renaming {
+            directory,
+            object: entry,
+        });
     }
 
+    /// Notes that the entry at `place` refers to `occupant` after the job's call.
     fn on_bound(&mut self, place: Place, occupant: Option<FileId>) {
-        let occupant = occupant.and_then(|it| self.by_id.get(&it).copied());
+        // Unlike `find`, this includes a new object that has no name yet.
+        let occupant = occupant.and_then(|id| self.by_id.get(&id).copied());
+        let previous = self.binding_at(&place).current;
         // The version of a new object already includes its first name.
-        if let Some(node) = occupant.filter(|it| !self[*it].names.is_empty()) {
-            self.on_renaming(place.0, node);
-        }
-        let previous = self.binding(place.0, &place.1).current;
         if let Some(node) = occupant
-            .filter(|_| occupant != previous)
-            .map(|it| &mut self.nodes[it.0])
-            && !node.names.is_empty()
-            && let Some(creation) = &mut node.creation
+            && !self[node].names.is_empty()
         {
-            // Creating the first name again would not find the object.
-            *creation = Creation::Other;
+            self.on_renaming(place.directory, node);
+            if occupant != previous && self[node].is_new() {
+                // Creating the first name again would not find the object.
+                self.nodes[node.0].creation = Some(Creation::Other);
+            }
         }
         let binding = self.bind(place, occupant);
         binding.was_vacated |= previous.is_some() && previous != occupant;
@@ -425,11 +380,13 @@ impl ChangeSet {
 
     /// Notes that the entry at `place` refers to `occupant` without the job having changed it.
     fn observe(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
-        let Binding { old, current, .. } = self.binding(place.0, &place.1);
+        let Binding { old, current, .. } = self.binding_at(&place);
         // Unless the job has displaced an old object, another process's change is the new baseline.
         let is_baseline = current != occupant && (old == current || old.is_none());
-        let old_occupant = occupant.filter(|it| !self[*it].is_new());
-        if let Some(node) = old_occupant.filter(|_| is_baseline) {
+        if is_baseline
+            && let Some(node) = occupant
+            && !self[node].is_new()
+        {
             self.nodes[node.0]
                 .old_name
                 .get_or_insert_with(|| place.clone());
@@ -441,36 +398,42 @@ impl ChangeSet {
         binding
     }
 
+    /// Makes the entry at `place` refer to `occupant`, and updates the names of both objects.
     fn bind(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
-        let previous = self.binding(place.0, &place.1).current;
+        let previous = self.binding_at(&place).current;
         if previous != occupant {
             if let Some(node) = previous {
                 self.nodes[node.0].names.retain(|it| *it != place);
             }
             if let Some(node) = occupant {
                 let names = &mut self.nodes[node.0].names;
+                // Most objects have one name, and there can be millions.
                 names.reserve_exact(1);
                 names.push(place.clone());
             }
         }
-        let binding = self.nodes[place.0.0].entries.entry(place.1).or_default();
+        let binding = self.nodes[place.directory.0]
+            .entries
+            .entry(place.name)
+            .or_default();
         binding.current = occupant;
         binding
     }
 
+    /// Returns the directory at `location`. Adds the missing directories on the way.
     fn directory_at(&mut self, location: &Location) -> NodeId {
         let mut directory = NodeId::WORKING;
         for component in location.path().components() {
+            if component == Component::RootDir {
+                directory = NodeId::ROOT;
+                continue;
+            }
             let name = component.as_os_str();
             directory = match self.binding(directory, name).current {
-                _ if component == Component::RootDir => NodeId::ROOT,
                 Some(known) if self[known].is_directory() => known,
                 _ => {
-                    let node = self.add(Node {
-                        kind: libc::S_IFDIR,
-                        ..Node::default()
-                    });
-                    self.observe((directory, name.to_owned()), Some(node));
+                    let node = self.add(Node::of_kind(libc::S_IFDIR));
+                    self.observe(Place::new(directory, name.to_owned()), Some(node));
                     node
                 }
             };
@@ -489,14 +452,15 @@ impl ChangeSet {
     }
 }
 
-/// Returns the location of `node`, given the place of each object.
+/// Returns the location of `node`, given the place of each object. Returns `None` if the object or
+/// a directory above it has no place.
 pub(crate) fn location_by<'a>(
     mut node: NodeId,
     place_of: impl Fn(NodeId) -> Option<&'a Place>,
 ) -> Option<Location> {
     let mut names = Vec::new();
     while node > NodeId::ROOT {
-        let (directory, name) = place_of(node).filter(|_| names.len() < DEPTH_MAX)?;
+        let Place { directory, name } = place_of(node).filter(|_| names.len() < DEPTH_MAX)?;
         names.push(name.as_os_str());
         node = *directory;
     }

@@ -25,12 +25,14 @@ use super::record::{Change, ChangeKind, Event, Head};
 use crate::access::{Inode, create_private, readable_entries};
 use crate::location::has_name_prefix;
 use crate::stat::{Time, Version};
-use crate::{BACKUP_PREFIX, FileId, Root, SharedWords};
+use crate::{BACKUP_PREFIX, FileId, Root, SharedWords, Stat};
 
 const DIRECTORY: &str = "/dev/shm";
 /// Age at which the table of a job that no longer runs on this host is deleted.
 const RETENTION: Duration = Duration::from_hours(24);
 pub(super) const RING_BYTES: u64 = 1 << 20;
+/// Maximum number of writable ranges in a grant.
+pub(crate) const RANGES_MAX: usize = (slot::WORDS - slot::RANGES) / 2;
 /// The value of a lock that this process holds.
 const RECORDER: u64 = u64::MAX;
 
@@ -157,21 +159,25 @@ impl GrantTable {
 
     /// Replaces the job's table with an empty one. It has no name if `/dev/shm` is unusable.
     pub(super) fn create(root: &Root) -> io::Result<Arc<Self>> {
-        let allocate = |file: File| {
-            // A store to a hole in a full file system would raise SIGBUS.
-            let bytes = Self::BYTES + RING_BYTES;
-            if fallocate(&file, FallocateFlags::empty(), 0, bytes).is_err() {
-                io::copy(&mut io::Read::take(io::repeat(0), bytes), &mut &file)?;
-            }
-            file.try_lock()?;
-            Self::map(file)
-        };
         Self::remove(root);
         remove_abandoned();
-        match Self::path(root).map(|it| allocate(create_private(&it)?)) {
-            Some(Ok(table)) => Ok(table),
-            _ => allocate(memfd_create("plurix-grants", MemfdFlags::CLOEXEC)?.into()),
+        if let Some(path) = Self::path(root)
+            && let Ok(table) = create_private(&path).and_then(Self::allocate)
+        {
+            return Ok(table);
         }
+        Self::allocate(memfd_create("plurix-grants", MemfdFlags::CLOEXEC)?.into())
+    }
+
+    /// Makes the empty `file` a table, and locks it against [`remove_abandoned`].
+    fn allocate(file: File) -> io::Result<Arc<Self>> {
+        // A store to a hole in a full file system would raise SIGBUS.
+        let bytes = Self::BYTES + RING_BYTES;
+        if fallocate(&file, FallocateFlags::empty(), 0, bytes).is_err() {
+            io::copy(&mut io::Read::take(io::repeat(0), bytes), &mut &file)?;
+        }
+        file.try_lock()?;
+        Self::map(file)
     }
 
     /// Opens the table that an earlier execution has left on this host.
@@ -187,11 +193,8 @@ impl GrantTable {
     /// Releases the lock at `offset` bytes if it has the value of `owner`, a thread that will not
     /// continue its call.
     pub fn release(&self, offset: u64, owner: u64) {
-        if let Some(lock) = self
-            .words
-            .get(offset as usize / 8)
-            .filter(|_| offset < Self::BYTES)
-        {
+        if offset < Self::BYTES {
+            let lock = &self.words[offset as usize / 8];
             let _ = lock.compare_exchange(owner, 0, Release, Relaxed);
         }
     }
@@ -223,18 +226,18 @@ impl GrantTable {
 
     /// Iterates over the slots that may have a grant.
     pub(crate) fn occupied(&self) -> impl Iterator<Item = Slot<'_>> {
-        let words = self
-            .occupied
-            .iter()
-            .map(|it| it.load(Acquire))
-            .enumerate()
-            .filter(|it| it.1 != 0);
-        let indexes = words.flat_map(|(word, bits)| {
-            (0..64)
-                .filter(move |it| bits >> it & 1 == 1)
-                .map(move |it| 64 * word + it)
-        });
-        indexes.map(|it| self.slot(it))
+        let bitmap = self.occupied.iter().map(|word| word.load(Acquire));
+        let nonzero = bitmap.enumerate().filter(|(_, bits)| *bits != 0);
+        nonzero.flat_map(move |(word, bits)| {
+            let set_bits = (0..64).filter(move |bit| bits & (1 << bit) != 0);
+            set_bits.map(move |bit| self.slot(64 * word + bit))
+        })
+    }
+
+    /// Iterates over the slots that have the key of file `id`.
+    pub(crate) fn slots_of(&self, id: FileId) -> impl Iterator<Item = Slot<'_>> {
+        let slots = Self::candidates(id).map(|index| self.slot(index));
+        slots.filter(move |slot| slot.belongs_to(id))
     }
 
     /// Returns the indexes of the slots that file `id` can use.
@@ -249,13 +252,16 @@ impl GrantTable {
 
     /// Adds `bytes` at `offset`, which is the end of the ring.
     pub(super) fn write_ring(&self, mut offset: u64, mut bytes: &[u8]) {
+        // The ring consists of atomic words, so each step fills the rest of one word.
         while !bytes.is_empty() {
-            let (word, start) = (self.ring_word(offset), offset as usize % 8);
+            let word = self.ring_word(offset);
+            let start = offset as usize % 8;
             let (part, rest) = bytes.split_at(bytes.len().min(8 - start));
             let mut value = word.load(Relaxed).to_le_bytes();
             value[start..][..part.len()].copy_from_slice(part);
             word.store(u64::from_le_bytes(value), Relaxed);
-            (offset, bytes) = (offset + part.len() as u64, rest);
+            offset += part.len() as u64;
+            bytes = rest;
         }
         self.header(Header::RingEnd).store(offset, Release);
     }
@@ -269,12 +275,17 @@ impl GrantTable {
     }
 }
 
+/// Opens `path` for reading and writing if it is a regular file of this user.
 fn open_own(path: &Path) -> Option<File> {
     let inode = Inode::at(path).ok()??;
     let is_own = inode.metadata.uid() == rustix::process::geteuid().as_raw();
-    (is_own && inode.metadata.is_file()).then(|| inode.open(OFlags::RDWR).ok())?
+    if !is_own || !inode.metadata.is_file() {
+        return None;
+    }
+    inode.open(OFlags::RDWR).ok()
 }
 
+/// Deletes the user's old tables that no running job has locked.
 fn remove_abandoned() {
     let entries = readable_entries(DIRECTORY);
     for path in entries.map(|it| it.path()) {
@@ -320,21 +331,65 @@ impl<'a> Slot<'a> {
             }
             std::thread::yield_now();
         }
-        Some(SlotGuard(self))
+        Some(SlotGuard { slot: self })
     }
 
+    /// Returns the file that the grant is for.
     pub(crate) fn file(self) -> FileId {
-        let device = self.get(slot::KEY + 1);
-        let device = makedev(device as u32, (device >> 32) as u32);
-        FileId::from_words([device, self.get(slot::KEY), self.get(slot::BIRTH)])
+        let numbers = self.get(slot::KEY + 1);
+        let major = numbers as u32;
+        let minor = (numbers >> 32) as u32;
+        FileId::from_words([
+            makedev(major, minor),
+            self.get(slot::KEY),
+            self.get(slot::BIRTH),
+        ])
+    }
+
+    pub(crate) fn belongs_to(self, id: FileId) -> bool {
+        [self.get(slot::KEY), self.get(slot::KEY + 1)] == id.key()
+    }
+
+    /// Returns whether a thread has made changes that are not completely recorded.
+    pub(crate) fn is_used(self) -> bool {
+        self.get(slot::USE) != 0
+    }
+
+    pub(crate) fn has_flag(self, flag: u64) -> bool {
+        self.get(slot::FLAGS) & flag != 0
+    }
+
+    /// Keeps threads from starting further writes. This needs no lock.
+    pub(crate) fn disable(self) {
+        self.word(slot::FLAGS).fetch_and(!slot::IS_ENABLED, Relaxed);
+    }
+
+    /// Iterates over the granted ranges, as far as threads may have written them.
+    pub(crate) fn written_ranges(self) -> impl Iterator<Item = Range<u64>> {
+        let start = self.get(slot::WRITTEN);
+        // A copy announces more bytes than it writes.
+        let end = self.get(slot::WRITTEN + 1).min(self.get(slot::NEXT_SIZE));
+        (slot::RANGES..slot::WORDS)
+            .step_by(2)
+            .map(move |word| self.get(word).max(start)..self.get(word + 1).min(end))
+            .filter(|range| !range.is_empty())
+    }
+
+    /// Makes the range in [`slot::WRITTEN`] empty.
+    pub(crate) fn clear_written(self) {
+        self.set(slot::WRITTEN, u64::MAX);
+        self.set(slot::WRITTEN + 1, 0);
     }
 
     /// Returns the progress of the granted writes. A thread may be writing.
     pub(crate) fn change(self) -> Change {
-        let kind = match self.get(slot::FLAGS) & slot::APPENDS {
-            _ if self.get(slot::WRITTEN + 1) == 0 => ChangeKind::Attributes,
-            0 => ChangeKind::Write,
-            _ => ChangeKind::Append(Head::default()),
+        let has_written = self.get(slot::WRITTEN + 1) != 0;
+        let kind = if !has_written {
+            ChangeKind::Attributes
+        } else if self.has_flag(slot::APPENDS) {
+            ChangeKind::Append(Head::default())
+        } else {
+            ChangeKind::Write
         };
         Change {
             kind,
@@ -345,7 +400,7 @@ impl<'a> Slot<'a> {
 
     /// Describes all granted writes. No thread may be writing.
     pub(crate) fn events(self) -> Vec<Event> {
-        if self.get(slot::USE) == 0 || self.get(slot::FLAGS) & slot::IS_UNTRACKED != 0 {
+        if !self.is_used() || self.has_flag(slot::IS_UNTRACKED) {
             return Vec::new();
         }
         let (mut change, modified) = (self.change(), self.get(slot::MODIFIED) as Time);
@@ -370,10 +425,41 @@ impl<'a> Slot<'a> {
 
 /// A slot that this process has locked.
 #[derive(Debug)]
-pub(crate) struct SlotGuard<'a>(pub(crate) Slot<'a>);
+pub(crate) struct SlotGuard<'a> {
+    pub(crate) slot: Slot<'a>,
+}
+
+impl SlotGuard<'_> {
+    /// Makes the slot a grant with `flags` for the `writable` ranges of the file with `stat`.
+    pub(crate) fn issue(&self, stat: &Stat, flags: u64, writable: &[Range<u64>]) {
+        let grant = self.slot;
+        let [inode, device] = stat.id.key();
+        grant.set(slot::KEY, inode);
+        grant.set(slot::KEY + 1, device);
+        grant.set(slot::BIRTH, stat.id.birth_word());
+        grant.set(slot::SIZE, stat.version.size);
+        grant.set(slot::NEXT_SIZE, stat.version.size);
+        // The size reveals any change to an empty file.
+        let modified = if stat.is_empty() {
+            0
+        } else {
+            stat.version.modified
+        };
+        grant.set(slot::MODIFIED, modified as u64);
+        grant.set(slot::HEAD_LENGTH, 0);
+        grant.clear_written();
+
+        for index in 0..RANGES_MAX {
+            let range = writable.get(index).unwrap_or(&(0..0));
+            grant.set(slot::RANGES + 2 * index, range.start);
+            grant.set(slot::RANGES + 2 * index + 1, range.end);
+        }
+        grant.set(slot::FLAGS, flags | slot::IS_ENABLED);
+    }
+}
 
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        self.0.set(slot::LOCK, 0);
+        self.slot.set(slot::LOCK, 0);
     }
 }

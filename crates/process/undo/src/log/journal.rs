@@ -25,6 +25,8 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Duration of a lazy lease and of an ordinary one, in addition to the time for some syncs.
 const LAZY_TERM: Time = SECOND;
 const TERM: Time = 4 * SECOND;
+/// Number of syncs whose time is added to the term of a lease.
+const SYNCS_PER_TERM: Time = 4;
 /// Maximum time between two calls of [`Journal::heartbeat`] under a lease.
 const HEARTBEAT_TIMEOUT: Time = 400 * MILLISECOND;
 /// Threads use their grants for this many cycles, about 100 ms, after a check of the lease.
@@ -43,14 +45,19 @@ struct Batch {
 struct Queue {
     /// The encoded records that the host does not have, in batches.
     batches: Vec<Vec<u8>>,
-    /// Number of bytes that are appended, that changes wait for, and that are durable.
+    /// Number of bytes of all records.
     end: u64,
+    /// Number of bytes that must be durable before the next change.
     required: u64,
+    /// Number of bytes that are durable.
     synced: u64,
-    /// The durations of the last two syncs.
-    sync_times: [Duration; 2],
-    /// The latest lease, and the value of `end` after its record.
-    lease: Option<(Lease, u64)>,
+    /// The durations of the latest sync, and of the one before.
+    latest_sync_time: Duration,
+    previous_sync_time: Duration,
+    /// The latest lease, unless it has been released.
+    lease: Option<Lease>,
+    /// The value of `end` after the record of that lease.
+    lease_end: u64,
     /// The latest lease that is durable, unless it has been released.
     durable_lease: Option<Lease>,
     failure: Option<String>,
@@ -59,7 +66,16 @@ struct Queue {
 impl Queue {
     /// Returns the time that a sync takes. A single slow one does not affect it.
     fn sync_time(&self) -> Duration {
-        self.sync_times[0].min(self.sync_times[1])
+        self.latest_sync_time.min(self.previous_sync_time)
+    }
+
+    /// Notes that a sync of `duration` has made the first `bytes` durable.
+    fn on_synced(&mut self, bytes: u64, duration: Duration) {
+        self.synced = bytes;
+        self.previous_sync_time = std::mem::replace(&mut self.latest_sync_time, duration);
+        if self.lease.is_some() && self.lease_end <= bytes {
+            self.durable_lease = self.lease;
+        }
     }
 
     fn check(&self) -> Result<()> {
@@ -93,50 +109,60 @@ impl Journal {
         let table = GrantTable::create(root).context("create the table of write grants")?;
         let id = random();
         table.header(Header::Journal).store(id, Release);
-        let (queue, position) = (Mutex::default(), Mutex::new(position));
         Ok(Self {
             host: Arc::clone(host),
             table,
             id,
-            queue,
-            position,
+            queue: Mutex::default(),
+            position: Mutex::new(position),
         })
     }
 
-    /// Logs what only the table of the previous journal has. Returns the new end of the log.
+    /// Logs the records and the granted writes that only the table of the previous journal has. Returns
+    /// the new end of the log, or `None` if this host has no table that continues the log.
     fn recover(root: &Root, host: &Arc<dyn Host>) -> Result<Option<u64>> {
-        let (Some(table), Some((_, entry))) =
-            (GrantTable::find(root), host.entry_before(u64::MAX)?)
-        else {
+        let table = GrantTable::find(root);
+        let last_entry = host.entry_before(u64::MAX)?;
+        let (Some(table), Some((_, entry))) = (table, last_entry) else {
             return Ok(None);
         };
         let last: Batch = FORMAT.decode(&entry)?;
-        let id = table.header(Header::Journal).load(Acquire);
-        let Some(tail) = table.read_ring(last.end).filter(|_| id == last.journal) else {
+        if table.header(Header::Journal).load(Acquire) != last.journal {
+            return Ok(None);
+        }
+        let Some(tail) = table.read_ring(last.end) else {
             return Ok(None);
         };
-        let queue = Mutex::new(Queue {
+
+        let queue = Queue {
             end: last.end + tail.len() as u64,
             batches: vec![tail],
             ..Queue::default()
-        });
-        let journal = Self {
+        };
+        let previous = Self {
             host: Arc::clone(host),
             table,
-            id,
-            queue,
+            id: last.journal,
+            queue: Mutex::new(queue),
             position: Mutex::default(),
         };
-        for slot in (0..slot::COUNT).map(|it| journal.table.slot(it)) {
-            for event in slot.events() {
-                journal.append(&Record::Object(slot.file(), event));
-                journal.commit()?;
+        previous.complete().map(Some)
+    }
+
+    /// Records the granted writes and the end of the lease of a journal that was killed. Returns the
+    /// new end of the log.
+    fn complete(&self) -> Result<u64> {
+        for index in 0..slot::COUNT {
+            let grant = self.table.slot(index);
+            for event in grant.events() {
+                self.append(&Record::Object(grant.file(), event));
+                self.commit()?;
             }
-            slot.set(slot::USE, 0);
+            grant.set(slot::USE, 0);
         }
-        let alive_until = journal.table.header(Header::AliveUntil).load(Acquire) as Time;
-        journal.append(&Record::Released(Some(alive_until.min(now()))));
-        journal.sync().map(Some)
+        let alive_until = self.table.header(Header::AliveUntil).load(Acquire) as Time;
+        self.append(&Record::Released(Some(alive_until.min(now()))));
+        self.sync()
     }
 
     /// Adds a record, which survives a kill from now on.
@@ -144,6 +170,7 @@ impl Journal {
         self.append_to(&mut lock(&self.queue), record);
     }
 
+    /// Encodes `record` into the last batch of the locked `queue`, and copies it to the ring.
     fn append_to(&self, queue: &mut Queue, record: &Record) {
         let batch = queue
             .batches
@@ -195,10 +222,9 @@ impl Journal {
         let is_full = queue.end > queue.synced + RING_BYTES / 2;
         drop(queue);
         if is_full {
-            self.sync().map(drop)
-        } else {
-            Ok(())
+            self.sync()?;
         }
+        Ok(())
     }
 
     /// Makes all records durable, and returns the position that follows them.
@@ -211,38 +237,43 @@ impl Journal {
         self.write(0)
     }
 
-    /// Passes all records to the host, and ensures that the first `durable_bytes` are durable.
+    /// Passes all records to the host, and ensures that the first `durable_bytes` are durable. Returns
+    /// the position of the host's next entry.
     fn write(&self, durable_bytes: u64) -> Result<u64> {
         let mut position = lock(&self.position);
         let mut queue = lock(&self.queue);
         queue.check()?;
         let needs_sync = queue.synced < durable_bytes;
         if durable_bytes > 0 && !needs_sync {
+            // Another thread's sync has covered these records.
             return Ok(*position);
         }
-        let (mut batches, total) = (std::mem::take(&mut queue.batches), queue.end);
+        let mut batches = std::mem::take(&mut queue.batches);
+        let total = queue.end;
         drop(queue);
+
+        // The host syncs only as part of an append.
         if needs_sync && batches.is_empty() {
             batches.push(Vec::new());
         }
-        let mut end = total - batches.iter().map(|it| it.len() as u64).sum::<u64>();
+        let unwritten: u64 = batches.iter().map(|batch| batch.len() as u64).sum();
+        let mut end = total - unwritten;
         let start = Instant::now();
         for records in batches {
             end += records.len() as u64;
-            let entry = FORMAT.encode(&Batch {
+            let batch = Batch {
                 journal: self.id,
                 end,
                 records: records.into(),
-            })?;
-            let appended = self.host.append(&entry, needs_sync && end == total);
+            };
+            let is_last = end == total;
+            let appended = self
+                .host
+                .append(&FORMAT.encode(&batch)?, needs_sync && is_last);
             *position = appended.inspect_err(|error| self.fail(error))?;
         }
         if needs_sync {
-            let mut queue = lock(&self.queue);
-            (queue.synced, queue.sync_times) = (total, [start.elapsed(), queue.sync_times[0]]);
-            if let Some((lease, _)) = queue.lease.filter(|it| it.1 <= total) {
-                queue.durable_lease = Some(lease);
-            }
+            lock(&self.queue).on_synced(total, start.elapsed());
         }
         Ok(*position)
     }
@@ -268,7 +299,7 @@ impl Journal {
 
     /// Returns the latest lease, unless it has been released.
     pub(crate) fn lease(&self) -> Option<Lease> {
-        lock(&self.queue).lease.map(|it| it.0)
+        lock(&self.queue).lease
     }
 
     /// Adds a lease. All changes before `lazy_since` must have their records.
@@ -276,22 +307,23 @@ impl Journal {
         self.renew_in(&mut lock(&self.queue), lazy_since);
     }
 
+    /// Like [`renew`](Self::renew), for the locked `queue`.
     fn renew_in(&self, queue: &mut Queue, lazy_since: Option<Time>) {
         let term = if lazy_since.is_some() {
             LAZY_TERM
         } else {
             TERM
         };
-        let until = now() + term + 4 * queue.sync_times[0].as_nanos() as Time;
-        let announced = lazy_since.filter(|_| !Mutant::UnannouncedLaziness.is_active());
-        self.append_to(
-            queue,
-            &Record::Lease(Lease {
-                lazy_since: announced,
-                until,
-            }),
-        );
-        queue.lease = Some((Lease { lazy_since, until }, queue.end));
+        let until = now() + term + SYNCS_PER_TERM * queue.latest_sync_time.as_nanos() as Time;
+        let lease = Lease { lazy_since, until };
+
+        let mut recorded = lease;
+        if Mutant::UnannouncedLaziness.is_active() {
+            recorded.lazy_since = None;
+        }
+        self.append_to(queue, &Record::Lease(recorded));
+        queue.lease = Some(lease);
+        queue.lease_end = queue.end;
     }
 
     /// Waits until a change may start: its required records and a current lease are durable, and
@@ -301,18 +333,19 @@ impl Journal {
             self.commit()?;
             self.host.check_lease()?;
             let mut queue = lock(&self.queue);
-            let latest = queue.lease.map(|it| it.0);
-            let lazy_since = latest.and_then(|it| it.lazy_since);
-            if let Some(lease) = queue.durable_lease.filter(is_current) {
+            let lazy_since = queue.lease.and_then(|it| it.lazy_since);
+            if let Some(durable) = queue.durable_lease.filter(is_current) {
                 self.heartbeat(0);
-                if lease.lazy_since.and(lazy_since).is_some() {
-                    self.table
-                        .header(Header::Expiry)
-                        .store(arch::cycles() + GRANT_CYCLES, Release);
+                // Grants are valid only under a lease that is lazy both now and in the durable log.
+                if durable.lazy_since.is_some() && lazy_since.is_some() {
+                    let expiry = arch::cycles() + GRANT_CYCLES;
+                    self.table.header(Header::Expiry).store(expiry, Release);
                 }
                 return Ok(());
             }
-            if !latest.as_ref().is_some_and(is_current) {
+
+            // The next iteration makes a current lease durable.
+            if !queue.lease.as_ref().is_some_and(is_current) {
                 self.renew_in(&mut queue, lazy_since);
             }
             queue.required = queue.end;

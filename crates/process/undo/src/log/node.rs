@@ -6,7 +6,7 @@ use std::ops::Range;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::change_set::{NodeId, Place};
-use super::record::{Change, ChangeKind, Head, Sharing};
+use super::record::{Change, ChangeKind, Sharing};
 use crate::backup::BeforeImage;
 use crate::stat::{Attributes, Time, Version};
 use crate::{Creation, FileId, Location, PAGE_BYTES, RangeSet, Root};
@@ -84,6 +84,19 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Returns an object of the file type `kind` of which nothing else is known.
+    pub(super) fn of_kind(kind: u32) -> Self {
+        Self {
+            kind,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the device of the object, or zero if that is unknown.
+    pub(crate) fn device(&self) -> u64 {
+        self.id.unwrap_or_default().device
+    }
+
     pub(crate) fn is_new(&self) -> bool {
         self.creation.is_some()
     }
@@ -105,14 +118,15 @@ impl Node {
     /// Returns whether the job could repeat its changes to this file without a rollback, and
     /// without harming the data of others, if its repeated appends are dropped.
     pub(crate) fn can_stay(&self) -> bool {
-        match self.creation {
-            _ if self.sharing.is_output => true,
-            Some(Creation::Open(flags)) if flags & libc::O_EXCL == 0 => {
-                self.access <= Access::Appended && flags & libc::O_TRUNC == 0
-            }
-            Some(_) => false,
-            None => self.access <= Access::Appended,
+        if self.sharing.is_output {
+            return true;
         }
+        let can_open_again = match self.creation {
+            None => true,
+            Some(Creation::Open(flags)) => flags & (libc::O_EXCL | libc::O_TRUNC) == 0,
+            Some(Creation::Directory | Creation::Other) => false,
+        };
+        can_open_again && self.access <= Access::Appended
     }
 
     /// Returns whether the job has only created or truncated this file, as is done with locks.
@@ -138,16 +152,39 @@ impl Node {
         }
     }
 
+    /// Ends the unfinished change with `version`.
     pub(super) fn set_version(&mut self, version: Version) {
         self.version = version;
         // Stores continue after a system call.
-        self.change = (self.access == Access::Mapped).then_some(Change {
-            kind: ChangeKind::Map,
-            size: version.size,
-            next_size: version.size,
-        });
+        self.change = (self.access == Access::Mapped).then(|| Change::mapping(version.size));
     }
 
+    /// Notes that the job begins or continues `change`.
+    pub(super) fn on_changing(&mut self, change: Change) {
+        self.has_new_attributes |= change.kind == ChangeKind::Attributes;
+        self.access = self.access.max(match change.kind {
+            ChangeKind::Attributes | ChangeKind::Undo => Access::None,
+            ChangeKind::Append(_) => Access::Appended,
+            ChangeKind::Write => Access::Written,
+            ChangeKind::Map => Access::Mapped,
+        });
+        if let ChangeKind::Append(head) = &change.kind
+            && self.first_append.is_none()
+        {
+            // A grant reports only the latest of its appends.
+            let is_first = head.offset == self.size();
+            self.first_append = Some(if is_first {
+                head.bytes.clone()
+            } else {
+                Vec::new()
+            });
+        }
+        self.extend_to(change.size);
+        self.change = Some(change);
+        self.deadline = None;
+    }
+
+    /// Notes that the job's writes have extended the file to `size` bytes.
     pub(super) fn extend_to(&mut self, size: u64) {
         if self.access == Access::Appended || self.sharing.is_output {
             self.appended.insert(self.size()..size);
@@ -161,24 +198,34 @@ impl Node {
     }
 }
 
+/// The bytes that an append was meant to occupy, and those that it does occupy.
+pub(crate) struct FoundAppend {
+    pub(crate) intended: Range<u64>,
+    pub(crate) actual: Range<u64>,
+}
+
 impl Change {
-    /// Returns the bytes that the latest append was meant to occupy in the file at `location`, and
-    /// those that it does occupy, if it can be found. Other processes may have appended first.
+    /// Searches the file at `location`, which has `size` bytes, for the latest append. Other processes
+    /// may have appended first. Returns `None` if this is no append, or if it cannot be found.
     pub(crate) fn find_append(
         &self,
         root: &Root,
         location: &Location,
         size: u64,
-    ) -> Option<[Range<u64>; 2]> {
-        let ChangeKind::Append(Head { offset, bytes }) = &self.kind else {
+    ) -> Option<FoundAppend> {
+        let ChangeKind::Append(head) = &self.kind else {
             return None;
         };
-        let searched = Some(*offset..size.min(offset + SEARCH_BYTES)).filter(|_| !bytes.is_empty());
-        let shift = memchr::memmem::find(&root.read(location, searched?).ok()?, bytes)? as u64;
-        Some([
-            *offset..self.next_size,
-            offset + shift..self.next_size + shift,
-        ])
+        if head.bytes.is_empty() {
+            return None;
+        }
+        let searched = head.offset..size.min(head.offset + SEARCH_BYTES);
+        let contents = root.read(location, searched).ok()?;
+        let shift = memchr::memmem::find(&contents, &head.bytes)? as u64;
+        Some(FoundAppend {
+            intended: head.offset..self.next_size,
+            actual: head.offset + shift..self.next_size + shift,
+        })
     }
 
     /// Returns whether the change can leave a file with `size` bytes.

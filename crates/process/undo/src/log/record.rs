@@ -69,6 +69,17 @@ pub(crate) struct Change {
     pub(crate) next_size: u64,
 }
 
+impl Change {
+    /// Returns the change of a file with `size` bytes to which the program can store.
+    pub(crate) fn mapping(size: u64) -> Self {
+        Self {
+            kind: ChangeKind::Map,
+            size,
+            next_size: size,
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ChangeKind {
     /// A write to the end of a log.

@@ -9,9 +9,10 @@
 //! repeat the call. If that happens to a grant, the execution fails. The next one is *cautious*: it
 //! flushes each write while backups exist.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,7 @@ use rustix::fs::fstatvfs;
 
 use super::Recorder;
 use super::contents::Target;
+use crate::backup::BackupDirectory;
 use crate::error::Context as _;
 use crate::log::record::{Note, Record};
 use crate::nfs::FileSystem;
@@ -75,21 +77,43 @@ impl Space {
     }
 }
 
+/// The space that a checkpoint would free in some backup directories.
+#[derive(Debug, Default)]
+struct Usage {
+    bytes: u64,
+    inodes: u64,
+}
+
+impl Usage {
+    fn of(directories: &[Arc<BackupDirectory>]) -> Self {
+        let mut usage = Self::default();
+        for directory in directories {
+            usage.bytes += directory.bytes.load(Relaxed);
+            usage.inodes += directory.count.load(Relaxed);
+        }
+        usage
+    }
+}
+
+/// Returns whether `error` is `ENOSPC` or `EDQUOT`.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&error.kind())
 }
 
+/// Returns whether the `result` of a system call reports a lack of space.
 fn is_full_result(result: i64) -> bool {
-    [libc::ENOSPC, libc::EDQUOT]
-        .map(i64::from)
-        .contains(&-result)
+    result == -i64::from(libc::ENOSPC) || result == -i64::from(libc::EDQUOT)
 }
 
 /// Returns whether the disk of `file` can spare `bytes` for a backup.
 pub(super) fn can_spare(file: &File, bytes: u64) -> bool {
-    !fstatvfs(file).is_ok_and(|it| {
-        it.f_blocks > 0 && it.f_bavail.saturating_mul(it.f_frsize) < bytes + bytes / 8
-    })
+    match fstatvfs(file) {
+        Ok(disk) if disk.f_blocks > 0 => {
+            disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes + bytes / 8
+        }
+        // The size of the file system is unknown.
+        _ => true,
+    }
 }
 
 impl Recorder {
@@ -104,11 +128,11 @@ impl Recorder {
         let mut state = self.state();
         let space = &mut state.space;
         space.on_written(CALL_BYTES);
-        if space.reclaiming.is_some()
-            || space.is_declined
-            || space.unchecked_bytes.saturating_add(wanted) < CHECK_BYTES
-        {
-            return space.reclaiming.is_some();
+        if space.reclaiming.is_some() {
+            return true;
+        }
+        if space.is_declined || space.unchecked_bytes.saturating_add(wanted) < CHECK_BYTES {
+            return false;
         }
         space.unchecked_bytes = 0;
         drop(state);
@@ -120,25 +144,25 @@ impl Recorder {
     }
 
     /// Returns whether the backups on some disk would exceed its free space or inodes after the
-    /// program has written `wanted` bytes.
+    /// program has written `wanted` bytes. Also updates [`Space::tight_devices`].
     fn is_short_of_space(&self, wanted: u64) -> bool {
-        let (directories, mut disks) = (self.backups.all(), BTreeMap::new());
-        for it in &directories {
-            let (_, bytes, inodes) = disks.entry(it.device).or_insert((&it.handle, 0, 0));
-            *bytes += it.bytes.load(Relaxed);
-            *inodes += it.count.load(Relaxed);
-        }
-        let (mut is_short, mut tight_devices) = (false, BTreeSet::new());
-        for (device, (handle, bytes, inodes)) in disks {
-            let Ok(disk) = fstatvfs(handle) else { continue };
-            let free = disk
-                .f_bavail
-                .saturating_mul(disk.f_frsize)
-                .saturating_sub(wanted);
-            is_short |=
-                (disk.f_blocks > 0 && free < bytes) || (disk.f_files > 0 && disk.f_favail < inodes);
+        let mut directories = self.backups.all();
+        directories.sort_by_key(|it| it.device);
+        let mut is_short = false;
+        let mut tight_devices = BTreeSet::new();
+        for on_device in directories.chunk_by(|one, next| one.device == next.device) {
+            let Ok(disk) = fstatvfs(&on_device[0].handle) else {
+                continue;
+            };
+            let backups = Usage::of(on_device);
+            let available = disk.f_bavail.saturating_mul(disk.f_frsize);
+            let free = available.saturating_sub(wanted);
+            // A file system without a limit reports a total of zero.
+            let lacks_blocks = disk.f_blocks > 0 && free < backups.bytes;
+            let lacks_inodes = disk.f_files > 0 && disk.f_favail < backups.inodes;
+            is_short |= lacks_blocks || lacks_inodes;
             if disk.f_blocks > 0 && free < ROOM_BYTES {
-                tight_devices.insert(device);
+                tight_devices.insert(on_device[0].device);
             }
         }
         self.state().space.tight_devices = tight_devices;
@@ -158,13 +182,9 @@ impl Recorder {
 
     /// Returns whether releasing backups could help a call that has failed for lack of space.
     fn can_reclaim(&self) -> bool {
-        let (mut bytes, mut count) = (0, 0);
-        for directory in self.backups.all() {
-            bytes += directory.bytes.load(Relaxed);
-            count += directory.count.load(Relaxed);
-        }
-        let is_large = count >= FORFEIT_COUNT_MIN || bytes >= FORFEIT_BYTES_MIN;
-        bytes + count > 0 && (is_large || !self.state().space.is_declined)
+        let Usage { bytes, inodes } = Usage::of(&self.backups.all());
+        let is_worth_forfeiting = inodes >= FORFEIT_COUNT_MIN || bytes >= FORFEIT_BYTES_MIN;
+        bytes + inodes > 0 && (is_worth_forfeiting || !self.state().space.is_declined)
     }
 
     /// Returns whether a call that has failed for lack of space should be repeated.
@@ -194,23 +214,22 @@ impl Recorder {
         }
         // A write is also short if a part of its buffer is inaccessible.
         let is_readable = || {
-            write
-                .emulate(|it| Ok(Ok(it.len())))
-                .is_ok_and(|it| it == length)
+            let dry_run = write.emulate(|bytes| Ok(Ok(bytes.len())));
+            dry_run.is_ok_and(|count| count == length)
         };
-        if is_full_result(result)
-            || (!write.is_transfer && (0..length).contains(&result) && is_readable())
-        {
+        let is_short = !write.is_transfer && (0..length).contains(&result);
+        if is_full_result(result) || (is_short && is_readable()) {
             return Err(ErrorKind::StorageFull.into());
         }
-        match may_fail_later {
+        if may_fail_later {
             // Closing the duplicated descriptor would flush the write too, but drop the error.
-            true => write.file.sync_data(),
-            false => Ok(()),
+            write.file.sync_data()?;
         }
+        Ok(())
     }
 
-    /// Flushes a file on a server, which has been open since before the granted writes.
+    /// Flushes a `file` on a server, which has been open since before the granted writes. If the server
+    /// rejects them, the execution fails, and the next one is cautious.
     pub(super) fn confirm_writes(&self, file: &File) -> Result<()> {
         let Err(error) = file.sync_data() else {
             return Ok(());
@@ -240,6 +259,7 @@ impl Recorder {
         }
     }
 
+    /// Makes all changes wait for a checkpoint that frees the backups.
     fn begin_reclaim(&self) {
         let space = &mut self.state().space;
         (space.reclaiming, space.is_cautious) = (Some(self.backups.all().len()), true);
@@ -274,17 +294,21 @@ impl Recorder {
     pub(super) fn enforce_budget(&self) -> Result<()> {
         let _collecting = crate::lock(&self.collecting);
         let mut state = self.state();
+        // No rollback needs the change set of a forfeited epoch, but requests refer to its nodes.
         if state.changes.is_forfeited
             && state.load.requests == 0
-            && state.changes.iter().len() > FORFEITED_NODES_MAX
+            && state.changes.len() > FORFEITED_NODES_MAX
         {
             let changes = std::mem::take(&mut state.changes);
             state.neighbors.end_epoch(&changes);
             state.changes.is_forfeited = true;
         }
-        let is_exceeded = self.journal.len() > state.space.epoch_start + LOG_BYTES_MAX;
+        let is_log_too_large = self.journal.len() > state.space.epoch_start + LOG_BYTES_MAX;
         drop(state);
-        if is_exceeded { self.forfeit() } else { Ok(()) }
+        if is_log_too_large {
+            self.forfeit()?;
+        }
+        Ok(())
     }
 
     /// Forfeits the epoch, and ends it as soon as possible.

@@ -59,66 +59,88 @@ impl Default for Load {
     }
 }
 
-/// Keeps the lease from ending.
-pub(super) struct Request<'a>(&'a Recorder);
+impl Load {
+    /// Counts a request that waits about `sync_time`. Returns whether requests have become so
+    /// frequent that changes should be lazy.
+    fn add_request(&mut self, sync_time: Duration) -> bool {
+        let leak_period = SYNC_SHARE * sync_time.max(REQUEST_TIME);
+        let leaked = self.changed_at.elapsed().div_duration_f64(leak_period);
+        self.level = (self.level - leaked).clamp(0.0, BURST) + 1.0;
+        self.level > BURST
+    }
+
+    /// Returns whether no change has ended for [`IDLE_AFTER`].
+    fn is_quiet(&self) -> bool {
+        self.changed_at.elapsed() >= IDLE_AFTER
+    }
+}
+
+/// A request in progress. It keeps the lease from ending.
+pub(super) struct Request<'a> {
+    recorder: &'a Recorder,
+}
 
 impl Drop for Request<'_> {
     fn drop(&mut self) {
-        let load = &mut self.0.state().load;
+        let load = &mut self.recorder.state().load;
         load.requests -= 1;
         load.changed_at = Instant::now();
     }
 }
 
 impl Recorder {
+    /// Returns whether changes may precede the sync of their records (invariant 2).
     pub(super) fn is_lazy(&self) -> bool {
         self.journal
             .lease()
             .is_some_and(|it| it.lazy_since.is_some())
     }
 
+    /// Takes a lease if there is none, and makes it lazy if requests are frequent.
     pub(super) fn begin_request(&self) -> Request<'_> {
         let load = &mut self.state().load;
         if !self.is_lazy() {
-            let leak_period = SYNC_SHARE * self.journal.sync_time().max(REQUEST_TIME);
-            let leaked = load.changed_at.elapsed().div_duration_f64(leak_period);
-            load.level = (load.level - leaked).clamp(0.0, BURST) + 1.0;
-            let lazy_since = (load.level > BURST).then(now);
-            if lazy_since.is_some() || self.journal.lease().is_none() {
-                self.journal.renew(lazy_since);
+            let becomes_lazy = load.add_request(self.journal.sync_time());
+            if becomes_lazy || self.journal.lease().is_none() {
+                self.journal.renew(becomes_lazy.then(now));
                 self.journal.require();
-                self.flusher.get().inspect(|it| it.unpark());
+                if let Some(flusher) = self.flusher.get() {
+                    flusher.unpark();
+                }
             }
         }
         load.requests += 1;
-        Request(self)
+        Request { recorder: self }
     }
 
     /// Starts the thread that flushes the records and renews the lease.
     pub fn start_flusher(self: &Arc<Self>) -> Result<()> {
         let recorder = Arc::clone(self);
-        let run = move || {
-            while recorder
-                .maintain()
-                .inspect_err(|error| recorder.journal.fail(error))
-                .is_ok()
-            {
-                match recorder.journal.lease() {
-                    None => std::thread::park(),
-                    Some(lease) if lease.lazy_since.is_some() => std::thread::sleep(GRANT_PERIOD),
-                    Some(_) => std::thread::park_timeout(FLUSH_PERIOD),
-                }
-            }
-        };
         let thread = std::thread::Builder::new()
             .name("plurix-undo".to_owned())
-            .spawn(run);
-        let thread = thread.context("start a thread")?;
+            .spawn(move || recorder.run_flusher())
+            .context("start a thread")?;
         self.flusher.get_or_init(|| thread.thread().clone());
         Ok(())
     }
 
-    fn maintain(&self) -> Result<()> {
+    /// Maintains the lease until an error, which makes all further changes fail.
+    fn run_flusher(&self) {
+        loop {
+            if let Err(error) = self.maintain_lease() {
+                self.journal.fail(&error);
+                return;
+            }
+            match self.journal.lease() {
+                None => std::thread::park(),
+                Some(lease) if lease.lazy_since.is_some() => std::thread::sleep(GRANT_PERIOD),
+                Some(_) => std::thread::park_timeout(FLUSH_PERIOD),
+            }
+        }
+    }
+
+    /// Flushes the records when that is due, and extends the lease and the grants.
+    fn maintain_lease(&self) -> Result<()> {
         if self.journal.lease().is_none() {
             return Ok(());
         }
@@ -129,34 +151,41 @@ impl Recorder {
             self.flush()?;
             self.enforce_budget()?;
         }
-        match self.journal.lease() {
-            Some(_) => self.journal.admit(),
-            None => Ok(()),
+        // The flush may have ended the lease.
+        if self.journal.lease().is_some() {
+            self.journal.admit()?;
         }
+        Ok(())
     }
 
     /// Makes the records of all changes so far durable, and renews or ends the lease.
     pub(crate) fn flush(&self) -> Result<()> {
         let collecting = lock(&self.collecting);
         let started_at = now();
-        let seems_idle = self.state().load.changed_at.elapsed() >= IDLE_AFTER;
+        let seems_idle = self.state().load.is_quiet();
         if seems_idle {
+            // No granted write may start between the collection and the end of the lease.
             self.journal.suspend_grants();
         }
         let are_grants_used = self.is_lazy() && self.collect_grants()?;
+
         let mut state = self.state();
         let load = &mut state.load;
         load.flushed_at = Instant::now();
         if are_grants_used {
             load.changed_at = load.flushed_at;
         }
-        let is_idle = seems_idle && load.requests == 0 && load.changed_at.elapsed() >= IDLE_AFTER;
+        let is_idle = seems_idle && load.requests == 0 && load.is_quiet();
         if is_idle && !load.has_mappings {
             self.journal.release();
         } else if self.is_lazy() {
-            self.journal.renew((!is_idle).then_some(started_at));
+            // An idle job with mappings keeps an ordinary lease.
+            let lazy_since = (!is_idle).then_some(started_at);
+            self.journal.renew(lazy_since);
         }
-        drop((state, collecting));
+        drop(state);
+        drop(collecting);
+
         self.journal.sync()?;
         self.marker.refresh(&self.root, &self.journal)
     }
@@ -195,37 +224,45 @@ impl Recorder {
         Ok(self.unsynced(&state.changes, &state.file_systems))
     }
 
+    /// Returns the files that `changes` concern. For many files, it has their file systems instead.
     fn unsynced(
         self: &Arc<Self>,
         changes: &ChangeSet,
         file_systems: &BTreeMap<u64, FileSystem>,
     ) -> Unsynced {
         let mut unsynced = Unsynced::of(Arc::clone(self));
-        let is_large = changes.is_forfeited || changes.iter().len() > Unsynced::capacity();
-        // A new object is on the file system of an old directory.
-        let mut old = changes.claimed();
-        let mut all = changes.iter();
-        let nodes: &mut dyn Iterator<Item = _> = if is_large { &mut old } else { &mut all };
-        for (id, node) in nodes.filter(|it| it.1.is_tracked()) {
-            let device = node.id.unwrap_or_default().device;
-            if self.needs_sync(file_systems.get(&device).copied())
-                && !unsynced.has_file_system(device)
-                && let Some(location) = changes.location(id)
-            {
-                let path = self.root.resolve(&location);
-                // If another process has moved the file, it is still on the same file system.
-                if is_large || !unsynced.add(&path) {
-                    unsynced.add_file_system(device, &path);
+        let needs_sync = |device| self.needs_sync(file_systems.get(&device).copied());
+        let path_to_sync = |unsynced: &Unsynced, node, device| {
+            if !needs_sync(device) || unsynced.has_file_system(device) {
+                return None;
+            }
+            Some(self.root.resolve(&changes.location(node)?))
+        };
+
+        if changes.is_forfeited || changes.len() > Unsynced::capacity() {
+            // A new object is on the file system of an old directory, which is claimed.
+            for (id, node) in changes.claimed() {
+                if let Some(path) = path_to_sync(&unsynced, id, node.device()) {
+                    unsynced.add_file_system(node.device(), &path);
                 }
             }
-        }
-        for directory in self
-            .backups
-            .all()
-            .iter()
-            .filter(|it| is_large && self.needs_sync(file_systems.get(&it.device).copied()))
-        {
-            unsynced.add_file_system(directory.device, &self.root.resolve(&directory.location));
+            for directory in self.backups.all() {
+                if needs_sync(directory.device) {
+                    unsynced
+                        .add_file_system(directory.device, &self.root.resolve(&directory.location));
+                }
+            }
+        } else {
+            for (id, node) in changes.iter().filter(|(_, node)| node.is_tracked()) {
+                let Some(path) = path_to_sync(&unsynced, id, node.device()) else {
+                    continue;
+                };
+                let exists = unsynced.add(&path);
+                if !exists {
+                    // If another process has moved the file, it is still on the same file system.
+                    unsynced.add_file_system(node.device(), &path);
+                }
+            }
         }
         unsynced
     }

@@ -4,27 +4,93 @@
 //! change set, so it can be evicted at any time, and issuing it needs no sync. A thread notes its
 //! writes in the grant's [slot], from which they are recorded periodically, or after a kill.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::time::Duration;
 
+use rustix::fs::OFlags;
+
 use super::Recorder;
-use crate::log::grant_table::{Slot, SlotGuard};
+use super::contents::Target;
+use super::write::Pattern;
+use crate::access::open_as_owner;
+use crate::log::change_set::Node;
+use crate::log::grant_table::{RANGES_MAX, Slot, SlotGuard};
 use crate::log::record::Event;
-use crate::{Error, FileId, GrantTable, Result, Stat, lock, slot};
+use crate::nfs::FileSystem;
+use crate::{Error, FileId, GrantTable, RangeSet, Result, Stat, arch, lock, procfs, slot};
 
 /// Maximum time to wait for a thread's write. The thread may itself be waiting for the caller.
 const LOCK_TIMEOUT: Duration = Duration::from_micros(500);
-pub(super) const RANGES_MAX: usize = (slot::WORDS - slot::RANGES) / 2;
 
-fn ranges(grant: Slot<'_>) -> impl Iterator<Item = Range<u64>> {
-    (slot::RANGES..slot::WORDS)
-        .step_by(2)
-        .map(move |it| grant.get(it)..grant.get(it + 1))
+/// The bytes of a file that a grant covers, and why they need no request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Coverage {
+    /// All bytes, because the file is not rolled back.
+    Untracked,
+    /// All bytes and the attributes, because a rollback deletes the file.
+    New,
+    /// All bytes, because the epoch is forfeited.
+    Forfeited,
+    /// These ranges of an old file, which are saved or follow its old end.
+    Saved(Vec<Range<u64>>),
 }
 
-fn key(grant: Slot<'_>) -> [u64; 2] {
-    [grant.get(slot::KEY), grant.get(slot::KEY + 1)]
+/// The facts that decide about the grant for a file.
+#[derive(Debug, Clone, Copy)]
+struct Candidate<'a> {
+    /// `None` if the file is not rolled back.
+    node: Option<&'a Node>,
+    /// The pattern and the start of the latest write.
+    pattern: Pattern,
+    offset: u64,
+    /// Whether repeated appends must be dropped.
+    is_filtered: bool,
+    is_forfeited: bool,
+}
+
+impl Candidate<'_> {
+    /// Returns `None` if each write needs a request.
+    fn coverage(self) -> Option<Coverage> {
+        let Some(node) = self.node else {
+            return Some(Coverage::Untracked);
+        };
+        let extends_locked_file = node.sharing.is_locked && self.pattern == Pattern::Extend;
+        if node.sharing.is_contended || self.is_filtered || extends_locked_file {
+            return None;
+        }
+        Some(match &node.claim {
+            None => Coverage::New,
+            Some(_) if self.is_forfeited => Coverage::Forfeited,
+            Some(claim) => Coverage::Saved(best_ranges(&claim.contents.writable, self.offset)),
+        })
+    }
+}
+
+/// Returns the `writable` ranges that fit into a slot: the one with `offset`, and the largest.
+fn best_ranges(writable: &RangeSet, offset: u64) -> Vec<Range<u64>> {
+    let mut ranges = Vec::from_iter(writable.iter());
+    ranges.sort_unstable_by_key(|it| Reverse((it.contains(&offset), it.end - it.start)));
+    ranges.truncate(RANGES_MAX);
+    ranges
+}
+
+/// Returns the [`slot::FLAGS`] of a grant for writes with `pattern`.
+fn grant_flags(coverage: &Coverage, pattern: Pattern, file_system: FileSystem) -> u64 {
+    let is_timed = file_system == FileSystem::Local && *coverage != Coverage::Untracked;
+    let pattern_flags = match pattern {
+        Pattern::Append => slot::APPENDS,
+        Pattern::Extend => 0,
+        Pattern::Seek if is_timed => slot::MAY_SEEK | slot::IS_TIMED,
+        Pattern::Seek => slot::MAY_SEEK,
+    };
+    let coverage_flags = match coverage {
+        Coverage::Untracked => slot::IS_UNTRACKED,
+        Coverage::New => slot::IS_NEW,
+        Coverage::Forfeited | Coverage::Saved(_) => 0,
+    };
+    pattern_flags | coverage_flags
 }
 
 impl Recorder {
@@ -35,92 +101,121 @@ impl Recorder {
 
     /// Returns whether a thread has used the grant of file `id` since its changes were recorded.
     pub(super) fn has_unrecorded_changes(&self, id: FileId) -> bool {
-        let mut slots = GrantTable::candidates(id).map(|it| self.journal.table.slot(it));
-        slots.any(|it| key(it) == id.key() && it.get(slot::USE) != 0)
+        self.journal.table.slots_of(id).any(Slot::is_used)
+    }
+
+    /// Returns whether files on `device` can get grants at present.
+    pub(super) fn can_grant(&self, device: u64, file_system: FileSystem) -> bool {
+        self.is_lazy()
+            && file_system != FileSystem::Virtual
+            && !self.must_watch_writes(device, file_system)
+    }
+
+    /// Returns whether a file server could reject granted writes to `device` later, for lack of the
+    /// space that backups occupy.
+    pub(super) fn needs_confirmation(&self, device: u64, file_system: FileSystem) -> bool {
+        file_system == FileSystem::Caching && self.has_backups_on(device)
+    }
+
+    /// Grants further writes with `pattern` to `target` if possible, at least around `offset`.
+    pub(super) fn grant_writes(
+        &self,
+        mut target: Target<'_>,
+        pattern: Pattern,
+        offset: u64,
+    ) -> Result<()> {
+        let id = target.stat.id;
+        if !self.can_grant(id.device, target.file_system) {
+            return Ok(());
+        }
+        let state = self.state();
+        let candidate = Candidate {
+            node: target.node.map(|node| &state.changes[node]),
+            pattern,
+            offset,
+            is_filtered: state.shared_logs.contains(id),
+            is_forfeited: state.changes.is_forfeited,
+        };
+        let Some(coverage) = candidate.coverage() else {
+            return Ok(());
+        };
+        drop(state);
+
+        if self.needs_confirmation(id.device, target.file_system) {
+            // Each open file description reports an error once, so the program's own may miss it.
+            let Ok(file) = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY) else {
+                return Ok(());
+            };
+            self.state().unconfirmed.insert(id, file.into());
+        }
+        let flags = grant_flags(&coverage, pattern, target.file_system);
+        self.grant(target.slot.take(), &target.stat, flags, &coverage)
+    }
+
+    /// Issues a grant with the [`slot::FLAGS`] in `flags` for a reserved file, unless no slot is
+    /// available. `previous` is the result of [`revoke`](Self::revoke).
+    pub(super) fn grant(
+        &self,
+        previous: Option<SlotGuard<'_>>,
+        stat: &Stat,
+        flags: u64,
+        coverage: &Coverage,
+    ) -> Result<()> {
+        let guard = match previous {
+            Some(guard) => Some(guard),
+            None => self.allocate_slot(stat.id)?,
+        };
+        let writable = match coverage {
+            Coverage::Saved(ranges) => ranges,
+            Coverage::Untracked | Coverage::New | Coverage::Forfeited => {
+                std::slice::from_ref(&(0..u64::MAX))
+            }
+        };
+        if let Some(guard) = guard {
+            guard.issue(stat, flags, writable);
+        }
+        Ok(())
     }
 
     /// Ends the grant of a reserved file, and records its writes. Other threads wait for the
     /// returned slot instead of making requests of their own.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if a thread is writing.
     pub(super) fn revoke(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
-        let mut slots = GrantTable::candidates(id).map(|it| self.journal.table.slot(it));
-        let Some(grant) = slots.find(|it| key(*it) == id.key()) else {
+        let Some(grant) = self.journal.table.slots_of(id).next() else {
             return Ok(None);
         };
-        grant
-            .word(slot::FLAGS)
-            .fetch_and(!slot::IS_ENABLED, Relaxed);
+        grant.disable();
         let guard = grant.lock(LOCK_TIMEOUT).ok_or(Error::Busy)?;
         // A grant without unrecorded writes can be evicted at any time.
-        if key(grant) != id.key() {
+        if !grant.belongs_to(id) {
             return Ok(None);
         }
         self.record_writes(&guard)?;
         Ok(Some(guard))
     }
 
-    /// Grants `writable` ranges of a reserved file with the [`slot::FLAGS`] in `flags`. `previous`
-    /// is the result of [`revoke`](Self::revoke).
-    pub(super) fn grant(
-        &self,
-        previous: Option<SlotGuard<'_>>,
-        stat: &Stat,
-        flags: u64,
-        writable: &[Range<u64>],
-    ) -> Result<()> {
-        let Some(guard) =
-            previous.map_or_else(|| self.allocate_slot(stat.id), |it| Ok(Some(it)))?
-        else {
-            return Ok(());
-        };
-        let (grant, [inode, device]) = (guard.0, stat.id.key());
-        // The size reveals any change to an empty file.
-        let modified = match stat.version.size {
-            0 => 0,
-            _ => stat.version.modified as u64,
-        };
-        for (word, value) in [
-            (slot::KEY, inode),
-            (slot::KEY + 1, device),
-            (slot::BIRTH, stat.id.to_words()[2]),
-            (slot::SIZE, stat.version.size),
-            (slot::NEXT_SIZE, stat.version.size),
-            (slot::MODIFIED, modified),
-            (slot::HEAD_LENGTH, 0),
-            (slot::WRITTEN, u64::MAX),
-            (slot::WRITTEN + 1, 0),
-        ] {
-            grant.set(word, value);
-        }
-        let bounds = writable
-            .iter()
-            .flat_map(|it| [it.start, it.end])
-            .chain(std::iter::repeat(0));
-        (slot::RANGES..slot::WORDS)
-            .zip(bounds)
-            .for_each(|(word, value)| grant.set(word, value));
-        grant.set(slot::FLAGS, flags | slot::IS_ENABLED);
-        Ok(())
-    }
-
-    /// Returns a slot for file `id`, preferably one whose grant is not in use.
+    /// Evicts a grant to make room for that of file `id`. Returns `None` if the victim is busy.
     fn allocate_slot(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
         let table = &self.journal.table;
-        let value = |index: &usize| {
+        let eviction_cost = |index: &usize| {
             let grant = table.slot(*index);
+            let tie_breaker = arch::cycles().wrapping_mul(slot::HASH);
             (
-                grant.get(slot::USE) != 0,
-                grant.get(slot::FLAGS) & slot::IS_ENABLED != 0,
-                crate::arch::cycles().wrapping_mul(slot::HASH),
+                grant.is_used(),
+                grant.has_flag(slot::IS_ENABLED),
+                tie_breaker,
             )
         };
         let index = GrantTable::candidates(id)
-            .min_by_key(value)
+            .min_by_key(eviction_cost)
             .unwrap_or_default();
         let Some(guard) = table.slot(index).lock(Duration::ZERO) else {
             return Ok(None);
         };
-        if guard.0.get(slot::USE) != 0 {
-            let Some(_reservation) = self.try_reserve(guard.0.file()) else {
+        if guard.slot.is_used() {
+            let Some(_reservation) = self.reservations.try_reserve(guard.slot.file()) else {
                 return Ok(None);
             };
             self.settle(&guard)?;
@@ -131,61 +226,55 @@ impl Recorder {
 
     /// Moves the writes of a grant to the log, and reports them to the inventory.
     fn record_writes(&self, guard: &SlotGuard<'_>) -> Result<()> {
-        let (grant, id) = (guard.0, guard.0.file());
+        let grant = guard.slot;
+        let id = grant.file();
         for event in grant.events() {
             self.record_event(id, event);
         }
-        // A copy announces more bytes than it writes.
-        let end = grant.get(slot::WRITTEN + 1).min(grant.get(slot::NEXT_SIZE));
-        let written = grant.get(slot::WRITTEN)..end;
+
         let mut state = self.state();
-        for range in ranges(grant).map(|it| it.start.max(written.start)..it.end.min(written.end)) {
-            if !range.is_empty() {
-                state.on_written(id, range, grant.get(slot::FLAGS) & slot::APPENDS != 0);
+        for range in grant.written_ranges() {
+            if grant.has_flag(slot::APPENDS) {
+                state.on_appended(id, range);
+            } else {
+                state.on_written(id, range);
             }
         }
         let unconfirmed = state.unconfirmed.remove(&id);
         drop(state);
+
         if let Some(file) = unconfirmed {
-            grant
-                .word(slot::FLAGS)
-                .fetch_and(!slot::IS_ENABLED, Relaxed);
+            grant.disable();
             self.confirm_writes(&file)?;
         }
         grant.set(slot::USE, 0);
-        grant.set(slot::WRITTEN, u64::MAX);
-        grant.set(slot::WRITTEN + 1, 0);
+        grant.clear_written();
         Ok(())
     }
 
     /// Records the writes of a grant together with the version that they have led to. The next
     /// write checks that version.
     fn settle(&self, guard: &SlotGuard<'_>) -> Result<()> {
-        let (grant, id) = (guard.0, guard.0.file());
+        let grant = guard.slot;
+        let id = grant.file();
         self.record_writes(guard)?;
-        if grant.get(slot::MODIFIED) != 0 {
+        let has_version = grant.get(slot::MODIFIED) != 0;
+        if has_version {
             return Ok(());
         }
-        let state = self.state();
-        let location = state
-            .changes
-            .find(id)
-            .and_then(|it| state.changes.location(it));
-        drop(state);
-        match location
-            .and_then(|it| self.root.stat(&it).ok()?)
-            .filter(|it| it.id == id)
-        {
-            Some(stat) => {
-                self.verify(&stat);
-                if self.state().neighbors.is_contended(id) {
-                    grant.set(slot::FLAGS, 0);
-                }
-                grant.set(slot::MODIFIED, stat.version.modified as u64);
-            }
-            // Another file could reuse the inode.
-            None => grant.set(slot::FLAGS, 0),
+
+        let location = self.state().changes.location_of_file(id);
+        let stat = location.and_then(|it| self.root.stat(&it).ok()?);
+        let Some(stat) = stat.filter(|it| it.id == id) else {
+            // The file has lost its name, and another file could reuse the inode.
+            grant.set(slot::FLAGS, 0);
+            return Ok(());
+        };
+        self.verify(&stat);
+        if self.state().neighbors.is_contended(id) {
+            grant.set(slot::FLAGS, 0);
         }
+        grant.set(slot::MODIFIED, stat.version.modified as u64);
         Ok(())
     }
 
@@ -193,33 +282,43 @@ impl Recorder {
     /// any is in use.
     pub(super) fn collect_grants(&self) -> Result<bool> {
         let mut is_any_used = false;
-        for grant in self
-            .journal
-            .table
-            .occupied()
-            .filter(|it| it.get(slot::LOCK) != 0 || it.get(slot::USE) != 0)
-        {
-            is_any_used = true;
-            let id = grant.file();
-            let Some(_reservation) = self.try_reserve(id).filter(|_| grant.file() == id) else {
-                continue;
-            };
-            match grant
-                .word(slot::USE)
-                .compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed)
-            {
-                Ok(_) if grant.get(slot::FLAGS) & slot::IS_UNTRACKED == 0 => {
-                    self.record_event(id, Event::Changing(grant.change()));
-                    let unconfirmed = self.state().unconfirmed.get(&id).cloned();
-                    unconfirmed.map_or(Ok(()), |it| self.confirm_writes(&it))?;
-                }
-                Err(slot::SEEN) => grant
-                    .lock(Duration::ZERO)
-                    .map_or(Ok(()), |it| self.settle(&it))?,
-                Ok(_) | Err(_) => {}
+        for grant in self.journal.table.occupied() {
+            if grant.get(slot::LOCK) != 0 || grant.is_used() {
+                is_any_used = true;
+                self.collect_grant(grant)?;
             }
         }
         Ok(is_any_used)
+    }
+
+    /// Records the progress of `grant` without blocking its writers, or settles it if no thread has
+    /// written since the previous call.
+    fn collect_grant(&self, grant: Slot<'_>) -> Result<()> {
+        let id = grant.file();
+        let Some(_reservation) = self.reservations.try_reserve(id) else {
+            return Ok(());
+        };
+        let is_evicted = grant.file() != id;
+        if is_evicted {
+            return Ok(());
+        }
+        let usage = grant.word(slot::USE);
+        match usage.compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed) {
+            Ok(_) if !grant.has_flag(slot::IS_UNTRACKED) => {
+                self.record_event(id, Event::Changing(grant.change()));
+                let unconfirmed = self.state().unconfirmed.get(&id).cloned();
+                if let Some(file) = unconfirmed {
+                    self.confirm_writes(&file)?;
+                }
+            }
+            Err(slot::SEEN) => {
+                if let Some(guard) = grant.lock(Duration::ZERO) {
+                    self.settle(&guard)?;
+                }
+            }
+            Ok(_) | Err(_) => {}
+        }
+        Ok(())
     }
 
     /// Ends all grants of a job that is paused or has ended.
@@ -230,7 +329,7 @@ impl Recorder {
         let _collecting = lock(&self.collecting);
         for grant in self.journal.table.occupied() {
             let guard = grant.lock(LOCK_TIMEOUT).ok_or(Error::Busy)?;
-            if grant.get(slot::USE) != 0 {
+            if grant.is_used() {
                 self.settle(&guard)?;
             }
             grant.set(slot::FLAGS, 0);
@@ -239,5 +338,93 @@ impl Recorder {
         self.journal.table.clear_occupied();
         self.state().unconfirmed.clear();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::change_set::ChangeSet;
+    use crate::log::record::{Record, Sharing};
+    use crate::stat::Attributes;
+
+    /// Returns a change set with a file of 100 bytes, and the identity of that file.
+    fn changes_with_file(is_old: bool, sharing: Sharing) -> (ChangeSet, FileId) {
+        let file = tempfile::tempfile().unwrap();
+        let stat = Stat::of(&file).unwrap();
+        let mut changes = ChangeSet::default();
+        changes.apply(Record::Found(stat.id, stat.kind(), None));
+        if is_old {
+            let claimed =
+                Event::Claimed(stat.version.with_size(100), Attributes::read(&file, &stat));
+            changes.apply(Record::Object(stat.id, claimed));
+        }
+        changes.apply(Record::Object(stat.id, Event::Sharing(sharing)));
+        (changes, stat.id)
+    }
+
+    #[test]
+    fn a_grant_covers_only_bytes_that_need_no_request() {
+        let private = Sharing::default();
+        let locked = Sharing {
+            is_locked: true,
+            ..private
+        };
+        let contended = Sharing {
+            is_contended: true,
+            ..private
+        };
+        let beyond_end = || Some(Coverage::Saved(Vec::from_iter(Some(100..u64::MAX))));
+        #[rustfmt::skip]
+        let cases = [
+            // is_old, sharing, pattern, is_filtered, is_forfeited, expected
+            (false, private, Pattern::Extend, false, false, Some(Coverage::New)),
+            (true, private, Pattern::Extend, false, false, beyond_end()),
+            (true, private, Pattern::Seek, false, true, Some(Coverage::Forfeited)),
+            (true, private, Pattern::Append, true, false, None),
+            (false, contended, Pattern::Append, false, false, None),
+            (true, locked, Pattern::Extend, false, false, None),
+            (true, locked, Pattern::Seek, false, false, beyond_end()),
+        ];
+        for (is_old, sharing, pattern, is_filtered, is_forfeited, expected) in cases {
+            let (changes, id) = changes_with_file(is_old, sharing);
+            let candidate = Candidate {
+                node: changes.get(id),
+                pattern,
+                offset: 0,
+                is_filtered,
+                is_forfeited,
+            };
+            assert_eq!(candidate.coverage(), expected, "{candidate:?}");
+            let untracked = Candidate {
+                node: None,
+                ..candidate
+            };
+            assert_eq!(untracked.coverage(), Some(Coverage::Untracked));
+        }
+    }
+
+    #[test]
+    fn only_tracked_local_overwrites_are_timed() {
+        use crate::slot::{APPENDS, IS_NEW, IS_TIMED, IS_UNTRACKED, MAY_SEEK};
+        use FileSystem::{Caching, Local};
+        #[rustfmt::skip]
+        let cases = [
+            (Coverage::New, Pattern::Extend, Local, IS_NEW),
+            (Coverage::New, Pattern::Append, Local, IS_NEW | APPENDS),
+            (Coverage::Forfeited, Pattern::Seek, Local, MAY_SEEK | IS_TIMED),
+            (Coverage::Forfeited, Pattern::Seek, Caching, MAY_SEEK),
+            (Coverage::Untracked, Pattern::Seek, Local, MAY_SEEK | IS_UNTRACKED),
+        ];
+        for (coverage, pattern, file_system, expected) in cases {
+            assert_eq!(grant_flags(&coverage, pattern, file_system), expected);
+        }
+    }
+
+    #[test]
+    fn the_range_of_the_latest_write_precedes_larger_ones() {
+        let writable = RangeSet::from_iter((1..=9).map(|it| it * 100..it * 101));
+        let best = best_ranges(&writable, 200);
+        assert_eq!(best, [200..202, 900..909, 800..808, 700..707]);
     }
 }

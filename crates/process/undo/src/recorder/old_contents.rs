@@ -36,9 +36,40 @@ const REQUEST_COST_BYTES: u64 = 32 << 10;
 /// The progress of saving one file in this epoch.
 #[derive(Debug, Default)]
 pub(super) struct SavedFile {
-    backup: Option<(Arc<BackupDirectory>, Arc<Location>)>,
+    backup: Option<Backup>,
     /// Number of requests for overwrites.
     requests: u64,
+}
+
+/// The hidden file that holds old contents of one file.
+#[derive(Debug, Clone)]
+struct Backup {
+    directory: Arc<BackupDirectory>,
+    location: Arc<Location>,
+}
+
+impl Backup {
+    /// Appends the `data` ranges of `source`, each at a page boundary. Returns the open backup, and
+    /// where the ranges are in it.
+    fn append(&self, source: &File, data: &RangeSet) -> io::Result<(File, Vec<Extent>)> {
+        let name = self.location.path().file_name().unwrap_or_default();
+        let file = open(&self.directory.path(name), OFlags::WRONLY)?;
+        let old_end = file.metadata()?.len();
+        let mut end = old_end;
+        let mut extents = Vec::new();
+        for range in data.iter() {
+            let offset = end.next_multiple_of(PAGE_BYTES);
+            if let Err(error) = copy_range(source, range.clone(), &file, offset) {
+                // The disk may be full, so do not keep a partial copy.
+                let _ = file.set_len(old_end);
+                return Err(error);
+            }
+            end = offset + (range.end - range.start);
+            let source = Source::Backup(Arc::clone(&self.location), offset);
+            extents.push(Extent { range, source });
+        }
+        Ok((file, extents))
+    }
 }
 
 /// Stands in for a thread whose mapping outlasts an epoch.
@@ -67,53 +98,58 @@ impl Caller for MappingOwner {
 }
 
 impl Recorder {
-    /// Returns the result of `select` for the saved contents of `target`, if it needs any.
+    /// Returns the result of `select` for the saved contents of `target`, or the default value if no
+    /// rollback needs its old contents.
     fn with_image<T: Default>(
         &self,
         target: &Target<'_>,
         select: impl FnOnce(&BeforeImage) -> T,
     ) -> T {
         let changes = &self.state().changes;
-        let claim = target.node.and_then(|it| changes[it].claim.as_ref());
-        claim
-            .filter(|_| !changes.is_forfeited)
-            .map(|it| select(&it.contents))
-            .unwrap_or_default()
+        match target.node.and_then(|node| changes[node].claim.as_ref()) {
+            Some(claim) if !changes.is_forfeited => select(&claim.contents),
+            _ => T::default(),
+        }
     }
 
     /// Saves at least the old bytes in `range`.
     pub(super) fn save(&self, target: &Target<'_>, range: Range<u64>) -> Result<()> {
         let size = target.stat.version.size;
-        if range.start >= size || !self.with_image(target, |_| true) {
+        let needs_old_contents = || self.with_image(target, |_| true);
+        if range.start >= size || !needs_old_contents() {
             return Ok(());
         }
-        let mut state = self.state();
-        let requests = &mut state.saved.entry(target.stat.id).or_default().requests;
-        *requests += 1;
+
         // A grant has room for only a few ranges, so a file with many gaps keeps causing requests.
-        let has_paid_for_all = *requests * REQUEST_COST_BYTES >= size;
+        // It is saved whole once these have cost as much as that.
+        let mut state = self.state();
+        let saved = state.saved.entry(target.stat.id).or_default();
+        saved.requests += 1;
+        let saves_whole_file = saved.requests * REQUEST_COST_BYTES >= size;
         drop(state);
-        let ranges = self.with_image(target, |image| match has_paid_for_all {
-            true => image.unsaved(0..u64::MAX),
-            false => image.to_save(range.clone()),
-        });
+        let ranges = if saves_whole_file {
+            self.with_image(target, BeforeImage::all_unsaved)
+        } else {
+            self.with_image(target, |image| image.to_save(range.clone()))
+        };
+
         let start = Instant::now();
         if let Some(directory) = self.save_ranges(target, &ranges)? {
             directory.bytes.fetch_add(ranges.len(), Relaxed);
         }
         self.host.on_saved(start.elapsed());
-        let unsaved = self.with_image(target, |it| it.unsaved(range));
+        let unsaved = self.with_image(target, |image| image.unsaved(range));
         assert!(unsaved.is_empty(), "invariant 1: old bytes are not saved");
         Ok(())
     }
 
     /// Saves all old bytes of a mapped file. A checkpoint would not free their space.
     pub(super) fn save_mapped(&self, target: &Target<'_>) -> Result<()> {
-        let ranges = self.with_image(target, |it| it.unsaved(0..u64::MAX));
+        let ranges = self.with_image(target, BeforeImage::all_unsaved);
         self.save_ranges(target, &ranges).map(drop)
     }
 
-    /// Saves `ranges`, and returns the directory whose space they occupy.
+    /// Saves `ranges` in a backup or in the log. Returns the directory of the backup, if it is used.
     fn save_ranges(
         &self,
         target: &Target<'_>,
@@ -124,62 +160,66 @@ impl Recorder {
         }
         let location = target
             .node
-            .and_then(|it| self.state().changes.location(it))
-            .unwrap_or_default();
+            .and_then(|node| self.state().changes.location(node));
+        let location = location.unwrap_or_default();
         let action = format!("save the old contents of {}", self.root.describe(&location));
         let source =
             open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).context(&action)?;
+
         let mut data = RangeSet::default();
         for range in ranges.iter() {
             data.extend(data_pages(&source, range.clone()).within(range));
         }
-        let holes = ranges.difference(&data);
-        self.record_extents(
-            target,
-            holes
-                .iter()
-                .map(|range| Extent {
-                    range,
-                    source: Source::Hole,
-                })
-                .collect(),
-        )?;
+        let hole = |range| Extent {
+            range,
+            source: Source::Hole,
+        };
+        let holes = Vec::from_iter(ranges.difference(&data).iter().map(hole));
+        self.record_extents(target, &holes)?;
+
         if data.len() > INLINE_BYTES_MAX {
             match self.copy_to_backup(target, &location, &source, &data)? {
                 Ok(directory) => return Ok(Some(directory)),
+                // The call is repeated once a checkpoint has freed space.
                 Err(error) if is_full(&error) && self.can_free_space() => {
                     return Err(error).context(action);
                 }
                 Err(_) if data.len() > LOGGED_BYTES_MAX => {
-                    return self.forfeit_until_checkpoint().map(|()| None);
+                    self.forfeit_until_checkpoint()?;
+                    return Ok(None);
                 }
                 // Bytes from a failed write or sync must not be reused.
                 Err(_) => _ = self.state().saved.remove(&target.stat.id),
             }
         }
-        for range in data
-            .chunks(INLINE_BYTES_MAX)
-            .iter()
-            .flat_map(RangeSet::iter)
-        {
+        self.copy_to_log(target, &source, &data, &action)?;
+        Ok(None)
+    }
+
+    /// Puts the `data` ranges of `source` into records. `action` describes this in an error.
+    fn copy_to_log(
+        &self,
+        target: &Target<'_>,
+        source: &File,
+        data: &RangeSet,
+        action: &str,
+    ) -> Result<()> {
+        let chunks = data.chunks(INLINE_BYTES_MAX);
+        for range in chunks.iter().flat_map(RangeSet::iter) {
             let mut bytes = vec![0; (range.end - range.start) as usize];
             match source.read_exact_at(&mut bytes, range.start) {
                 // Another process has truncated the file, which the version reveals.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                read => read.context(&action)?,
+                read => read.context(action)?,
             }
-            self.record_extents(
-                target,
-                vec![Extent {
-                    range,
-                    source: Source::Inline(bytes.into()),
-                }],
-            )?;
+            let source = Source::Inline(bytes.into());
+            self.record_extents(target, &[Extent { range, source }])?;
         }
-        Ok(None)
+        Ok(())
     }
 
-    fn record_extents(&self, target: &Target<'_>, extents: Vec<Extent>) -> Result<()> {
+    /// Records saved `extents`, which must be durable before the next change (invariant 1).
+    fn record_extents(&self, target: &Target<'_>, extents: &[Extent]) -> Result<()> {
         for chunk in extents.chunks(EXTENTS_MAX) {
             self.journal.make_room()?;
             self.record_event(target.stat.id, Event::Saved(chunk.to_vec()));
@@ -190,36 +230,47 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns this epoch's backup of `target`. If there is none, `create` makes it at a path.
+    /// Returns this epoch's backup of `target`. If there is none, `create` makes it at a path near
+    /// `location`. The inner error is the reason why there is no backup.
     fn backup_of(
         &self,
         target: &Target<'_>,
         location: &Location,
         create: impl Fn(PathBuf) -> io::Result<()>,
-    ) -> Result<io::Result<(Arc<BackupDirectory>, Arc<Location>)>> {
+    ) -> Result<io::Result<Backup>> {
         let id = target.stat.id;
         if let Some(backup) = self.state().saved.get(&id).and_then(|it| it.backup.clone()) {
             return Ok(Ok(backup));
         }
         let name = format!("contents-{:x}", random());
-        let created = self.backups.store(
-            (&self.root, &self.journal),
-            (location, id.device),
-            |directory| {
-                create(directory.path(name.as_ref()))?;
-                if self.needs_sync(Some(target.file_system)) {
-                    crate::sync::sync_file(&directory.handle)?;
-                }
-                Ok((
-                    Arc::clone(directory),
-                    Arc::new(directory.location.child(name.as_ref())),
-                ))
-            },
-        )?;
+        let created = self.store_backup(location, id.device, |directory| {
+            create(directory.path(name.as_ref()))?;
+            if self.needs_sync(Some(target.file_system)) {
+                crate::sync::sync_file(&directory.handle)?;
+            }
+            Ok(Backup {
+                directory: Arc::clone(directory),
+                location: Arc::new(directory.location.child(name.as_ref())),
+            })
+        })?;
         self.state().saved.entry(id).or_default().backup = created.as_ref().ok().cloned();
         Ok(created)
     }
 
+    /// Calls `store` with a backup directory for `file` on `device`. See
+    /// [`Backups::store`](crate::backup::Backups::store).
+    pub(crate) fn store_backup<T>(
+        &self,
+        file: &Location,
+        device: u64,
+        store: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
+    ) -> Result<io::Result<T>> {
+        self.backups
+            .store(&self.root, &self.journal, file, device, store)
+    }
+
+    /// Copies the `data` ranges of `source` to the backup of `target`, and records them. Returns the
+    /// backup's directory. After an inner error, the caller can save the bytes in another way.
     fn copy_to_backup(
         &self,
         target: &Target<'_>,
@@ -230,34 +281,21 @@ impl Recorder {
         if !super::disk_space::can_spare(source, data.len()) {
             return Ok(Err(io::ErrorKind::StorageFull.into()));
         }
-        let mut extents = Vec::new();
         let backup = self.backup_of(target, location, |path| create_private(&path).map(drop))?;
-        let copied = backup.and_then(|(directory, backup)| {
-            let copy = open(
-                &directory.path(backup.path().file_name().unwrap_or_default()),
-                OFlags::WRONLY,
-            )?;
-            let old_end = copy.metadata()?.len();
-            let mut end = old_end;
-            for range in data.iter() {
-                let offset = end.next_multiple_of(PAGE_BYTES);
-                copy_range(source, range.clone(), &copy, offset)
-                    .inspect_err(|_| drop(copy.set_len(old_end)))?;
-                end = offset + (range.end - range.start);
-                extents.push(Extent {
-                    range,
-                    source: Source::Backup(Arc::clone(&backup), offset),
-                });
-            }
+        let copied = backup.and_then(|backup| {
+            let (file, extents) = backup.append(source, data)?;
             if self.needs_sync(Some(target.file_system)) {
-                copy.sync_data()?;
+                file.sync_data()?;
             }
-            Ok(directory)
+            Ok((backup.directory, extents))
         });
-        if copied.is_ok() {
-            self.record_extents(target, extents)?;
+        match copied {
+            Ok((directory, extents)) => {
+                self.record_extents(target, &extents)?;
+                Ok(Ok(directory))
+            }
+            Err(error) => Ok(Err(error)),
         }
-        Ok(copied)
     }
 
     /// Saves a `file` that stays mapped for writing at the start of an epoch. `previous` has its
@@ -270,7 +308,7 @@ impl Recorder {
         let _request = self.begin_request();
         let target = self.target(&mut MappingOwner, file)?;
         if let Some((image, unchanged)) = previous
-            && self.with_image(&target, |it| !it.unsaved(0..u64::MAX).is_empty())
+            && self.with_image(&target, |it| !it.all_unsaved().is_empty())
         {
             self.reuse(&target, image, unchanged)?;
         }
@@ -281,50 +319,54 @@ impl Recorder {
         }
     }
 
-    /// Records the parts of an earlier `image` that still equal the file.
+    /// Links the backup of an earlier `image` into this epoch, and records the parts that still equal
+    /// the file. The `unchanged` bytes need no comparison.
     fn reuse(&self, target: &Target<'_>, image: &BeforeImage, unchanged: &RangeSet) -> Result<()> {
+        let Some((old_backup, equal)) = self.find_reusable(target, image, unchanged) else {
+            return Ok(());
+        };
+        let link = |path| fs::hard_link(self.root.resolve(&old_backup), path);
+        let Ok(new_backup) = self.backup_of(target, &old_backup.parent(), link)? else {
+            return Ok(());
+        };
+
+        let mut extents = Vec::new();
+        for Extent { range, source } in equal.iter().flat_map(|range| image.within(range)) {
+            if let Source::Backup(file, offset) = source
+                && file == old_backup
+            {
+                let source = Source::Backup(Arc::clone(&new_backup.location), offset);
+                extents.push(Extent { range, source });
+            }
+        }
+        self.record_extents(target, &extents)
+    }
+
+    /// Returns the backup of an earlier `image` if it is worth reusing, and the bytes of `target` that
+    /// do not differ from the image.
+    fn find_reusable(
+        &self,
+        target: &Target<'_>,
+        image: &BeforeImage,
+        unchanged: &RangeSet,
+    ) -> Option<(Arc<Location>, RangeSet)> {
         let size = target.stat.version.size;
-        let find = || {
-            let old = image.within(0..size).find_map(|it| match it.source {
+        let backup = image
+            .within(0..size)
+            .find_map(|extent| match extent.source {
                 Source::Backup(file, _) => Some(file),
                 Source::Hole | Source::Inline(_) => None,
             })?;
-            let file = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
-            let changed = image
-                .differences(
-                    &self.root,
-                    &file,
-                    &RangeSet::from(0..size).difference(unchanged),
-                )
-                .ok()?;
-            // A new backup is better than one that consists mostly of outdated pages.
-            let old_size = self.root.stat(&old).ok()??.version.size;
-            (old_size + changed.len() <= size * 3 / 2).then_some((old, changed))
-        };
-        let Some((old, changed)) = find() else {
-            return Ok(());
-        };
-        let Ok((_, new)) = self.backup_of(target, &old.parent(), |path| {
-            fs::hard_link(self.root.resolve(&old), path)
-        })?
-        else {
-            return Ok(());
-        };
-        let equal = RangeSet::from(0..size).difference(&changed);
-        let relink = |Extent { range, source }| match source {
-            Source::Backup(file, offset) if file == old => Some(Extent {
-                range,
-                source: Source::Backup(Arc::clone(&new), offset),
-            }),
-            _ => None,
-        };
-        self.record_extents(
-            target,
-            equal
-                .iter()
-                .flat_map(|it| image.within(it))
-                .filter_map(relink)
-                .collect(),
-        )
+        let file = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
+        let whole_file = RangeSet::from(0..size);
+        let candidates = whole_file.difference(unchanged);
+        let changed = image.differences(&self.root, &file, &candidates).ok()?;
+
+        // A new backup is better than one that consists mostly of outdated pages.
+        let backup_size = self.root.stat(&backup).ok()??.version.size;
+        if backup_size + changed.len() > size * 3 / 2 {
+            return None;
+        }
+        Some((backup, whole_file.difference(&changed)))
     }
 }

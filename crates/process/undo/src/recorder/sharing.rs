@@ -13,7 +13,7 @@ use super::{Recorder, State};
 use crate::log::change_set::{Access, ChangeSet, Node, NodeId};
 use crate::log::record::{Event, Record, Sharing};
 use crate::stat::Version;
-use crate::{Caller, FileId, Lock, Stat, policy};
+use crate::{Caller, FileId, Location, Lock, Stat, policy};
 
 /// An object is no longer contended after this many changes without one of another process.
 const SOLE_CHANGES_MIN: u32 = 128;
@@ -61,6 +61,54 @@ impl Neighbors {
         self.contended.contains_key(&id)
     }
 
+    /// Returns whether `changes` include a finished transaction on a database that other processes
+    /// may use, or the release of a lock file.
+    fn has_published_changes(&mut self, changes: &ChangeSet) -> bool {
+        let mut has_published = self.needs_checkpoint;
+        for (id, locked) in &mut self.locked {
+            if locked.lock == Lock::Range
+                && let Some(node) = changes.get(*id)
+                && node.access == Access::Written
+            {
+                if node.change.is_some() {
+                    locked.seen_at = Instant::now();
+                }
+                let is_between_transactions = locked.seen_at.elapsed() >= QUIET_AFTER;
+                has_published |= node.sharing.is_contended || is_between_transactions;
+            }
+        }
+        has_published
+    }
+
+    /// Returns the next nodes to search for conflicts, round-robin.
+    fn next_to_examine<'a>(
+        &mut self,
+        changes: &'a ChangeSet,
+    ) -> impl Iterator<Item = &'a Node> + use<'a> {
+        let first = if self.cursor < changes.len() {
+            self.cursor
+        } else {
+            0
+        };
+        self.cursor = first + EXAMINED_FILES;
+        let nodes = changes.iter().map(|(_, node)| node);
+        nodes.skip(first).take(EXAMINED_FILES)
+    }
+
+    /// Returns the files with foreign changes that a rollback could not leave in place.
+    fn blocking_files(&self, changes: &ChangeSet) -> Vec<Location> {
+        let blocks_rollback = |node: &Node| {
+            let can_stay = node.has_foreign_changes && (node.can_stay() || node.is_lock_file());
+            !can_stay && !node.sharing.is_output
+        };
+        let blocking = self
+            .conflicts
+            .iter()
+            .filter(|id| blocks_rollback(&changes[**id]));
+        blocking.filter_map(|id| changes.location(*id)).collect()
+    }
+
+    /// Retains what the next epoch needs to know, given the `changes` of the one that ends.
     pub(super) fn end_epoch(&mut self, changes: &ChangeSet) {
         if self.locked.len() + self.contended.len() > REMEMBERED_MAX {
             self.locked.retain(|id, _| changes.get(*id).is_some());
@@ -87,22 +135,21 @@ impl Recorder {
                 .is_some_and(|it| self.shared_paths.contains(&it))
     }
 
+    /// Records what is known about the other users of object `id`, if that has changed.
     fn record_sharing(&self, state: &mut State, id: FileId) {
         let sharing = Sharing {
             is_locked: state.neighbors.uses_locks(id),
             is_contended: state.neighbors.is_contended(id),
             is_output: self.root.output(id).is_some(),
         };
-        if state
-            .changes
-            .get(id)
-            .is_some_and(|it| it.sharing != sharing)
-        {
+        let recorded = state.changes.get(id).map(|node| node.sharing);
+        if recorded.is_some_and(|it| it != sharing) {
             self.record(state, Record::Object(id, Event::Sharing(sharing)));
             self.journal.require();
         }
     }
 
+    /// Notices whether another process has changed a locked file since the previous epoch.
     pub(super) fn on_claimed(&self, state: &mut State, stat: &Stat) {
         let locked = state.neighbors.locked.get(&stat.id);
         if locked.is_some_and(|it| !it.version.has_same_contents(stat.version)) {
@@ -111,6 +158,7 @@ impl Recorder {
         self.record_sharing(state, stat.id);
     }
 
+    /// Notes that another process has changed object `id` after the job did.
     pub(super) fn on_foreign_change(&self, state: &mut State, id: FileId) {
         let Some(node) = state.changes.find(id) else {
             return;
@@ -122,6 +170,7 @@ impl Recorder {
         }
     }
 
+    /// Counts a change by the job, after enough of which object `id` is no longer contended.
     pub(super) fn on_own_change(&self, state: &mut State, id: FileId) {
         if let Some(count) = state.neighbors.contended.get_mut(&id) {
             *count += 1;
@@ -138,14 +187,12 @@ impl Recorder {
         let known = self.state().neighbors.locked.get(&id).map(|it| it.lock);
         let lock = known.or_else(|| caller.lock())?;
         let state = &mut *self.state();
-        state.neighbors.locked.insert(
-            id,
-            Locked {
-                lock,
-                version,
-                seen_at: Instant::now(),
-            },
-        );
+        let locked = Locked {
+            lock,
+            version,
+            seen_at: Instant::now(),
+        };
+        state.neighbors.locked.insert(id, locked);
         self.record_sharing(state, id);
         Some(lock)
     }
@@ -155,90 +202,64 @@ impl Recorder {
         let state = &mut *self.state();
         // Libraries such as HDF5 lock the file that they are about to write.
         let is_lock_file = state.changes.get(id).is_none_or(|it| it.size() == 0);
-        let has_data = |it: &Node| it.is_tracked() && it.size() > 0 && !it.sharing.is_output;
-        state.neighbors.needs_checkpoint |=
-            is_lock_file && state.changes.iter().any(|it| has_data(it.1));
+        let has_data =
+            |node: &Node| node.is_tracked() && node.size() > 0 && !node.sharing.is_output;
+        if is_lock_file && state.changes.iter().any(|(_, node)| has_data(node)) {
+            state.neighbors.needs_checkpoint = true;
+        }
     }
 
     /// Returns whether the job has committed a transaction that other processes may build on, and
     /// that only a checkpoint can make permanent.
     pub fn has_published_changes(&self) -> bool {
-        let State {
-            changes, neighbors, ..
-        } = &mut *self.state();
-        let mut has_published = neighbors.needs_checkpoint;
-        for (id, locked) in neighbors
-            .locked
-            .iter_mut()
-            .filter(|it| it.1.lock == Lock::Range)
-        {
-            let Some(node) = changes.get(*id).filter(|it| it.access == Access::Written) else {
-                continue;
-            };
-            if node.change.is_some() {
-                locked.seen_at = Instant::now();
-            }
-            has_published |= node.sharing.is_contended || locked.seen_at.elapsed() >= QUIET_AFTER;
-        }
-        has_published
+        let state = &mut *self.state();
+        state.neighbors.has_published_changes(&state.changes)
     }
 
     /// Examines some more of the files that the job has written. Returns the names of all that are
     /// known to prevent a rollback, because another process has changed or removed them.
     pub fn find_conflicts(&self) -> Option<String> {
-        let mut state = self.state();
-        let State {
-            changes, neighbors, ..
-        } = &mut *state;
-        let first = if neighbors.cursor < changes.iter().len() {
-            neighbors.cursor
-        } else {
-            0
-        };
-        neighbors.cursor = first + EXAMINED_FILES;
-        // A job that is creating files should not compete with this for its file server.
-        let is_busy = self.is_lazy();
-        let written = changes
-            .iter()
-            .skip(first)
-            .take(EXAMINED_FILES)
-            .filter(|(_, it)| {
-                it.kind == libc::S_IFREG
-                    && it.access > Access::None
-                    && it.change.is_none()
-                    && !(is_busy && it.is_new())
-            });
-        let files = Vec::from_iter(written.filter_map(|it| it.1.id));
-        drop(state);
-        files.into_iter().for_each(|it| _ = self.examine(it));
-
+        for id in self.files_to_examine() {
+            self.examine(id);
+        }
         let state = self.state();
-        let conflicts = state.neighbors.conflicts.iter().filter(|it| {
-            let node = &state.changes[**it];
-            let can_stay = node.has_foreign_changes && (node.can_stay() || node.is_lock_file());
-            !can_stay && !node.sharing.is_output
-        });
-        let locations = Vec::from_iter(conflicts.filter_map(|it| state.changes.location(*it)));
+        let locations = state.neighbors.blocking_files(&state.changes);
         drop(state);
         let names = Vec::from_iter(locations.iter().map(|it| self.root.describe(it)));
         (!names.is_empty()).then(|| policy::summarize(&names))
     }
 
+    /// Returns some of the files that the job has written, and is not writing now.
+    fn files_to_examine(&self) -> Vec<FileId> {
+        let state = &mut *self.state();
+        // A job that is creating files should not compete with this for its file server.
+        let skips_new_files = self.is_lazy();
+        let is_worth_examining = |node: &&Node| {
+            node.kind == libc::S_IFREG
+                && node.access > Access::None
+                && node.change.is_none()
+                && !(skips_new_files && node.is_new())
+        };
+        let nodes = state.neighbors.next_to_examine(&state.changes);
+        nodes
+            .filter(is_worth_examining)
+            .filter_map(|node| node.id)
+            .collect()
+    }
+
+    /// Notes a conflict if another process has changed or removed file `id`. Returns `None` if the
+    /// file cannot be examined at present.
     fn examine(&self, id: FileId) -> Option<()> {
         let _collecting = crate::lock(&self.collecting);
-        let _reservation = self.try_reserve(id)?;
+        let _reservation = self.reservations.try_reserve(id)?;
         let _slot = self.revoke(id).ok()?;
         let node = self.state().changes.find(id)?;
         let location = self.state().changes.location(node)?;
-        match self
-            .root
-            .stat(&location)
-            .ok()?
-            .filter(|it| it.id.inode == id.inode)
-        {
-            Some(stat) => self.verify(&stat),
-            None => {
+        match self.root.stat(&location).ok()? {
+            Some(stat) if stat.id.inode == id.inode => self.verify(&stat),
+            _ => {
                 let state = &mut *self.state();
+                // A request of the job itself may have renamed the file meanwhile.
                 let is_unmoved =
                     state.load.requests == 0 && state.changes.location(node) == Some(location);
                 if is_unmoved && !state.changes[node].is_new() {

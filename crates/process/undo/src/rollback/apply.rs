@@ -5,76 +5,99 @@
 //! their names. A scan can continue from any state in between (invariant 5).
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use rustix::fs::{CWD, FallocateFlags, OFlags, RenameFlags, fallocate, renameat_with};
 
 use super::Context;
-use super::plan::{Plan, Users};
+use super::conflict_copies::{ConflictCopies, unattributed_bytes};
+use super::other_users::Users;
+use super::plan::Plan;
 use super::scan::{Occupant, Scan};
 use crate::access::{open, open_as_owner, with_owner_access};
-use crate::backup::{BackupName, Backups, Reader, Source, copy_sparse, duplicate};
+use crate::backup::{BackupName, Backups, BeforeImage, Reader, Source, copy_sparse, duplicate};
 use crate::error::Context as _;
-use crate::log::change_set::{Access, Author, Claim, NodeId, Place};
+use crate::log::change_set::{Access, Author, NodeId, Place};
 use crate::log::record::{Change, ChangeKind, Event, Leftovers, Record};
 use crate::mutant::Mutant;
 use crate::stat::set_times;
-use crate::{Error, Location, RangeSet, Result, Stat, Unsynced, procfs, random};
+use crate::warnings::name_first;
+use crate::{Error, Location, RangeSet, Result, Stat, Unsynced, procfs};
 
 /// Contents are restored in parts of this size, between which the lease is checked.
 const PART_BYTES: u64 = 1 << 20;
-/// Maximum length of a file name to which the suffix of a conflict copy is added.
-const STEM_BYTES_MAX: usize = 230;
+
+/// The result of a complete rollback.
+pub(super) struct Applied {
+    pub(super) leftovers: Leftovers,
+    /// The backup directories that the rollback itself has created.
+    pub(super) staging_directories: Vec<Location>,
+}
 
 struct Rollback<'a> {
     context: &'a Context<'a>,
+    /// Follows the objects as the rollback moves them.
     scan: Scan,
     plan: Plan,
     /// Holds old objects that are on their way back.
     staging: Backups,
-    /// The directory for data of unknown origin, once it is needed.
-    salvage_directory: Option<PathBuf>,
+    copies: ConflictCopies<'a>,
 }
 
-/// Returns what has been left in place, and the additional backup directories to delete.
-pub(super) fn apply(
-    context: &Context<'_>,
-    scan: Scan,
-    plan: Plan,
-) -> Result<(Leftovers, Vec<Location>)> {
+/// Rolls back the objects of `scan` according to `plan`.
+///
+/// # Errors
+/// [`Error::Busy`] if another process has changed or opened an object since the scan.
+pub(super) fn apply(context: &Context<'_>, scan: Scan, plan: Plan) -> Result<Applied> {
+    let copies = ConflictCopies::new(context);
     let mut rollback = Rollback {
         context,
         scan,
         plan,
         staging: Backups::default(),
-        salvage_directory: None,
+        copies,
     };
-    rollback.preserve()?;
-    let restored = rollback.announce()?;
-    restored
+    let result = rollback.run();
+    rollback.copies.warn();
+    result?;
+
+    let Rollback {
+        scan,
+        plan,
+        staging,
+        ..
+    } = rollback;
+    let kept_directories = plan
+        .kept_directories
         .iter()
-        .try_for_each(|it| rollback.restore_contents(*it))?;
-    rollback.vacate_entries()?;
-    rollback.restore_entries()?;
-    rollback.restore_metadata(&restored)?;
-    let kept = rollback.plan.kept_directories.iter();
-    rollback.plan.leftovers.directories =
-        Vec::from_iter(kept.filter_map(|it| rollback.scan.location_of(it)));
-    let staging = rollback
-        .staging
-        .all()
-        .iter()
-        .map(|it| it.location.clone())
-        .collect();
-    Ok((rollback.plan.leftovers, staging))
+        .filter_map(|place| scan.location_of(place));
+    Ok(Applied {
+        leftovers: Leftovers {
+            directories: kept_directories.collect(),
+            ..plan.leftovers
+        },
+        staging_directories: staging.all().iter().map(|it| it.location.clone()).collect(),
+    })
 }
 
 impl Rollback<'_> {
+    fn run(&mut self) -> Result<()> {
+        self.salvage_unattributed()?;
+        self.set_aside_overridden()?;
+        let restored = self.announce()?;
+        for id in &restored {
+            self.restore_contents(*id)?;
+        }
+        self.vacate_entries()?;
+        self.restore_entries()?;
+        self.restore_metadata(&restored)
+    }
+
+    /// Converts the error of a call for `location`. Interference by another process becomes
+    /// [`Error::Busy`].
     fn failure(&self, location: &Location, source: io::Error) -> Error {
         match source.kind() {
             ErrorKind::ResourceBusy | ErrorKind::AlreadyExists => Error::Busy,
@@ -85,155 +108,97 @@ impl Rollback<'_> {
         }
     }
 
-    /// Returns an `O_PATH` descriptor of `node`, and its location.
-    fn open(&self, node: NodeId) -> Result<(File, Location)> {
-        let (location, expected) = (
-            self.scan.location(node).ok_or(Error::Busy)?,
-            self.scan.found[&node].stat,
-        );
+    /// Returns an `O_PATH` descriptor of the object `id`, and its location. Fails with
+    /// [`Error::Busy`] if another process has moved or replaced it since the scan.
+    fn open(&self, id: NodeId) -> Result<(File, Location)> {
+        let location = self.scan.location(id).ok_or(Error::Busy)?;
+        let expected = self.scan.found[&id].stat;
         // The user may have replaced a directory with a symbolic link.
         let flags = if expected.is_directory() {
             OFlags::DIRECTORY
         } else {
             OFlags::NOFOLLOW
         };
-        let file = open(&self.context.root.resolve(&location), OFlags::PATH | flags).ok();
-        let is_same =
-            |it: &File| Stat::identify(it).is_ok_and(|it| it.id.inode == expected.id.inode);
-        Ok((file.filter(is_same).ok_or(Error::Busy)?, location))
+        if let Ok(file) = open(&self.context.root.resolve(&location), OFlags::PATH | flags)
+            && Stat::identify(&file).is_ok_and(|stat| stat.id.inode == expected.id.inode)
+        {
+            return Ok((file, location));
+        }
+        Err(Error::Busy)
     }
 
-    /// Copies the data that may not be the job's (invariant 3).
-    fn preserve(&mut self) -> Result<()> {
-        let is_stranded = |it: &&NodeId| {
-            self.scan
-                .found
-                .get(it)
-                .is_some_and(|it| it.names.is_empty() && it.stat.is_file())
-        };
-        let stranded = BTreeSet::from_iter(self.plan.unmoved.iter().filter(is_stranded).copied());
-        for node in &(&self.plan.salvaged - &self.plan.unmoved) | &stranded {
-            let (file, location) = self.open(node)?;
-            let ranges = match stranded.contains(&node) {
-                true => Ok((0..u64::MAX).into()),
-                false => self.unattributed_bytes(node, &file),
-            };
-            let name = self.scan.changes.old_location(node).unwrap_or(location);
-            let salvaged = ranges.and_then(|it| self.salvage(&file, &name, &it));
-            salvaged.context(format_args!(
-                "preserve {}",
-                self.context.root.describe(&name)
-            ))?;
-        }
-        for node in &self.plan.overridden {
-            let (file, location) = self.open(*node)?;
-            let old = self
-                .scan
-                .changes
-                .old_location(*node)
-                .filter(|_| location.is_hidden());
-            let name = old.unwrap_or(location);
-            self.set_aside(&name, |copy| {
-                copy_sparse(&file, &(0..u64::MAX).into(), copy)
-            })?;
-        }
-        Ok(())
-    }
+    /// Copies the discarded data whose author is unknown (invariant 3).
+    fn salvage_unattributed(&mut self) -> Result<()> {
+        let root = self.context.root;
+        // These files stay among the backups, and would be deleted with them.
+        let mut stranded = self.plan.unmoved.clone();
+        stranded.retain(|id| {
+            let found = self.scan.found.get(id);
+            found.is_some_and(|found| found.names.is_empty() && found.stat.is_file())
+        });
+        let discarded = &self.plan.salvaged - &self.plan.unmoved;
 
-    fn unattributed_bytes(&self, node: NodeId, file: &File) -> io::Result<RangeSet> {
-        let (node, size) = (
-            &self.scan.changes[node],
-            self.scan.found[&node].stat.version.size,
-        );
-        let Some(claim) = &node.claim else {
-            let has_grown = node.size() < size && !node.is_unattributed && !node.sharing.is_locked;
-            return Ok(RangeSet::from(if has_grown {
-                node.size()..size
+        for &id in discarded.union(&stranded) {
+            let (file, location) = self.open(id)?;
+            let ranges = if stranded.contains(&id) {
+                Ok(RangeSet::from(0..u64::MAX))
             } else {
-                0..size
-            }));
-        };
-        let file = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
-        let mut ranges = claim
-            .contents
-            .differences(self.context.root, &file, &(0..size).into())?;
-        match ranges.is_empty() && node.size() < size {
-            true => ranges.insert(node.size()..size),
-            false => ranges.insert(claim.version.size..size),
+                let size = self.scan.found[&id].stat.version.size;
+                unattributed_bytes(root, &self.scan.changes[id], &file, size)
+            };
+            let name = self.scan.changes.old_location(id).unwrap_or(location);
+            let salvaged = ranges.and_then(|ranges| self.copies.salvage(&file, &name, &ranges));
+            salvaged.context(format_args!("preserve {}", root.describe(&name)))?;
         }
-        // A part of a database is useless.
-        Ok(if node.sharing.is_locked && node.access < Access::Mapped {
-            (0..size).into()
-        } else {
-            ranges
-        })
-    }
-
-    fn salvage(&mut self, file: &File, name: &Location, ranges: &RangeSet) -> io::Result<()> {
-        if ranges.is_empty() || Mutant::NoSalvage.is_active() {
-            return Ok(());
-        }
-        let directory = match &self.salvage_directory {
-            Some(directory) => directory,
-            None => self
-                .salvage_directory
-                .insert(create_salvage_directory(self.context)?),
-        };
-        let mut path = directory.join(name.path().strip_prefix("/").unwrap_or(name.path()));
-        if path.exists() || fs::create_dir_all(path.with_file_name("")).is_err() {
-            path = directory.join(conflict_name(name).path().file_name().unwrap_or_default());
-        }
-        copy_sparse(file, ranges, &path)
-    }
-
-    /// Preserves the object at `location` by letting `save` create it at another path.
-    fn set_aside(
-        &self,
-        location: &Location,
-        save: impl FnOnce(&Path) -> io::Result<()>,
-    ) -> Result<()> {
-        let (root, copy) = (self.context.root, conflict_name(location));
-        self.context.journal.admit()?;
-        save(&root.resolve(&copy)).context(format_args!("preserve {}", root.describe(location)))?;
-        self.context.host.warn(format!(
-            "{} is preserved as {}",
-            root.describe(location),
-            root.describe(&copy)
-        ));
         Ok(())
     }
 
-    /// Records that the rollback changes old objects. Returns those that get their old version.
+    /// Copies the files that the user wants rolled back although another process has changed them.
+    fn set_aside_overridden(&mut self) -> Result<()> {
+        let whole_file = RangeSet::from(0..u64::MAX);
+        for &id in &self.plan.overridden {
+            let (file, location) = self.open(id)?;
+            let name = self.scan.name_for_user(id, &location);
+            self.copies
+                .set_aside(&name, |copy| copy_sparse(&file, &whole_file, copy))?;
+        }
+        Ok(())
+    }
+
+    /// Records durably that the rollback changes old objects, so that the next attempt does not
+    /// take these changes for those of another process. Returns the objects that get their old
+    /// version.
     fn announce(&self) -> Result<BTreeSet<NodeId>> {
-        let (journal, mut restored) = (self.context.journal, BTreeSet::new());
+        let journal = self.context.journal;
+        let mut restored = BTreeSet::new();
         journal.renew(None);
         for (id, found) in &self.scan.found {
             let node = &self.scan.changes[*id];
-            let (Some(recorded), Some(claim)) = (node.id, &node.claim) else {
+            let (Some(file_id), Some(claim)) = (node.id, &node.claim) else {
                 continue;
             };
             let is_foreign = self.scan.author(*id) == Author::Other
                 && !self.plan.overridden.contains(id)
                 && !self.plan.messages.contains_key(id);
+            let stays = self.plan.unrestored.contains(id);
             assert!(
-                !is_foreign || !found.stat.is_file() || self.plan.unrestored.contains(id),
+                !is_foreign || !found.stat.is_file() || stays,
                 "invariant 3: the plan discards foreign data"
             );
-            if is_foreign || self.plan.unrestored.contains(id) {
+            if is_foreign || stays {
                 continue;
             }
+
             restored.insert(*id);
-            let change = Change {
-                kind: ChangeKind::Undo,
-                size: found.stat.version.size,
-                next_size: claim.version.size,
-            };
             if !Mutant::UnrecordedRollback.is_active() {
-                journal.append(&Record::Object(
-                    recorded,
-                    Event::Changed(found.stat.version),
-                ));
-                journal.append(&Record::Object(recorded, Event::Changing(change)));
+                let present = found.stat.version;
+                let undo = Change {
+                    kind: ChangeKind::Undo,
+                    size: present.size,
+                    next_size: claim.version.size,
+                };
+                journal.append(&Record::Object(file_id, Event::Changed(present)));
+                journal.append(&Record::Object(file_id, Event::Changing(undo)));
                 journal.make_room()?;
             }
         }
@@ -242,33 +207,35 @@ impl Rollback<'_> {
         Ok(restored)
     }
 
-    /// Fails if another process has written or opened the file `node` since the scan. Otherwise,
-    /// opening it waits until `file` is closed, if the file system supports that.
-    fn check_unchanged(&self, node: NodeId, file: &File, may_have_users: bool) -> Result<()> {
+    /// Fails with [`Error::Busy`] if another process has written the `file` of object `id` since
+    /// the scan, unless the user has overridden its conflict. Returns the file's other users. New
+    /// ones wait until `file` is closed, if the file system supports that.
+    fn check_unchanged(&self, id: NodeId, file: &File) -> Result<Users> {
         let users = Users::of(file);
-        let is_unchanged = Stat::of(file).is_ok_and(|it| {
-            it.version
-                .has_same_contents(self.scan.found[&node].stat.version)
-        });
-        let is_free =
-            may_have_users || users != Users::Writers || self.plan.locks.contains_key(&node);
-        match is_unchanged && is_free || self.plan.overridden.contains(&node) {
-            true => Ok(()),
-            false => Err(Error::Busy),
+        let scanned = self.scan.found[&id].stat.version;
+        let is_unchanged = Stat::of(file).is_ok_and(|now| now.version.has_same_contents(scanned));
+        if !is_unchanged && !self.plan.overridden.contains(&id) {
+            return Err(Error::Busy);
         }
+        Ok(users)
     }
 
+    /// Gives the object `id` its old size, bytes and modification time, if it is a written file.
     fn restore_contents(&self, id: NodeId) -> Result<()> {
-        let (node, stat) = (&self.scan.changes[id], self.scan.found[&id].stat);
-        let is_written = |it: &&Claim| {
-            stat.is_file()
-                && (node.access > Access::None
-                    || it.version.size != stat.version.size
-                    || it.contents.within(0..u64::MAX).next().is_some())
-        };
-        let Some(claim) = node.claim.as_deref().filter(is_written) else {
+        let Context { root, journal, .. } = *self.context;
+        let node = &self.scan.changes[id];
+        let stat = self.scan.found[&id].stat;
+        let Some(claim) = &node.claim else {
             return Ok(());
         };
+        let old_size = claim.version.size;
+        let is_written = node.access > Access::None
+            || stat.version.size != old_size
+            || !claim.contents.is_empty();
+        if !stat.is_file() || !is_written {
+            return Ok(());
+        }
+
         let (handle, location) = self.open(id)?;
         let fail = |error| self.failure(&location, error);
         let reopen = |access| open_as_owner(&procfs::path_of(&handle), access);
@@ -276,39 +243,13 @@ impl Rollback<'_> {
             .or_else(|_| reopen(OFlags::WRONLY))
             .map_err(fail)?;
         // Opening can take longer than the lease lasts.
-        self.context.journal.admit()?;
-        // A descriptor for writing cannot tell readers from writers.
-        self.check_unchanged(id, &file, true)?;
-        file.set_len(claim.version.size).map_err(fail)?;
-        let root = self.context.root;
-        root.rewind_outputs(stat.id, claim.version.size)
-            .map_err(fail)?;
-        let mut reader = Reader::new(self.context.root);
-        for extent in claim.contents.within(0..u64::MAX) {
-            let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            if matches!(extent.source, Source::Hole)
-                && fallocate(
-                    &file,
-                    hole,
-                    extent.range.start,
-                    extent.range.end - extent.range.start,
-                )
-                .is_ok()
-            {
-                continue;
-            }
-            for part in RangeSet::from(extent.range).chunks(PART_BYTES) {
-                let different = claim
-                    .contents
-                    .differences(self.context.root, &file, &part)
-                    .map_err(fail)?;
-                self.context.journal.admit()?;
-                for extent in different.iter().flat_map(|it| claim.contents.within(it)) {
-                    file.write_all_at(reader.read(&extent).map_err(fail)?, extent.range.start)
-                        .map_err(fail)?;
-                }
-            }
-        }
+        journal.admit()?;
+        // The users are ignored, because a descriptor for writing cannot tell readers from writers.
+        self.check_unchanged(id, &file)?;
+
+        file.set_len(old_size).map_err(fail)?;
+        root.rewind_outputs(stat.id, old_size).map_err(fail)?;
+        self.write_old_bytes(&file, &location, &claim.contents)?;
         match self.plan.messages.get(&id) {
             Some(messages) => root.append_to_output(stat.id, messages).map_err(fail)?,
             None => set_times(&handle, None, Some(claim.version.modified)),
@@ -316,24 +257,46 @@ impl Rollback<'_> {
         // An exact version lets the next attempt notice other writers again.
         if !Mutant::UnrecordedRollback.is_active() {
             let restored = Event::Changed(Stat::of(&file).map_err(fail)?.version);
-            self.context
-                .journal
-                .append(&Record::Object(node.id.unwrap_or_default(), restored));
+            journal.append(&Record::Object(node.id.unwrap_or_default(), restored));
+        }
+        Ok(())
+    }
+
+    /// Writes the pages of `old` in which the `file` at `location` differs.
+    fn write_old_bytes(&self, file: &File, location: &Location, old: &BeforeImage) -> Result<()> {
+        let Context { root, journal, .. } = *self.context;
+        let fail = |error| self.failure(location, error);
+        let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let mut reader = Reader::new(root);
+        for extent in old.extents() {
+            // A file system that cannot punch a hole gets zeros.
+            if matches!(extent.source, Source::Hole)
+                && fallocate(file, punch_hole, extent.range.start, extent.len()).is_ok()
+            {
+                continue;
+            }
+            for part in RangeSet::from(extent.range).chunks(PART_BYTES) {
+                let different = old.differences(root, file, &part).map_err(fail)?;
+                journal.admit()?;
+                for pages in different.iter().flat_map(|range| old.within(range)) {
+                    let bytes = reader.read(&pages).map_err(fail)?;
+                    file.write_all_at(bytes, pages.range.start).map_err(fail)?;
+                }
+            }
         }
         Ok(())
     }
 
     /// Runs `change` for the path of `place`, even if the program has made its directory read-only.
+    /// The inner result is that of `change`.
     fn change_entry(
         &self,
         place: &Place,
         change: impl Fn(&Path) -> io::Result<()>,
     ) -> Result<io::Result<()>> {
-        let (directory, _) = self.open(place.0)?;
-        let (parent, path) = (
-            procfs::path_of(&directory),
-            procfs::path_of(&directory).join(&place.1),
-        );
+        let (directory, _) = self.open(place.directory)?;
+        let parent = procfs::path_of(&directory);
+        let path = parent.join(&place.name);
         Ok(match change(&path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 with_owner_access(&parent, || change(&path))
@@ -342,52 +305,53 @@ impl Rollback<'_> {
         })
     }
 
+    /// Frees all names that refer to other objects than at the checkpoint, and that the plan does
+    /// not keep. The entries of a directory precede the directory.
     fn vacate_entries(&mut self) -> Result<()> {
         for (place, occupant) in std::mem::take(&mut self.scan.entries).into_iter().rev() {
             let location = self.scan.location_of(&place).ok_or(Error::Busy)?;
             if self.plan.displaced.contains(&place) {
-                self.set_aside(&location, |copy| {
-                    rename(&self.context.root.resolve(&location), copy)
-                })?;
-                continue;
-            }
-            let Occupant::Node(node) = occupant else {
-                continue;
-            };
-            if self.plan.kept_entries.contains(&place)
-                || self.scan.changes.binding(place.0, &place.1).old == Some(node)
+                let path = self.context.root.resolve(&location);
+                self.copies
+                    .set_aside(&location, |copy| rename(&path, copy))?;
+            } else if let Occupant::Node(id) = occupant
+                && !self.plan.kept_entries.contains(&place)
+                && self.scan.changes.binding_at(&place).old != Some(id)
             {
-                continue;
-            }
-            self.context.journal.admit()?;
-            let found = &self.scan.found[&node];
-            let has_other_link =
-                !found.stat.is_directory() && found.names.len() + found.backups.len() > 1;
-            let backup = match self.scan.changes[node].is_new() || has_other_link {
-                true => self.remove(node, &place, &location).map(|()| None)?,
-                false => Some(self.stage(node, &place, &location)?),
-            };
-            if let Some(found) = self.scan.found.get_mut(&node) {
-                found.names.retain(|it| *it != place);
-                found.backups.extend(backup);
+                self.vacate(id, &place, &location)?;
             }
         }
         Ok(())
     }
 
-    fn remove(&mut self, node: NodeId, place: &Place, location: &Location) -> Result<()> {
-        let stat = self.scan.found[&node].stat;
-        // Closing the lock's descriptor later would make NFS rename the file instead.
-        self.plan
-            .locks
-            .retain(|id, _| *id != node || !self.scan.changes[node].is_new());
-        if stat.is_file()
-            && self.scan.changes[node].is_new()
-            && !self.plan.unrestored.contains(&node)
-        {
-            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-            if let Ok(file) = open(&self.context.root.resolve(location), flags) {
-                self.check_unchanged(node, &file, false)?;
+    /// Takes the name at `place` from the object `id`. An old object that would be lost without
+    /// that name moves among the backups.
+    fn vacate(&mut self, id: NodeId, place: &Place, location: &Location) -> Result<()> {
+        self.context.journal.admit()?;
+        let found = &self.scan.found[&id];
+        let has_other_link =
+            !found.stat.is_directory() && found.names.len() + found.backups.len() > 1;
+        let backup = if self.scan.changes[id].is_new() || has_other_link {
+            self.remove(id, place, location)?;
+            None
+        } else {
+            Some(self.stage(id, place, location)?)
+        };
+        if let Some(found) = self.scan.found.get_mut(&id) {
+            found.names.retain(|name| name != place);
+            found.backups.extend(backup);
+        }
+        Ok(())
+    }
+
+    /// Deletes the name at `place` of the object `id`. A directory that is not empty stays.
+    fn remove(&mut self, id: NodeId, place: &Place, location: &Location) -> Result<()> {
+        let stat = self.scan.found[&id].stat;
+        if self.scan.changes[id].is_new() {
+            // Closing the lock's descriptor later would make NFS rename the file instead.
+            self.plan.locks.remove(&id);
+            if stat.is_file() && !self.plan.unrestored.contains(&id) {
+                self.check_unused(id, location)?;
             }
         }
         let remove = |path: &Path| {
@@ -397,37 +361,47 @@ impl Rollback<'_> {
                 fs::remove_file(path)
             }
         };
-        match self.change_entry(place, remove)? {
-            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
-                self.plan.kept_directories.push(place.clone());
+        if let Err(error) = self.change_entry(place, remove)? {
+            match error.kind() {
+                ErrorKind::DirectoryNotEmpty => self.plan.kept_directories.push(place.clone()),
+                ErrorKind::NotFound => {}
+                _ => return Err(self.failure(location, error)),
             }
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(self.failure(location, error));
-            }
-            _ => {}
         }
         Ok(())
     }
 
-    /// Moves the old object at `place` among the backups, and returns its new location.
-    fn stage(&self, node: NodeId, place: &Place, location: &Location) -> Result<Location> {
-        let name = BackupName {
-            id: self.scan.changes[node].id.unwrap_or_default(),
-            origin: None,
+    /// Fails with [`Error::Busy`] if, since the scan, another process has changed the new file `id`
+    /// at `location` or opened it for writing.
+    fn check_unused(&self, id: NodeId, location: &Location) -> Result<()> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        if let Ok(file) = open(&self.context.root.resolve(location), flags)
+            && self.check_unchanged(id, &file)? == Users::Writers
+            && !self.plan.overridden.contains(&id)
+        {
+            return Err(Error::Busy);
         }
-        .encode();
-        let (Context { root, journal, .. }, device) =
-            (*self.context, self.scan.found[&place.0].stat.id.device);
+        Ok(())
+    }
+
+    /// Moves the old object `id` from `place` among the backups, and returns its new location.
+    fn stage(&self, id: NodeId, place: &Place, location: &Location) -> Result<Location> {
+        let Context { root, journal, .. } = *self.context;
+        let name =
+            BackupName::without_origin(self.scan.changes[id].id.unwrap_or_default()).encode();
+        let device = self.scan.found[&place.directory].stat.id.device;
         let staged = self
             .staging
-            .store((root, journal), (location, device), |directory| {
-                let moved = self.change_entry(place, |path| rename(path, &directory.path(&name)));
-                match moved.map_err(|_| ErrorKind::ResourceBusy)? {
-                    // The object contains this directory.
-                    Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            .store(root, journal, location, device, |directory| {
+                match self.change_entry(place, |path| rename(path, &directory.path(&name))) {
+                    Ok(Ok(())) => Ok(directory.location.child(&name)),
+                    // The object contains this backup directory. The error selects another one.
+                    Ok(Err(error)) if error.kind() == ErrorKind::InvalidInput => {
                         Err(ErrorKind::CrossesDevices.into())
                     }
-                    moved => moved.map(|()| directory.location.child(&name)),
+                    Ok(Err(error)) => Err(error),
+                    // Another process has moved the object's directory.
+                    Err(_) => Err(ErrorKind::ResourceBusy.into()),
                 }
             })?;
         staged.map_err(|error| self.failure(location, error))
@@ -435,66 +409,82 @@ impl Rollback<'_> {
 
     /// Gives the old objects their old names. A directory returns before its entries.
     fn restore_entries(&mut self) -> Result<()> {
-        let mut pending = Vec::from_iter(self.plan.unmoved.iter().copied().filter(|it| {
+        // A directory that does not return to its old name still gets its old entries.
+        let has_name = |id: &NodeId| {
             self.scan
                 .found
-                .get(it)
-                .is_some_and(|it| !it.names.is_empty())
-        }));
+                .get(id)
+                .is_some_and(|found| !found.names.is_empty())
+        };
+        let mut pending = Vec::from_iter(self.plan.unmoved.iter().copied().filter(has_name));
         pending.extend([NodeId::WORKING, NodeId::ROOT]);
+
         let mut visited = BTreeSet::new();
         while let Some(directory) = pending.pop() {
             if !visited.insert(directory) {
                 continue;
             }
-            let entries = self.scan.changes[directory].entries.iter();
-            for (place, node) in Vec::from_iter(
-                entries.filter_map(|(name, it)| Some(((directory, name.clone()), it.old?))),
-            ) {
-                let Some(found) = self.scan.found.get(&node) else {
-                    continue;
-                };
-                let is_directory = found.stat.is_directory();
-                // Another process may have removed a name that the job has not touched.
-                let is_wanted = self.scan.changes.binding(directory, &place.1).is_changed
-                    || found.names.is_empty();
-                let can_move =
-                    !found.backups.is_empty() || !is_directory && !found.names.is_empty();
-                if is_wanted
-                    && can_move
-                    && !found.names.contains(&place)
-                    && !self.plan.kept_entries.contains(&place)
-                {
-                    self.put_back(node, place)?;
+            for (place, id) in self.old_entries(directory) {
+                let is_directory = self.scan.found[&id].stat.is_directory();
+                if self.must_put_back(id, &place) {
+                    self.put_back(id, place)?;
                 }
                 if is_directory {
-                    pending.push(node);
+                    pending.push(id);
                 }
             }
         }
         Ok(())
     }
 
-    fn put_back(&mut self, node: NodeId, place: Place) -> Result<()> {
-        self.context.journal.admit()?;
+    /// Returns the known entries that `directory` had at the checkpoint, if their objects exist.
+    fn old_entries(&self, directory: NodeId) -> Vec<(Place, NodeId)> {
+        let mut entries = Vec::new();
+        for (name, binding) in &self.scan.changes[directory].entries {
+            if let Some(id) = binding.old
+                && self.scan.found.contains_key(&id)
+            {
+                entries.push((Place::new(directory, name.clone()), id));
+            }
+        }
+        entries
+    }
+
+    /// Returns whether the object `id` lacks its old name at `place`, and should get it back.
+    fn must_put_back(&self, id: NodeId, place: &Place) -> bool {
+        let found = &self.scan.found[&id];
+        // Another process may have removed a name that the job has not touched.
+        let is_wanted = self.scan.changes.binding_at(place).is_changed || found.names.is_empty();
+        let can_link = !found.stat.is_directory() && !found.names.is_empty();
+        is_wanted
+            && (!found.backups.is_empty() || can_link)
+            && !found.names.contains(place)
+            && !self.plan.kept_entries.contains(place)
+    }
+
+    /// Gives the object `id` the name at `place`, by moving a backup or linking another name.
+    fn put_back(&mut self, id: NodeId, place: Place) -> Result<()> {
         let root = self.context.root;
-        let moved = match self.scan.found[&node].backups.last() {
+        self.context.journal.admit()?;
+        let moved = match self.scan.found[&id].backups.last() {
             Some(backup) => {
                 self.change_entry(&place, |path| rename_or_copy(&root.resolve(backup), path))?
             }
             None => {
-                let source = root.resolve(&self.open(node)?.1);
-                self.change_entry(&place, |path| fs::hard_link(&source, path))?
+                let (_, other_name) = self.open(id)?;
+                self.change_entry(&place, |path| {
+                    fs::hard_link(root.resolve(&other_name), path)
+                })?
             }
         };
-        moved.map_err(|error| {
-            self.failure(&self.scan.location_of(&place).unwrap_or_default(), error)
-        })?;
-        let restored = self
-            .scan
-            .location_of(&place)
-            .and_then(|it| root.stat(&it).ok()?);
-        if let Some(found) = self.scan.found.get_mut(&node) {
+        let location = self.scan.location_of(&place);
+        if let Err(error) = moved {
+            return Err(self.failure(&location.unwrap_or_default(), error));
+        }
+
+        // A copy has another inode.
+        let restored = location.and_then(|location| root.stat(&location).ok()?);
+        if let Some(found) = self.scan.found.get_mut(&id) {
             found.stat = restored.unwrap_or(found.stat);
             found.backups.pop();
             found.names.push(place);
@@ -505,31 +495,45 @@ impl Rollback<'_> {
     /// Restores the attributes of all claimed objects and the times of the `restored` ones, and
     /// makes the rollback durable.
     fn restore_metadata(&self, restored: &BTreeSet<NodeId>) -> Result<()> {
-        let (root, mut unsynced) = (self.context.root, Unsynced::default());
+        let Context {
+            root,
+            host,
+            journal,
+            shared_paths,
+            ..
+        } = *self.context;
+        let mut unsynced = Unsynced::default();
+        let mut failed_files = Vec::new();
+        let mut first_error = None;
         for (id, found) in self.scan.found.iter().rev() {
             let node = &self.scan.changes[*id];
-            let (Some(claim), Ok((file, location))) = (&node.claim, self.open(*id)) else {
+            let Some(claim) = &node.claim else { continue };
+            let Ok((file, location)) = self.open(*id) else {
                 continue;
             };
-            if self.context.shared_paths.contains(&location) {
+            if shared_paths.contains(&location) {
                 continue;
             }
-            self.context.journal.admit()?;
-            if (node.has_new_attributes
-                || claim.attributes.has_lost_privileges(&found.stat) && restored.contains(id))
-                && let Err(error) = claim.attributes.restore(&file)
-            {
-                self.context.host.warn(format!(
-                    "cannot restore the owner or the attributes of {}: {error}",
-                    root.describe(&location)
-                ));
+            journal.admit()?;
+
+            let is_restored = restored.contains(id);
+            let needs_attributes = node.has_new_attributes
+                || (is_restored && claim.attributes.has_lost_privileges(&found.stat));
+            if needs_attributes && let Err(error) = claim.attributes.restore(&file) {
+                failed_files.push(root.describe(&self.scan.name_for_user(*id, &location)));
+                first_error.get_or_insert(error);
             }
-            if restored.contains(id)
-                && Stat::of(&file).is_ok_and(|it| !it.is_file() || node.access == Access::None)
-            {
+            // A written file has got its time together with its contents.
+            let needs_time = |stat: Stat| !stat.is_file() || node.access == Access::None;
+            if is_restored && Stat::of(&file).is_ok_and(needs_time) {
                 set_times(&file, None, Some(claim.version.modified));
             }
             unsynced.add(&root.resolve(&location));
+        }
+        if let (Some(files), Some(error)) = (name_first(&failed_files), first_error) {
+            host.warn(format!(
+                "cannot restore the owner or the attributes of {files}: {error}"
+            ));
         }
         unsynced.sync()
     }
@@ -561,29 +565,4 @@ fn rename_or_copy(from: &Path, to: &Path) -> io::Result<()> {
         }
         result => result,
     }
-}
-
-fn create_salvage_directory(context: &Context<'_>) -> io::Result<PathBuf> {
-    let name = format!("plurix-unattributed-{:08x}", random() as u32);
-    let parents = [
-        context.policy.job_directory.as_ref().map(PathBuf::from),
-        context.root.path(),
-        Some(std::env::temp_dir()),
-    ];
-    let mut candidates = parents.into_iter().flatten().map(|it| it.join(&name));
-    let directory = candidates.find(|it| DirBuilder::new().mode(0o700).create(it).is_ok());
-    let directory = directory.ok_or_else(|| io::Error::other("there is no writable directory"))?;
-    context.host.warn(format!(
-        "the rollback discards data that cannot be told from that of other processes, and keeps a \
-         copy in {}; delete it if only the job writes these files",
-        directory.display()
-    ));
-    Ok(directory)
-}
-
-/// Returns an unused name for the data of another process at `file`.
-fn conflict_name(file: &Location) -> Location {
-    let name = file.path().file_name().unwrap_or_default().as_bytes();
-    let stem = OsStr::from_bytes(&name[..name.len().min(STEM_BYTES_MAX)]).display();
-    file.sibling(&format!("{stem}.conflict-{:08x}", random() as u32))
 }

@@ -1,26 +1,38 @@
 //! Returns the program's files to their state at a checkpoint.
 //!
-//! A rollback [scans](scan) the disk for the objects of the change set, [plans](plan) what to do
-//! with each, and lets the inventory check all other files. Only then does it [apply] the plan.
+//! A rollback [reads the log](log), [scans](scan) the disk for the objects of the change set,
+//! [plans](plan) what to do with each, and lets the inventory check all other files. Only then does
+//! it [apply] the plan.
 
 mod apply;
+mod conflict_copies;
+mod identify;
+mod log;
+mod other_users;
+mod own_appends;
 pub(crate) mod plan;
 pub(crate) mod scan;
+mod verdict;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub(crate) use self::log::Log;
 use crate::error::Context as _;
 use crate::inventory::{Catalog, Recovery};
 use crate::log::change_set::ChangeSet;
-use crate::log::journal::{self, Journal};
+use crate::log::journal::Journal;
 use crate::log::record::{Leftovers, Note, Record};
 use crate::mutant::Mutant;
-use crate::policy::SharedPaths;
+use crate::policy::{SharedPaths, summarize};
+use crate::warnings::name_first;
 use crate::{
-    Error, Files, Host, LoadPages, Location, OnConflict, Policy, Recorder, Replay, Result, Root,
-    Snapshot, nfs,
+    Error, FileId, Files, Host, LoadPages, Location, OnConflict, Policy, Recorder, Result, Root,
+    Snapshot, backup, nfs,
 };
 use plan::Plan;
 use scan::Scan;
@@ -28,7 +40,8 @@ use scan::Scan;
 /// Time for other processes to close the files, and for the failed execution to exit.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 3 });
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-const ATTEMPTS_MAX: u32 = 100;
+/// Maximum number of further attempts after other processes have interfered.
+const RETRIES_MAX: u32 = 100;
 
 /// The checkpoint that a rollback returns to.
 pub struct Checkpoint<'a> {
@@ -40,55 +53,6 @@ pub struct Checkpoint<'a> {
     pub writable: &'a [&'a Location],
     /// The source of the pages that [`crate::Inventory::take_pages`] has reported.
     pub pages: &'a mut LoadPages<'a>,
-}
-
-/// The log, as a rollback to one checkpoint sees it.
-#[derive(Debug, Default)]
-pub(crate) struct Log {
-    /// The changes since the checkpoint that no earlier rollback has undone.
-    pub(crate) changes: ChangeSet,
-    pub(crate) notes: Vec<Note>,
-    leftovers: Vec<Leftovers>,
-    /// All backup directories, with the positions of their records.
-    backups: Vec<(u64, Location)>,
-}
-
-impl Log {
-    fn read(host: &dyn Host, start: u64) -> Result<Self> {
-        let (mut log, mut records) = (Self::default(), Vec::<(u64, Record)>::new());
-        journal::read(&mut |end| host.entry_before(end), |position, record| {
-            if let Record::BackupDirectory(location) = &record {
-                log.backups.push((position, location.clone()));
-            }
-            match record {
-                _ if position < start => {}
-                Record::Note(note) => log.notes.push(note),
-                Record::RolledBack(first, leftovers) => {
-                    records.truncate(records.partition_point(|it| it.0 < first));
-                    log.leftovers.push(leftovers);
-                }
-                record => records.push((position, record)),
-            }
-        })?;
-        records.into_iter().for_each(|it| log.changes.apply(it.1));
-        Ok(log)
-    }
-
-    /// Adds the names that the user has given to output files.
-    fn follow_outputs(&mut self, root: &Root) {
-        for output in root.outputs.iter().flatten() {
-            let recorded = self.changes.claimed().filter(|it| it.1.sharing.is_output);
-            let id = recorded
-                .filter_map(|it| it.1.id)
-                .find(|it| it.is_same_inode(output.id));
-            if let Some((id, location)) = id.zip(output.location(root))
-                && !self.changes.is_pending(&location)
-            {
-                self.changes
-                    .apply(Record::Found(id, libc::S_IFREG, Some(location)));
-            }
-        }
-    }
 }
 
 /// What all stages of a rollback use.
@@ -116,26 +80,23 @@ impl Files {
         checkpoint: Option<Checkpoint<'_>>,
         environment: &[OsString],
     ) -> Result<Self> {
-        let (open, writable) = checkpoint
-            .as_ref()
-            .map(|it| (it.open, it.writable))
-            .unwrap_or_default();
+        let is_job_start = checkpoint.is_none();
+        let open = checkpoint.as_ref().map_or(&[][..], |it| it.open);
+        let writable = checkpoint.as_ref().map_or(&[][..], |it| it.writable);
         let snapshot = match &checkpoint {
-            Some(it) => it.snapshot,
+            Some(checkpoint) => checkpoint.snapshot,
             None => &Snapshot {
                 catalog: Catalog::new(&root, environment),
                 ..Snapshot::default()
             },
         };
+
+        // This host may have cached a state from before the job's changes on another host.
         let marker = root.history.marker();
-        nfs::revalidate_all(
-            &root,
-            open.iter()
-                .copied()
-                .chain(snapshot.catalog.files())
-                .chain([&marker]),
-        );
+        let used_files = open.iter().copied().chain(snapshot.catalog.files());
+        nfs::revalidate_all(&root, used_files.chain([&marker]));
         Recovery::check_marker(&root, policy, snapshot)?;
+
         let journal = Arc::new(Journal::open(&root, &host)?);
         let shared_paths = SharedPaths::new(&root, policy);
         let context = Context {
@@ -146,130 +107,168 @@ impl Files {
             shared_paths: &shared_paths,
             snapshot,
         };
-        let (old_path, started_at) = (root.path(), Instant::now());
-        let mut attempts = 0..ATTEMPTS_MAX;
-        let (log, mut recovery) = loop {
-            match attempt(&context, open, started_at) {
-                Err(Error::Busy) if attempts.next().is_some() => std::thread::sleep(RETRY_PAUSE),
-                Err(Error::Busy) => {
-                    let text = "cannot roll back the program's files, because other processes keep \
- changing them; try again, or exempt them with --shared";
-                    return Err(Error::Incompatible(text.to_owned()));
-                }
-                result => break result?,
-            }
-        };
-        let (is_start, mut restored_root) = (checkpoint.is_none(), root.clone());
+        let old_root_path = root.path();
+        let (log, mut recovery) = undo_with_retries(&context, open)?;
+        let mut restored_root = root.clone();
         if let Some(checkpoint) = checkpoint {
             recovery.refill_outputs(&root, checkpoint.pages)?;
             restored_root.substitutes = recovery.restore_missing(&context, checkpoint.pages)?;
         }
 
+        // Start the first epoch of this execution.
         let scratch_space = snapshot.catalog.scratch_space.clone();
-        let mut files = Self::new(Recorder::new(
-            restored_root,
-            host,
-            journal,
-            policy,
-            scratch_space,
-        )?);
-        files.root_path = old_path;
+        let recorder = Recorder::new(restored_root, host, journal, policy, scratch_space)?;
+        let mut files = Self::new(recorder);
+        files.root_path = old_root_path;
         files.publish_root()?;
         recovery.finish(&mut files, policy, &snapshot.catalog);
-        files.adopt(snapshot, log)?;
+        files.adopt_snapshot(snapshot);
+        files.adopt_log(log, snapshot.log_position)?;
         files.retain_write_ahead_logs(&snapshot.catalog)?;
-        if is_start {
+        if is_job_start {
             files.add_staged()?;
         }
         files.save_mapped(
             writable.iter().copied(),
             &ChangeSet::default(),
-            &Default::default(),
+            &BTreeMap::new(),
         )?;
         Ok(files)
     }
 
-    /// Takes over the state of the checkpoint, and what the rollbacks to it have left in place.
-    fn adopt(&mut self, snapshot: &Snapshot, log: Log) -> Result<()> {
+    /// Takes over the state that a checkpoint has stored in `snapshot`.
+    fn adopt_snapshot(&mut self, snapshot: &Snapshot) {
         self.has_protected_mapping = snapshot.has_protected_mapping;
-        self.former_paths = snapshot.paths.iter().map(Into::into).collect();
-        self.former_paths
-            .retain(|it| self.root_path.as_ref().is_some_and(|root| it != root));
-        for (position, location) in log.backups {
-            match position < snapshot.log_position {
-                true => self.recorder.backups.adopt(&self.root, location, position),
-                false => crate::backup::delete(&self.root.resolve(&location)),
-            }
+        if let Some(current) = &self.root_path {
+            self.former_paths = snapshot.paths.iter().map(Into::into).collect();
+            self.former_paths.retain(|path| path != current);
         }
-        let id = |it: &Location| Some(self.root.stat(it).ok()??.id);
+
         let state = &mut *self.recorder.state();
-        state.space.is_cautious = log.notes.iter().any(|it| matches!(it, Note::WritesLost));
-        state.anchors = snapshot
-            .anchors
-            .iter()
-            .filter_map(|it| Some((id(it)?.inode, it.clone())))
-            .collect();
-        state.replays = snapshot
-            .replays
-            .iter()
-            .filter_map(|it| Some((id(&it.0)?, it.clone())))
-            .collect();
         state.retained_directories = snapshot.retained_directories.clone();
-        for leftovers in log.leftovers {
-            state.retained_directories.extend(leftovers.directories);
-            for (location, range, checksum) in leftovers.appends {
-                let Some(id) = id(&location) else { continue };
-                let bytes = match self.root.read(&location, range) {
-                    Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Vec::new(),
-                    read => read.context(format_args!("read {}", self.root.describe(&location)))?,
-                };
-                if bytes.is_empty() || crc32fast::hash(&bytes) != checksum {
-                    // The log has been rotated.
-                    continue;
-                }
-                state
-                    .replays
-                    .entry(id)
-                    .or_insert((location, Replay::default()))
-                    .1
-                    .expect(&bytes);
+        // The files may have other inodes than at the checkpoint.
+        for anchor in &snapshot.anchors {
+            if let Some(id) = identify(&self.root, anchor) {
+                state.hard_links.anchors.insert(id.inode, anchor.clone());
             }
         }
-        let is_exempt = |it: &Location| self.recorder.shared_paths.contains(it);
-        state.retained_directories.retain(|it| !is_exempt(it));
+        for (location, filter) in &snapshot.replays {
+            if let Some(id) = identify(&self.root, location) {
+                state
+                    .shared_logs
+                    .restore(id, location.clone(), filter.clone());
+            }
+        }
+    }
+
+    /// Takes over what the rollbacks to the checkpoint at `position` have left in place, and the
+    /// backups that earlier checkpoints need. Deletes all later backups.
+    fn adopt_log(&self, log: Log, position: u64) -> Result<()> {
+        for (recorded_at, location) in log.backups {
+            if recorded_at < position {
+                self.recorder
+                    .backups
+                    .adopt(&self.root, location, recorded_at);
+            } else {
+                backup::delete(&self.root.resolve(&location));
+            }
+        }
+
+        let state = &mut *self.recorder.state();
+        state.space.is_cautious = log
+            .notes
+            .iter()
+            .any(|note| matches!(note, Note::WritesLost));
+        for Leftovers {
+            appends,
+            directories,
+        } in log.leftovers
+        {
+            state.retained_directories.extend(directories);
+            for (location, range, checksum) in appends {
+                if let Some(id) = identify(&self.root, &location)
+                    && let Some(bytes) = read_append(&self.root, &location, range, checksum)?
+                {
+                    state.shared_logs.expect(id, location, &bytes);
+                }
+            }
+        }
+        let shared_paths = &self.recorder.shared_paths;
         state
-            .replays
-            .keys()
-            .for_each(|it| state.neighbors.mark_contended(*it));
+            .retained_directories
+            .retain(|directory| !shared_paths.contains(directory));
+        for id in state.shared_logs.ids() {
+            state.neighbors.mark_contended(id);
+        }
         Ok(())
     }
 }
 
-/// Undoes the changes since the checkpoint.
+/// Returns the identity of the object at `location`, if there is one.
+fn identify(root: &Root, location: &Location) -> Option<FileId> {
+    Some(root.stat(location).ok()??.id)
+}
+
+/// Reads the bytes that the job has appended to the file at `location`. Returns `None` if `range`
+/// no longer has their `checksum`, because the file has been rotated.
+fn read_append(
+    root: &Root,
+    location: &Location,
+    range: Range<u64>,
+    checksum: u32,
+) -> Result<Option<Vec<u8>>> {
+    let bytes = match root.read(location, range) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+        read => read.context(format_args!("read {}", root.describe(location)))?,
+    };
+    let is_intact = !bytes.is_empty() && crc32fast::hash(&bytes) == checksum;
+    Ok(is_intact.then_some(bytes))
+}
+
+/// Calls [`undo_once`] until no other process interferes.
+fn undo_with_retries(context: &Context<'_>, open: &[&Location]) -> Result<(Log, Recovery)> {
+    let started_at = Instant::now();
+    for _ in 0..=RETRIES_MAX {
+        match undo_once(context, open, started_at) {
+            Err(Error::Busy) => std::thread::sleep(RETRY_PAUSE),
+            result => return result,
+        }
+    }
+    let text = "cannot roll back the program's files, because other processes keep changing them; \
+                try again, or exempt them with --shared";
+    Err(Error::Incompatible(text.to_owned()))
+}
+
+/// Undoes the changes since the checkpoint, at which the program had the `open` files. The first
+/// attempt began at `started_at`.
 ///
 /// # Errors
 /// [`Error::Busy`] if another process has interfered, and the next attempt may succeed.
-fn attempt(
+fn undo_once(
     context: &Context<'_>,
     open: &[&Location],
     started_at: Instant,
 ) -> Result<(Log, Recovery)> {
     let Context {
         root,
+        host,
         journal,
         policy,
         snapshot,
         ..
     } = *context;
+    // The log must include the records of the previous attempt.
     journal.release();
     journal.flush()?;
-    let mut log = Log::read(context.host, snapshot.log_position)?;
+    let mut log = Log::read(host, snapshot.log_position)?;
     if log.changes.is_forfeited {
         let text = "cannot roll back the program's files, because there was no space to record \
                     their old contents; start over with a new --dir";
         return Err(Error::Incompatible(text.to_owned()));
     }
     log.follow_outputs(root);
+
+    // Examine everything before the first change (invariant 4).
     let mut recovery = Recovery::new(context, &log)?;
     let mut scan = Scan::new(root, std::mem::take(&mut log.changes), &recovery, snapshot)?;
     let plan = Plan::new(context, &scan, &recovery)?;
@@ -283,31 +282,45 @@ fn attempt(
         return Err(policy.refusal(&conflicts));
     }
     if !conflicts.is_empty() {
-        context.host.warn(format!(
+        host.warn(format!(
             "continuing because of --on-conflict: {}",
-            crate::policy::summarize(&conflicts)
+            summarize(&conflicts)
         ));
     }
-    // A host that refuses the job must not declare the records of another host lost.
-    std::mem::take(&mut scan.findings)
-        .iter()
-        .for_each(|it| journal.append(it));
+    if let Some(logs) = name_first(&plan.incomplete_logs) {
+        host.warn(format!(
+            "other processes also write to {logs}, so the last lines that the program appended \
+             before its host was lost may appear twice"
+        ));
+    }
+
+    // A host that refuses the job must not declare the records of another host lost, so the
+    // findings are logged only now.
+    for finding in std::mem::take(&mut scan.findings) {
+        journal.append(&finding);
+    }
     recovery.change_host(context, &scan)?;
-    if scan.changes.iter().any(|it| it.1.id.is_some()) {
-        let (leftovers, backups) = apply::apply(context, scan, plan)?;
+    let has_changes = scan.changes.iter().any(|(_, node)| node.id.is_some());
+    if has_changes {
+        let applied = apply::apply(context, scan, plan)?;
         journal.release();
         journal.append(&Record::RolledBack(
             snapshot.log_position,
-            leftovers.clone(),
+            applied.leftovers.clone(),
         ));
         journal.sync()?;
-        log.leftovers.push(leftovers);
-        log.backups
-            .extend(backups.into_iter().map(|it| (u64::MAX, it)));
+        log.leftovers.push(applied.leftovers);
+        // With a position after every checkpoint, these directories are deleted.
+        log.backups.extend(
+            applied
+                .staging_directories
+                .into_iter()
+                .map(|it| (u64::MAX, it)),
+        );
     }
+    // Only `Mutant::LateConflict` gets here with a reason to stop.
     if must_stop {
-        Err(policy.refusal(&conflicts))
-    } else {
-        Ok((log, recovery))
+        return Err(policy.refusal(&conflicts));
     }
+    Ok((log, recovery))
 }

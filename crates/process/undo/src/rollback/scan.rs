@@ -4,23 +4,26 @@
 //! (invariant 5). The scan also reconstructs the records that were lost with a host (invariant 2).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 
 use rustc_hash::FxHashMap;
 
-use crate::backup::BackupName;
+use super::identify::{Likelihood, Sighting};
+use crate::backup::{BackupName, keeping_time};
 use crate::error::Context as _;
 use crate::inventory::{Recovery, is_own};
 use crate::location::is_hidden_name;
-use crate::log::change_set::{Author, Binding, ChangeSet, NodeId, Place, location_by};
+use crate::log::change_set::{Author, ChangeSet, NodeId, Place, location_by};
 use crate::log::record::{Event, Record, hash_name};
-use crate::{Creation, Error, Location, Result, Root, Snapshot, Stat, nfs};
+use crate::stat::Time;
+use crate::{Creation, Error, FileId, Location, Result, Root, Snapshot, Stat, nfs};
 
 /// An object of the change set that exists.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) stat: Stat,
+    /// The names that the program can see, and those among the backups.
     pub(super) names: Vec<Place>,
     pub(super) backups: Vec<Location>,
     /// Whether this is a copy of the recorded object.
@@ -35,6 +38,23 @@ pub(super) enum Occupant {
     Foreign(u32),
 }
 
+/// An old object that is among the backups.
+struct FoundBackup {
+    node: NodeId,
+    location: Location,
+    stat: Stat,
+}
+
+/// What has become of the object that had a certain name at the checkpoint.
+#[derive(Debug, Default)]
+pub(crate) struct Followed {
+    /// The object, if the change set has it.
+    pub(crate) node: Option<NodeId>,
+    /// Where the object is at present, unless it is known to be missing.
+    pub(crate) location: Option<Location>,
+}
+
+/// The present state of the objects that the job has changed.
 #[derive(Debug)]
 pub(crate) struct Scan {
     pub(crate) changes: ChangeSet,
@@ -46,9 +66,13 @@ pub(crate) struct Scan {
     by_inode: FxHashMap<u64, Vec<NodeId>>,
     /// Whether the user has copied the job's directory, so that only names identify its files.
     is_copied: bool,
+    /// The directories that are found, but not visited yet.
+    unvisited: Vec<NodeId>,
 }
 
 impl Scan {
+    /// Searches the job's directory, the rest of the file system and the backups for the objects of
+    /// `changes`.
     pub(super) fn new(
         root: &Root,
         changes: ChangeSet,
@@ -62,84 +86,76 @@ impl Scan {
             findings: Vec::new(),
             by_inode: FxHashMap::default(),
             is_copied: false,
+            unvisited: Vec::new(),
         };
+        // A lease without an end has been lost with its host.
         if scan.changes.lease.is_some() {
             scan.conclude(Record::Released(None));
         }
         let backups = scan.read_backups(root)?;
-        for (node, id) in scan
-            .changes
-            .iter()
-            .filter_map(|(node, it)| Some((node, it.id?)))
-        {
-            scan.by_inode.entry(id.inode).or_default().push(node);
-        }
-        let mut pending = Vec::new();
-        for node in [NodeId::WORKING, NodeId::ROOT] {
-            if let Some(stat) = stat(root, &scan.changes.location(node).unwrap_or_default())? {
-                scan.add(node, stat, &mut pending);
+        for (id, node) in scan.changes.iter() {
+            if let Some(file) = node.id {
+                scan.by_inode.entry(file.inode).or_default().push(id);
             }
         }
-        scan.is_copied = !root.has_original_inodes
-            && scan
-                .found
-                .get(&NodeId::WORKING)
-                .is_some_and(|it| it.is_copy);
+
+        scan.add_top_directories(root)?;
+        scan.visit_all(root, recovery)?;
         // A copy among the backups is needed only if the original is lost.
-        let is_copy = |it: &(NodeId, Location, Stat)| {
-            scan.changes[it.0]
-                .id
-                .is_some_and(|id| id.inode != it.2.id.inode)
-        };
-        let (copies, originals): (Vec<_>, Vec<_>) = backups.into_iter().partition(is_copy);
-        let mut backups = originals.into_iter().chain(copies);
-        loop {
-            while let Some(directory) = pending.pop() {
-                scan.visit(root, recovery, directory, &mut pending)?;
-            }
-            let Some((node, location, stat)) = backups.next() else {
-                break;
-            };
-            let found = scan.add(node, stat, &mut pending);
+        let (copies, originals): (Vec<_>, Vec<_>) = backups
+            .into_iter()
+            .partition(|backup| scan.is_copy(backup.node, &backup.stat));
+        for FoundBackup {
+            node,
+            location,
+            stat,
+        } in originals.into_iter().chain(copies)
+        {
+            let found = scan.add(node, stat);
             if found.stat.id == stat.id {
                 found.backups.push(location);
             }
+            scan.visit_all(root, recovery)?;
         }
-        for (inode, location) in &snapshot.hidden {
-            let directory = location.parent();
-            let path = root.resolve(&directory);
-            nfs::delete_silly_renamed(&path, |it| it == *inode);
-            if directory.is_hidden() {
-                // The open file may have kept an expired backup directory from being deleted.
-                let _ = crate::backup::keeping_time(&path, || fs::remove_dir(&path));
-            }
-        }
-        for (node, found) in scan.found.iter().rev().filter(|it| it.1.is_copy) {
-            let id = scan.changes[*node].id.unwrap_or_default();
+
+        delete_hidden_names(root, snapshot);
+        for (id, found) in scan.found.iter().rev().filter(|(_, found)| found.is_copy) {
+            let original = scan.changes[*id].id.unwrap_or_default();
             scan.findings
-                .push(Record::Object(id, Event::Copied(found.stat.id)));
+                .push(Record::Object(original, Event::Copied(found.stat.id)));
         }
         Ok(scan)
     }
 
-    /// Returns where `node` is at present.
-    pub(crate) fn location(&self, node: NodeId) -> Option<Location> {
-        location_by(node, |it| self.found.get(&it)?.names.first()).or_else(|| {
-            let found = self.found.get(&node)?;
-            found
-                .names
-                .first()
-                .map_or_else(|| found.backups.first().cloned(), |it| self.location_of(it))
-        })
+    /// Returns where the object `id` is at present. That may be among the backups.
+    pub(crate) fn location(&self, id: NodeId) -> Option<Location> {
+        if let Some(visible) = location_by(id, |it| self.found.get(&it)?.names.first()) {
+            return Some(visible);
+        }
+        let found = self.found.get(&id)?;
+        match found.names.first() {
+            // A directory above the object is among the backups.
+            Some(place) => self.location_of(place),
+            None => found.backups.first().cloned(),
+        }
     }
 
+    /// Returns where the entry at `place` is at present.
     pub(super) fn location_of(&self, place: &Place) -> Option<Location> {
-        Some(self.location(place.0)?.child(&place.1))
+        Some(self.location(place.directory)?.child(&place.name))
     }
 
-    /// Returns the node that was at `location` at the checkpoint, if the change set has it, and
-    /// where the object is at present.
-    pub(crate) fn follow(&self, location: &Location) -> (Option<NodeId>, Option<Location>) {
+    /// Returns the name by which the user knows the object `id`: its present `location`, or its old
+    /// one if it is among the backups.
+    pub(super) fn name_for_user(&self, id: NodeId, location: &Location) -> Location {
+        match self.changes.old_location(id) {
+            Some(old_location) if location.is_hidden() => old_location,
+            _ => location.clone(),
+        }
+    }
+
+    /// Follows the object that was at `location` at the checkpoint through the job's renames.
+    pub(crate) fn follow(&self, location: &Location) -> Followed {
         let path = location.path();
         let mut node = if path.has_root() {
             NodeId::ROOT
@@ -147,59 +163,82 @@ impl Scan {
             NodeId::WORKING
         };
         let mut names = path.strip_prefix("/").unwrap_or(path).iter();
-        while let (rest, Some(name)) = (names.as_path(), names.next()) {
-            match self.changes.binding(node, name) {
-                Binding { old: Some(old), .. } => node = old,
-                Binding {
-                    is_changed: true, ..
-                } => return (None, None),
-                _ => {
-                    return (
-                        None,
-                        self.location(node).map(|it| it.child(rest.as_os_str())),
-                    );
+        loop {
+            let rest = names.as_path();
+            let Some(name) = names.next() else {
+                return Followed {
+                    node: Some(node),
+                    location: self.location(node),
+                };
+            };
+            let binding = self.changes.binding(node, name);
+            match binding.old {
+                Some(old) => node = old,
+                // The name did not exist before the job's change.
+                None if binding.is_changed => return Followed::default(),
+                // The job has not touched the rest of the path.
+                None => {
+                    let location = self
+                        .location(node)
+                        .map(|directory| directory.child(rest.as_os_str()));
+                    return Followed {
+                        node: None,
+                        location,
+                    };
                 }
             }
         }
-        (Some(node), self.location(node))
     }
 
     /// Returns the node of the existing file `id`.
-    pub(crate) fn find(&self, id: crate::FileId) -> Option<NodeId> {
-        let is_match = |it: &NodeId| self.found.get(it).is_some_and(|it| it.stat.id == id);
-        self.by_inode.get(&id.inode)?.iter().copied().find(is_match)
+    pub(crate) fn find(&self, id: FileId) -> Option<NodeId> {
+        let has_id = |node: &NodeId| {
+            self.found
+                .get(node)
+                .is_some_and(|found| found.stat.id == id)
+        };
+        self.by_inode.get(&id.inode)?.iter().copied().find(has_id)
     }
 
-    /// Returns who has given `node` its present contents.
-    pub(super) fn author(&self, node: NodeId) -> Author {
-        let (recorded, found) = (&self.changes[node], &self.found[&node]);
-        let is_faithful = found.names.is_empty() || found.stat.version.size == recorded.size();
-        if recorded.has_foreign_changes {
-            Author::Other
-        } else if found.is_copy && is_faithful {
-            Author::Job
-        } else {
-            let is_explained = found.is_copy || self.changes.explains_status(recorded, &found.stat);
-            match self.changes.author(recorded, found.stat.version) {
-                Author::Job if recorded.is_unattributed || !is_explained => Author::Unknown,
-                author => author,
-            }
+    /// Returns who has given the existing object `id` its present contents.
+    pub(super) fn author(&self, id: NodeId) -> Author {
+        let node = &self.changes[id];
+        let found = &self.found[&id];
+        if node.has_foreign_changes {
+            return Author::Other;
+        }
+        // The timestamps of a copy reveal nothing. It is trusted if it is a backup, or has the
+        // recorded size.
+        if found.is_copy && (found.names.is_empty() || found.stat.version.size == node.size()) {
+            return Author::Job;
+        }
+        let is_status_explained = found.is_copy || self.changes.explains_status(node, &found.stat);
+        match self.changes.author(node, found.stat.version) {
+            Author::Job if node.is_unattributed || !is_status_explained => Author::Unknown,
+            author => author,
         }
     }
 
+    /// Applies a `record` that the log lacks, and retains it for the log.
     fn conclude(&mut self, record: Record) {
         self.findings.push(record.clone());
         self.changes.apply(record);
     }
 
-    fn add(&mut self, node: NodeId, stat: Stat, pending: &mut Vec<NodeId>) -> &mut Found {
-        self.found.entry(node).or_insert_with(|| {
+    /// Returns whether the object with `stat` has another inode than the log says for `id`.
+    fn is_copy(&self, id: NodeId, stat: &Stat) -> bool {
+        self.changes[id]
+            .id
+            .is_some_and(|recorded| recorded.inode != stat.id.inode)
+    }
+
+    /// Notes that the object `id` exists with `stat`, unless it has been found before.
+    fn add(&mut self, id: NodeId, stat: Stat) -> &mut Found {
+        let is_copy = self.is_copy(id, &stat);
+        self.found.entry(id).or_insert_with(|| {
             if stat.is_directory() {
-                pending.push(node);
+                self.unvisited.push(id);
             }
-            let is_copy = self.changes[node]
-                .id
-                .is_some_and(|it| it.inode != stat.id.inode);
             Found {
                 stat,
                 names: Vec::new(),
@@ -209,252 +248,290 @@ impl Scan {
         })
     }
 
+    /// Adds the job's directory and `/`, and notices whether the user has copied the former.
+    fn add_top_directories(&mut self, root: &Root) -> Result<()> {
+        for id in [NodeId::WORKING, NodeId::ROOT] {
+            if let Some(stat) = stat(root, &self.changes.location(id).unwrap_or_default())? {
+                self.add(id, stat);
+            }
+        }
+        let working = self.found.get(&NodeId::WORKING);
+        self.is_copied = !root.has_original_inodes && working.is_some_and(|found| found.is_copy);
+        Ok(())
+    }
+
     /// Returns the backups of old objects, and adds the deletions that only their names record.
-    fn read_backups(&mut self, root: &Root) -> Result<Vec<(NodeId, Location, Stat)>> {
+    fn read_backups(&mut self, root: &Root) -> Result<Vec<FoundBackup>> {
         let mut backups = Vec::new();
         for directory in self.changes.backup_directories.clone() {
             let Some(directory) = self.changes.location(directory) else {
                 continue;
             };
-            nfs::revalidate_all(root, [&directory].into_iter());
-            match stat(root, &directory)? {
-                None => continue,
-                // A file server may map the superuser to another user.
-                Some(it)
-                    if it.is_directory()
-                        && (is_own(&root.resolve(&directory))
-                            || nfs::is_squashed(&root.resolve(&directory))) => {}
-                Some(_) => return Err(missing_backup(root, &directory)),
-            }
-            for name in list(root, &directory)? {
+            for name in list_backups(root, &directory)? {
                 let location = directory.child(&name);
-                let Some((backup, stat)) = BackupName::decode(&name).zip(stat(root, &location)?)
+                let (Some(backup), Some(stat)) =
+                    (BackupName::decode(&name), stat(root, &location)?)
                 else {
                     continue;
                 };
-                if let Some((parent, name)) = backup.origin
-                    && let Some(node) = self.changes.find(parent)
-                    && !self.changes.binding(node, name).is_changed
-                    && let Some(former) = self.changes.location(node)
-                {
-                    self.conclude(Record::Found(
-                        backup.id,
-                        stat.kind(),
-                        Some(former.child(name)),
-                    ));
-                    self.conclude(Record::Object(parent, Event::Restoring(name.to_owned())));
+                if let Some((parent, entry)) = backup.origin {
+                    self.conclude_deletion(parent, entry, backup.id, stat.kind());
                 }
-                let is_needed = |it: &NodeId| {
-                    !self.changes[*it].is_new() && self.changes[*it].kind == stat.kind()
-                };
-                backups.extend(
-                    self.changes
-                        .find(backup.id)
-                        .filter(is_needed)
-                        .map(|it| (it, location, stat)),
-                );
+                if let Some(node) = self.changes.find(backup.id)
+                    && !self.changes[node].is_new()
+                    && self.changes[node].kind == stat.kind()
+                {
+                    backups.push(FoundBackup {
+                        node,
+                        location,
+                        stat,
+                    });
+                }
             }
         }
         Ok(backups)
     }
 
+    /// Concludes that the job has deleted the entry `name` of `directory`, unless the log says so.
+    /// The entry referred to the object `victim` of the file type `kind`.
+    fn conclude_deletion(&mut self, directory: FileId, name: &OsStr, victim: FileId, kind: u32) {
+        if let Some(node) = self.changes.find(directory)
+            && !self.changes.binding(node, name).is_changed
+            && let Some(parent) = self.changes.location(node)
+        {
+            self.conclude(Record::Found(victim, kind, Some(parent.child(name))));
+            self.conclude(Record::Object(directory, Event::Restoring(name.to_owned())));
+        }
+    }
+
+    /// Visits the unvisited directories, and all that it finds in them.
+    fn visit_all(&mut self, root: &Root, recovery: &Recovery) -> Result<()> {
+        while let Some(directory) = self.unvisited.pop() {
+            self.visit(root, recovery, directory)?;
+        }
+        Ok(())
+    }
+
     /// Examines the entries of `directory` that the job has changed, or may have created.
-    fn visit(
-        &mut self,
-        root: &Root,
-        recovery: &Recovery,
-        directory: NodeId,
-        pending: &mut Vec<NodeId>,
-    ) -> Result<()> {
-        let (Some(parent), node) = (self.location(directory), &self.changes[directory]) else {
+    fn visit(&mut self, root: &Root, recovery: &Recovery, directory: NodeId) -> Result<()> {
+        let Some(parent) = self.location(directory) else {
             return Ok(());
         };
-        let mut names = BTreeSet::from_iter(node.entries.keys().cloned());
-        let is_local = nfs::is_local(&root.resolve(&parent));
-        if !is_local && node.is_tracked() {
-            nfs::revalidate(&root.resolve(&parent));
-            nfs::delete_silly_renamed(&root.resolve(&parent), |it| self.by_inode.contains_key(&it));
+        let path = root.resolve(&parent);
+        let is_local = nfs::is_local(&path);
+        if !is_local && self.changes[directory].is_tracked() {
+            nfs::revalidate(&path);
+            nfs::delete_silly_renamed(&path, |inode| self.by_inode.contains_key(&inode));
         }
-        if node.is_new() || node.is_listed() && !self.changes.unrecorded.is_empty() {
-            let is_old = |name: &OsString| {
-                node.claim
-                    .as_ref()
-                    .is_some_and(|it| it.listing.contains(&hash_name(name)))
-            };
-            names.extend(list(root, &parent)?.into_iter().filter(|it| !is_old(it)));
-        }
-        names.retain(|it| !is_hidden_name(it));
-        for name in names {
-            let (location, place) = (parent.child(&name), (directory, name));
+
+        for name in self.names_to_examine(root, directory, &parent)? {
+            let location = parent.child(&name);
             if !is_local {
                 nfs::revalidate(&root.resolve(&location));
             }
-            let Some(mut stat) =
-                stat(root, &location)?.filter(|_| !recovery.is_stale(root, &location))
-            else {
-                continue;
-            };
-            let binding = self.changes.binding(directory, &place.1);
-            if stat.kind() == libc::S_IFLNK
-                && !binding.is_changed
-                && binding
-                    .old
-                    .is_some_and(|it| self.changes[it].is_directory())
+            if let Some(stat) = stat(root, &location)?
+                && !recovery.is_stale(root, &location)
             {
-                stat = follow_moved_directory(root, &location, &self.found[&directory].stat)?
-                    .unwrap_or(stat);
-            }
-            let is_copied = self.is_copied && location.path().is_relative();
-            let known = if is_copied {
-                None
-            } else {
-                self.find_by_inode(&place, &stat)
-            };
-            let node = match known.or_else(|| self.find_by_name(binding, &stat, is_copied)) {
-                Some(node) if binding.is_changed || binding.old == Some(node) => Some(node),
-                known => self.find_unrecorded(&place, &stat, known),
-            };
-            self.entries.push((
-                place.clone(),
-                node.map_or(Occupant::Foreign(stat.kind()), Occupant::Node),
-            ));
-            if let Some(node) = node {
-                self.add(node, stat, pending).names.push(place);
+                self.add_entry(root, Place::new(directory, name), &location, stat)?;
             }
         }
         Ok(())
     }
 
-    fn find_by_inode(&self, place: &Place, stat: &Stat) -> Option<NodeId> {
-        let binding = self.changes.binding(place.0, &place.1);
-        let is_match = |id: &NodeId| {
-            let (node, is_expected) = (
-                &self.changes[*id],
-                [binding.old, binding.current].contains(&Some(*id)),
+    /// Returns the recorded names of `directory`, which is at `location`. If the job may have
+    /// created names without a record, adds all that are not known to be old.
+    fn names_to_examine(
+        &self,
+        root: &Root,
+        directory: NodeId,
+        location: &Location,
+    ) -> Result<BTreeSet<OsString>> {
+        let node = &self.changes[directory];
+        let mut names = BTreeSet::from_iter(node.entries.keys().cloned());
+        let may_lack_records = node.is_listed() && !self.changes.unrecorded.is_empty();
+        if node.is_new() || may_lack_records {
+            let is_old = |name: &OsStr| {
+                node.claim
+                    .as_ref()
+                    .is_some_and(|claim| claim.listing.contains(&hash_name(name)))
+            };
+            names.extend(
+                list(root, location)?
+                    .into_iter()
+                    .filter(|name| !is_old(name)),
             );
-            let recorded = node.id.unwrap_or_default();
-            // An overlay changes the time of creation when it copies a file up.
-            let is_same = recorded.is_same_inode(stat.id) || is_expected && !node.is_new();
-            let is_near = is_expected
-                || self.changes[place.0]
-                    .id
-                    .is_some_and(|it| it.device == recorded.device);
-            // Only a power failure brings back a deleted file. Otherwise its inode has been reused.
-            let is_reused = node.is_new()
-                && node.names.is_empty()
-                && stat.version.changed > node.version.changed
-                && stat.id.created.is_none();
-            node.kind == stat.kind() && is_same && is_near && !is_reused
+        }
+        names.retain(|name| !is_hidden_name(name));
+        Ok(names)
+    }
+
+    /// Adds the entry at `place` and `location`, which refers to an object with `stat`.
+    fn add_entry(
+        &mut self,
+        root: &Root,
+        place: Place,
+        location: &Location,
+        mut stat: Stat,
+    ) -> Result<()> {
+        let binding = self.changes.binding_at(&place);
+        let should_be_directory = !binding.is_changed
+            && binding
+                .old
+                .is_some_and(|id| self.changes[id].is_directory());
+        if should_be_directory && stat.kind() == libc::S_IFLNK {
+            let parent = &self.found[&place.directory].stat;
+            stat = follow_moved_directory(root, location, parent)?.unwrap_or(stat);
+        }
+
+        let node = match self.recognize(&place, location, &stat) {
+            Some(id) if binding.is_changed || binding.old == Some(id) => Some(id),
+            // The log does not explain how the object has got this name.
+            known => self.find_unrecorded(&place, &stat, known),
         };
-        self.by_inode
-            .get(&stat.id.inode)?
-            .iter()
-            .copied()
-            .rfind(is_match)
+        match node {
+            Some(id) => {
+                self.entries.push((place.clone(), Occupant::Node(id)));
+                self.add(id, stat).names.push(place);
+            }
+            None => self.entries.push((place, Occupant::Foreign(stat.kind()))),
+        }
+        Ok(())
     }
 
-    /// Recognizes a copy that has taken the place of an object.
-    fn find_by_name(&self, binding: Binding, stat: &Stat, is_copied: bool) -> Option<NodeId> {
-        binding.current.filter(|it| {
-            let node = &self.changes[*it];
-            let is_untouched = !binding.is_changed && (node.is_directory() || !node.is_tracked());
-            let has_version = node.is_tracked() && node.version.has_same_contents(stat.version);
-            // The time of a write that a kill has interrupted is known only approximately.
-            let is_later_copy = stat.version.size == node.size()
-                && self.changes.is_during_change(node, stat.version.modified)
-                && !self.changes.is_during_change(node, stat.version.changed);
-            node.kind == stat.kind() && (is_copied || is_untouched || has_version || is_later_copy)
-        })
+    fn sighting<'a>(&'a self, place: &'a Place, stat: &'a Stat) -> Sighting<'a> {
+        let binding = self.changes.binding_at(place);
+        Sighting {
+            changes: &self.changes,
+            place,
+            binding,
+            stat,
+        }
     }
 
-    /// Decides whether the job has put an object at `place` with a call whose record is missing.
+    /// Returns the recorded object that the one with `stat` at `place` and `location` is, or is a
+    /// copy of.
+    fn recognize(&self, place: &Place, location: &Location, stat: &Stat) -> Option<NodeId> {
+        let sighting = self.sighting(place, stat);
+        if self.is_copied && location.path().is_relative() {
+            return sighting.expected_object();
+        }
+        if let Some(candidates) = self.by_inode.get(&stat.id.inode)
+            && let Some(id) = candidates.iter().rfind(|id| sighting.is_object(**id))
+        {
+            return Some(*id);
+        }
+        sighting
+            .expected_object()
+            .filter(|id| sighting.is_copy_of(*id))
+    }
+
+    /// Returns the node of the object with `stat` if the job may have put it at `place` with a call
+    /// whose record is missing, and adds that record. The object may be `known` by another name.
     fn find_unrecorded(
         &mut self,
         place: &Place,
         stat: &Stat,
         known: Option<NodeId>,
     ) -> Option<NodeId> {
-        let (directory, binding) = (
-            &self.changes[place.0],
-            self.changes.binding(place.0, &place.1),
-        );
-        let user = rustix::process::geteuid();
-        let birth = stat
-            .id
-            .created
-            .map(|_| stat.id.to_words()[2] as i64)
-            .filter(|_| known.is_none() && !self.is_copied);
+        // A copy preserves only the modification time. A known object is older than its new name.
+        let has_birth = stat.id.created.is_some() && known.is_none() && !self.is_copied;
+        let birth = has_birth.then(|| stat.id.birth_word() as Time);
         let changed = if self.is_copied {
             stat.version.modified
         } else {
             stat.version.changed
         };
-        // Others can add entries to the job's directory, but not data to its file.
-        let times = [
-            birth.unwrap_or(changed),
-            birth.filter(|_| stat.is_directory()).unwrap_or(changed),
-        ];
-        let is_pending = binding.is_pending
-            && binding.current.is_none()
-            && times
-                .iter()
-                .all(|it| self.changes.is_during_change(directory, *it));
-        let is_lazy = (binding.is_changed || directory.is_listed() && binding.old.is_none())
-            && times
-                .iter()
-                .all(|it| self.changes.may_be_unrecorded(directory, *it));
-        // Only a link to an unnamed file has data from the start.
-        let is_certain = is_pending && stat.version.size == 0;
-        let is_possible = is_certain || is_lazy || is_pending && !directory.sharing.is_contended;
-        if !is_possible
-            || (stat.owner != user.as_raw() && !user.is_root())
-            || known.is_some_and(|it| !self.changes[it].is_new())
-        {
+        let likelihood = self.sighting(place, stat).is_made_by_job(birth, changed);
+
+        let user = rustix::process::geteuid();
+        let has_other_owner = stat.owner != user.as_raw() && !user.is_root();
+        // Moving or linking an old object always has a durable record.
+        let is_old = known.is_some_and(|id| !self.changes[id].is_new());
+        if likelihood == Likelihood::No || has_other_owner || is_old {
             return None;
         }
-        let parent = directory.id?;
+
+        let directory = self.changes[place.directory].id?;
         let id = match known {
             Some(node) => self.changes[node].id?,
-            None => {
-                let id = crate::FileId {
-                    device: parent.device,
-                    ..stat.id
-                };
-                // The rename of a directory always has a durable record.
-                let creation = match stat.is_directory() {
-                    true => Creation::Directory,
-                    false => Creation::Other,
-                };
-                self.conclude(Record::Created(id, stat.kind(), stat.version, creation));
-                id
-            }
+            None => self.conclude_creation(stat, directory.device),
         };
-        self.conclude(Record::Object(parent, Event::Restoring(place.1.clone())));
         self.conclude(Record::Object(
-            parent,
-            Event::Bound(place.1.clone(), Some(id)),
+            directory,
+            Event::Restoring(place.name.clone()),
         ));
-        if known.is_none() && !is_certain {
+        self.conclude(Record::Object(
+            directory,
+            Event::Bound(place.name.clone(), Some(id)),
+        ));
+        if known.is_none() && likelihood == Likelihood::Possibly {
             self.conclude(Record::Object(id, Event::Unattributed));
         }
         self.changes.find(id)
     }
+
+    /// Concludes that the job has created the object with `stat`. Returns its identity on the
+    /// job's former host, where its file system had the number `device`.
+    fn conclude_creation(&mut self, stat: &Stat, device: u64) -> FileId {
+        let id = FileId { device, ..stat.id };
+        // The rename of a directory always has a durable record, so a directory is from `mkdir`.
+        let creation = if stat.is_directory() {
+            Creation::Directory
+        } else {
+            Creation::Other
+        };
+        self.conclude(Record::Created(id, stat.kind(), stat.version, creation));
+        id
+    }
 }
 
+/// Deletes the hidden names that NFS has given to the files which the program had deleted, but
+/// still open, at the checkpoint of `snapshot`.
+fn delete_hidden_names(root: &Root, snapshot: &Snapshot) {
+    for (inode, location) in &snapshot.hidden {
+        let directory = location.parent();
+        let path = root.resolve(&directory);
+        nfs::delete_silly_renamed(&path, |it| it == *inode);
+        if directory.is_hidden() {
+            // The open file may have kept an expired backup directory from being deleted.
+            let _ = keeping_time(&path, || fs::remove_dir(&path));
+        }
+    }
+}
+
+/// Returns the names in a backup `directory`, which need not exist. Fails if another user may have
+/// planted it.
+fn list_backups(root: &Root, directory: &Location) -> Result<Vec<OsString>> {
+    nfs::revalidate_all(root, [directory].into_iter());
+    let Some(stat) = stat(root, directory)? else {
+        return Ok(Vec::new());
+    };
+    let path = root.resolve(directory);
+    // A file server may map the superuser to another user.
+    if !stat.is_directory() || !(is_own(&path) || nfs::is_squashed(&path)) {
+        return Err(missing_backup(root, directory));
+    }
+    list(root, directory)
+}
+
+/// Like [`Root::stat`], with the path in the error.
 fn stat(root: &Root, location: &Location) -> Result<Option<Stat>> {
+    // Describing the location takes a system call, so that happens only after an error.
     root.stat(location)
         .or_else(|error| Err(error).context(format_args!("examine {}", root.describe(location))))
 }
 
+/// Returns the names in `directory`.
 fn list(root: &Root, directory: &Location) -> Result<Vec<OsString>> {
     let names = fs::read_dir(root.resolve(directory))
-        .and_then(|all| all.map(|it| Ok(it?.file_name())).collect());
+        .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
     names.or_else(|error| Err(error).context(format_args!("list {}", root.describe(directory))))
 }
 
 /// Follows a symbolic link that has replaced a directory, as the user or an administrator may do.
 fn follow_moved_directory(root: &Root, link: &Location, parent: &Stat) -> Result<Option<Stat>> {
-    if !is_own(&root.resolve(link)) && parent.mode & 0o022 != 0 {
+    let others_can_plant_links = parent.mode & (libc::S_IWGRP | libc::S_IWOTH) != 0;
+    if others_can_plant_links && !is_own(&root.resolve(link)) {
         return Err(Error::Incompatible(format!(
             "cannot roll back the files in {}, which is now a symbolic link of another user; put \
              the directory back",

@@ -1,133 +1,153 @@
 //! Deletions, and the backups of the old objects that they remove.
 
+use std::ffi::OsStr;
 use std::os::fd::AsFd as _;
+use std::path::Path;
 use std::{fs, io};
 
-use rustix::fs::{Access, AtFlags, CWD, accessat, linkat, renameat};
+use rustix::fs::{Access, AtFlags, CWD, accessat, linkat, renameat, unlinkat};
 use rustix::io::Errno;
 
 use super::Name;
-use crate::backup::{BackupName, duplicate};
+use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::error::Context as _;
 use crate::mutant::Mutant;
 use crate::recorder::{Recorder, is_full};
 use crate::{Caller, Entry, Location, Outcome, Result, Stat};
 
 impl Recorder {
+    /// Records and performs `unlink(2)`.
     pub(in crate::recorder) fn unlink(
         &self,
         caller: &mut dyn Caller,
         entry: &Entry,
     ) -> Result<Outcome> {
-        let _reservation = self.reserve_directories(entry, entry);
-        match self.name(caller, entry)? {
-            Some(name) if name.occupant.is_some_and(|it| !it.is_directory()) => {
-                self.delete(caller, &name)
-            }
-            _ => Ok(Outcome::Proceed),
-        }
+        self.delete_if(caller, entry, |victim| !victim.is_directory())
     }
 
+    /// Records and performs `rmdir(2)`.
     pub(in crate::recorder) fn remove_directory(
         &self,
         caller: &mut dyn Caller,
         entry: &Entry,
     ) -> Result<Outcome> {
-        let _reservation = self.reserve_directories(entry, entry);
-        match self.name(caller, entry)? {
-            Some(name) if name.occupant.is_some_and(|it| it.is_directory()) => {
-                self.delete(caller, &name)
-            }
-            _ => Ok(Outcome::Proceed),
+        self.delete_if(caller, entry, Stat::is_directory)
+    }
+
+    /// Records and performs the deletion of `entry`. The call needs no record if the path is
+    /// shared, or if it must fail because `has_right_kind` rejects the object.
+    fn delete_if(
+        &self,
+        caller: &mut dyn Caller,
+        entry: &Entry,
+        has_right_kind: fn(&Stat) -> bool,
+    ) -> Result<Outcome> {
+        let _directory = self.reservations.reserve(entry.stat.id);
+        if let Some(name) = self.name(caller, entry)?
+            && let Some(victim) = name.occupant.filter(has_right_kind)
+            && !self.shared_paths.contains(&name.location)
+        {
+            self.delete(caller, &name, &victim)
+        } else {
+            Ok(Outcome::Proceed)
         }
     }
 
-    fn delete(&self, caller: &mut dyn Caller, name: &Name<'_>) -> Result<Outcome> {
-        if self.shared_paths.contains(&name.location) {
-            return Ok(Outcome::Proceed);
-        }
-        let Some(victim) = name.occupant else {
-            return Ok(Outcome::Proceed);
-        };
-        let _victim = (victim.id != name.directory.id).then(|| self.reserve([victim.id; 2]));
+    /// Deletes `name`, and keeps its occupant `victim` as a backup if a rollback needs that.
+    fn delete(&self, caller: &mut dyn Caller, name: &Name<'_>, victim: &Stat) -> Result<Outcome> {
+        // A bind mount can make a directory its own entry, which is reserved already.
+        let _victim =
+            (victim.id != name.directory.id).then(|| self.reservations.reserve(victim.id));
         let is_old = self.claim_directory(name)?;
-        let needs_backup = self.before_deletion(name, &victim)?;
-        let backup = self.backup_name(name, &victim);
+        let backup = self.prepare_deletion(name, victim)?;
         self.announce_binding(name);
-        if is_old && (!needs_backup || backup.origin.is_none()) {
+        if is_old && !backup.as_ref().is_some_and(BackupName::records_deletion) {
             self.journal.require();
         }
         self.admit(&[name])?;
-        let has_rights = Mutant::OwnRights.is_active() || caller.has_same_rights();
-        let is_deleted = has_rights
-            && match needs_backup {
-                true => self.move_to_backup(name, &victim, &backup)?,
-                // This saves the thread a second stop.
-                false => {
-                    !victim.is_directory()
-                        && rustix::fs::unlinkat(
-                            &name.entry.directory,
-                            &name.entry.name,
-                            AtFlags::empty(),
-                        )
-                        .is_ok()
-                }
-            };
-        let result = match is_deleted {
-            true => Some(0),
-            false => self
-                .replace(caller, name, needs_backup.then_some(backup))
-                .inspect_err(|_| self.confirm_binding(name, Some(victim.id)))?,
+
+        let result = if self.delete_for(caller, name, victim, backup.as_ref())? {
+            Some(0)
+        } else {
+            self.execute_with_backup(caller, name, backup)
+                .inspect_err(|_| self.confirm_binding(name, Some(victim.id)))?
         };
         if !name.was_changed(result) {
             self.confirm_binding(name, Some(victim.id));
             return self.check_space(result);
         }
         self.confirm_binding(name, None);
-        self.on_deleted(name, &victim);
+        self.on_deleted(name, victim);
         Ok(Outcome::Return(0))
     }
 
-    /// Prepares for `victim` to lose `name`. Returns whether a rollback needs a backup of it.
-    pub(super) fn before_deletion(&self, name: &Name<'_>, victim: &Stat) -> Result<bool> {
-        let slot = self.revoke(victim.id)?;
-        let state = self.state();
-        let Some(node) = state
-            .changes
-            .get(victim.id)
-            .filter(|it| !it.is_new() && !state.changes.is_forfeited)
-        else {
+    /// Deletes `name` on behalf of `caller`, which saves the thread a second stop. Returns `false`
+    /// if the thread must make its own call (invariant 8).
+    fn delete_for(
+        &self,
+        caller: &mut dyn Caller,
+        name: &Name<'_>,
+        victim: &Stat,
+        backup: Option<&BackupName<'_>>,
+    ) -> Result<bool> {
+        if !Mutant::OwnRights.is_active() && !caller.has_same_rights() {
             return Ok(false);
-        };
-        // Programs publish a file with `link` and `unlink`. A backup would raise its link count.
-        let others = node
-            .names
-            .iter()
-            .filter_map(|it| Some(state.changes.location(it.0)?.child(&it.1)));
-        let others = Vec::from_iter(others.filter(|it| *it != name.location));
-        drop(state);
-        if let Some(current) = slot.as_ref().and_then(|_| name.look_up()) {
-            self.verify(&current);
         }
-        let remains = |it: &Location| {
-            !self.scratch_space.is_scratch(it)
-                && !self.shared_paths.contains(it)
-                && self.root.refers_to(it, victim.id.inode)
-        };
-        Ok(victim.is_directory() || !others.iter().any(remains))
+        match backup {
+            Some(backup) => self.move_to_backup(name, victim, backup),
+            None if victim.is_directory() => Ok(false),
+            None => Ok(unlinkat(&name.entry.directory, &name.entry.name, AtFlags::empty()).is_ok()),
+        }
     }
 
-    /// Names the backup of `victim`. Call this before the change to `name` is announced.
-    pub(super) fn backup_name<'a>(&self, name: &Name<'a>, victim: &Stat) -> BackupName<'a> {
-        let is_first = !self
-            .state()
-            .changes
-            .binding(name.node, &name.entry.name)
-            .is_changed;
+    /// Prepares for `victim` to lose `name`. Returns the name of its backup, if a rollback needs
+    /// one. Call this before the change to `name` is announced.
+    pub(super) fn prepare_deletion<'a>(
+        &self,
+        name: &Name<'a>,
+        victim: &Stat,
+    ) -> Result<Option<BackupName<'a>>> {
+        let revoked = self.revoke(victim.id)?;
+        let state = self.state();
+        let changes = &state.changes;
+        let Some(node) = changes.get(victim.id) else {
+            return Ok(None);
+        };
+        if node.is_new() || changes.is_forfeited {
+            return Ok(None);
+        }
+        let names = node
+            .names
+            .iter()
+            .filter_map(|place| changes.location_of(place));
+        let other_names = Vec::from_iter(names.filter(|it| *it != name.location));
+        drop(state);
+
+        // Granted writes may have changed the file since the request examined it.
+        if revoked.is_some()
+            && let Some(current) = name.look_up()
+        {
+            self.verify(&current);
+        }
+        // Programs publish a file with `link` and `unlink`. A backup would raise its link count.
+        let preserves_file = |other: &Location| {
+            !self.scratch_space.is_scratch(other)
+                && !self.shared_paths.contains(other)
+                && self.root.refers_to(other, victim.id.inode)
+        };
+        if !victim.is_directory() && other_names.iter().any(preserves_file) {
+            return Ok(None);
+        }
+        Ok(Some(self.backup_name(name, victim)))
+    }
+
+    /// Names the backup of `victim`. That includes its origin if `name` has not changed before.
+    fn backup_name<'a>(&self, name: &Name<'a>, victim: &Stat) -> BackupName<'a> {
+        let binding = self.state().changes.binding(name.node, &name.entry.name);
         let fits = name.entry.name.len() <= BackupName::NAME_BYTES_MAX;
         BackupName {
             id: victim.id,
-            origin: (is_first && fits).then_some((name.directory.id, &name.entry.name)),
+            origin: (!binding.is_changed && fits).then_some((name.directory.id, &name.entry.name)),
         }
     }
 
@@ -141,91 +161,105 @@ impl Recorder {
         if victim.is_directory() && !name.is_empty_directory() {
             return Ok(false);
         }
-        let place = (&name.location, name.directory.id.device);
-        let moved = self
-            .backups
-            .store((&self.root, &self.journal), place, |directory| {
-                match renameat(
-                    &name.entry.directory,
-                    &name.entry.name,
-                    &directory.handle,
-                    backup.encode(),
-                ) {
-                    // The job deletes its own working directory, which contains this one.
-                    Err(Errno::INVAL) => {
-                        return Err(io::ErrorKind::CrossesDevices.into());
-                    }
-                    result => result?,
-                }
-                directory.add(victim);
-                Ok(())
-            })?;
+        let entry = name.entry;
+        let moved = self.store_backup(&name.location, name.directory.id.device, |directory| {
+            match renameat(
+                &entry.directory,
+                &entry.name,
+                &directory.handle,
+                backup.encode(),
+            ) {
+                // The job deletes its own working directory, which contains this one. Try another.
+                Err(Errno::INVAL) => return Err(io::ErrorKind::CrossesDevices.into()),
+                result => result?,
+            }
+            directory.add(victim);
+            Ok(())
+        })?;
         Ok(moved.is_ok())
     }
 
     /// Lets the thread make a call that deletes the occupant of `name`, after making its `backup`.
-    pub(super) fn replace(
+    /// Returns the result of the call.
+    pub(super) fn execute_with_backup(
         &self,
         caller: &mut dyn Caller,
         name: &Name<'_>,
         backup: Option<BackupName<'_>>,
     ) -> Result<Option<i64>> {
-        let Some((backup, victim)) = backup.map(|it| it.encode()).zip(name.occupant) else {
+        let (Some(backup), Some(victim)) = (backup, name.occupant) else {
             return Ok(caller.execute());
         };
-        let place = (&name.location, name.directory.id.device);
-        let stored = self
-            .backups
-            .store((&self.root, &self.journal), place, |directory| {
-                let link = |from, path: &std::path::Path| {
-                    linkat(from, path, &directory.handle, &backup, AtFlags::empty())
-                };
-                let linked = match link(name.entry.directory.as_fd(), name.entry.name.as_ref()) {
-                    // The entry's descriptor may belong to a mount of the thread's container.
-                    Err(Errno::XDEV) if self.root.refers_to(&name.location, victim.id.inode) => {
-                        link(CWD, &self.root.resolve(&name.location))
-                    }
-                    result => result,
-                };
-                let target = directory.path(&backup);
-                match linked {
-                    Ok(()) | Err(Errno::XDEV) => linked?,
-                    Err(_) => {
-                        // Do not copy a file for a call that is bound to fail.
-                        accessat(
-                            &name.entry.directory,
-                            ".",
-                            Access::WRITE_OK,
-                            AtFlags::empty(),
-                        )?;
-                        duplicate(&name.open()?, &target)?;
-                    }
-                }
-                Ok((directory.clone(), target))
-            })?;
-        let stored = match stored {
+        let backup = backup.encode();
+        let stored = self.store_backup(&name.location, name.directory.id.device, |directory| {
+            self.link_or_copy(name, &victim, directory, &backup)?;
+            Ok(directory.clone())
+        })?;
+        let directory = match stored {
+            Ok(directory) => Some(directory),
             Err(error) if is_full(&error) && self.can_free_space() => {
                 return Err(error).context("back up a file");
             }
-            stored => stored,
+            Err(_) => None,
         };
+
         self.journal.admit()?;
         let result = caller.execute();
-        match (stored, name.was_changed(result)) {
-            (Ok((directory, _)), true) => directory.add(&victim),
-            (Ok((_, path)), false) => _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)),
-            (Err(_), true) => self.forfeit_until_checkpoint()?,
-            (Err(_), false) => {}
+        let is_deleted = name.was_changed(result);
+        match directory {
+            Some(directory) if is_deleted => directory.add(&victim),
+            Some(directory) => {
+                // A superfluous backup only wastes space.
+                let path = directory.path(&backup);
+                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
+            }
+            // No rollback can restore the object.
+            None if is_deleted => self.forfeit_until_checkpoint()?,
+            None => {}
         }
         Ok(result)
     }
 
+    /// Creates `backup` in `directory` as a hard link to the occupant of `name`, or else as a copy.
+    /// Fails with `EXDEV` if the directory is on another mount.
+    fn link_or_copy(
+        &self,
+        name: &Name<'_>,
+        victim: &Stat,
+        directory: &BackupDirectory,
+        backup: &OsStr,
+    ) -> io::Result<()> {
+        let link =
+            |from, path: &Path| linkat(from, path, &directory.handle, backup, AtFlags::empty());
+        let linked = match link(name.entry.directory.as_fd(), name.entry.name.as_ref()) {
+            // The entry's descriptor may belong to a mount of the thread's container.
+            Err(Errno::XDEV) if self.root.refers_to(&name.location, victim.id.inode) => {
+                link(CWD, &self.root.resolve(&name.location))
+            }
+            result => result,
+        };
+        match linked {
+            Ok(()) | Err(Errno::XDEV) => Ok(linked?),
+            Err(_) => {
+                // Do not copy a file for a call that is bound to fail.
+                accessat(
+                    &name.entry.directory,
+                    ".",
+                    Access::WRITE_OK,
+                    AtFlags::empty(),
+                )?;
+                duplicate(&name.open()?, &directory.path(backup))
+            }
+        }
+    }
+
+    /// Updates what outlasts the epoch after `victim` has lost `name`.
     pub(super) fn on_deleted(&self, name: &Name<'_>, victim: &Stat) {
         let state = &mut *self.state();
-        state.replays.remove(&victim.id);
+        state.shared_logs.forget(victim.id);
         state
             .inventory_changes
             .on_deleted(&self.scratch_space, &name.location, victim);
-        state.lost.remove(&name.location);
+        state.lost_staged_files.remove(&name.location);
     }
 }

@@ -15,7 +15,7 @@ use std::io;
 use libc::S_IFDIR;
 use rustix::fs::{OFlags, openat};
 
-use super::{Recorder, Reservation};
+use super::Recorder;
 use crate::location::is_hidden_name;
 use crate::log::change_set::{Node, NodeId};
 use crate::log::record::{Event, Record, hash_name};
@@ -29,13 +29,16 @@ const NAMES_MAX: usize = 4096;
 /// An entry of a reserved directory.
 struct Name<'a> {
     entry: &'a Entry,
+    /// The metadata and the node of the directory.
     directory: Stat,
     node: NodeId,
     location: Location,
+    /// The object that the entry has referred to when the request examined it.
     occupant: Option<Stat>,
 }
 
 impl Name<'_> {
+    /// Returns the object that the entry refers to now.
     fn look_up(&self) -> Option<Stat> {
         Stat::at(&self.entry.directory, &self.entry.name).ok()?
     }
@@ -49,12 +52,18 @@ impl Name<'_> {
         Ok(openat(&self.entry.directory, &self.entry.name, flags, 0.into())?.into())
     }
 
-    /// Returns whether a call with `result` has changed the entry.
+    /// Returns whether a call with `result` has changed the entry. There is no result if the thread
+    /// has died.
     fn was_changed(&self, result: Option<i64>) -> bool {
-        result.map_or_else(
-            || self.look_up().map(|it| it.id) != self.occupant_id(),
-            |it| it >= 0,
-        )
+        match result {
+            Some(result) => result >= 0,
+            None => self.has_other_occupant(),
+        }
+    }
+
+    /// Returns whether the entry has changed since the request examined it.
+    fn has_other_occupant(&self) -> bool {
+        self.look_up().map(|it| it.id) != self.occupant_id()
     }
 
     /// Returns whether this is a directory that the program sees as empty.
@@ -68,23 +77,20 @@ impl Name<'_> {
 }
 
 impl Recorder {
-    fn reserve_directories(&self, first: &Entry, second: &Entry) -> Reservation<'_> {
-        self.reserve([first.stat.id, second.stat.id])
-    }
-
     /// Returns the present metadata of the reserved directory of `entry`.
     fn examine_directory(&self, entry: &Entry) -> io::Result<Stat> {
         // Another thread may have changed the directory before the reservation.
-        let is_current = |it: &Node| it.is_tracked() && it.version == entry.stat.version;
-        if self
+        let has_version = |node: &Node| node.is_tracked() && node.version == entry.stat.version;
+        let is_current = self
             .state()
             .changes
             .get(entry.stat.id)
-            .is_some_and(is_current)
-        {
-            return Ok(entry.stat);
+            .is_some_and(has_version);
+        if is_current {
+            Ok(entry.stat)
+        } else {
+            Stat::of(&entry.directory)
         }
-        Stat::of(&entry.directory)
     }
 
     /// Examines `entry`. Returns `None` if it is not rolled back, or if any call for it must fail.
@@ -106,15 +112,14 @@ impl Recorder {
                 let Some(parent) = self.locate(caller, &entry.directory) else {
                     return Ok(None);
                 };
-                let parent = self.check_unprotected(parent)?;
-                self.record(
-                    &mut self.state(),
-                    Record::Found(directory.id, S_IFDIR, Some(parent.clone())),
-                );
+                self.check_unprotected(&parent)?;
+                let found = Record::Found(directory.id, S_IFDIR, Some(parent.clone()));
+                self.record(&mut self.state(), found);
                 parent
             }
         };
-        let location = self.check_unprotected(parent.child(&entry.name))?;
+        let location = parent.child(&entry.name);
+        self.check_unprotected(&location)?;
         Ok(Some(Name {
             entry,
             directory,
@@ -132,25 +137,23 @@ impl Recorder {
         };
         self.verify_status(&occupant);
         let state = &mut *self.state();
-        let known = state.changes.binding(name.node, &name.entry.name).current;
-        if known.is_none() || known != state.changes.find(occupant.id) {
-            let location = state
-                .changes
-                .location(name.node)
-                .map(|it| it.child(&name.entry.name));
+        let recorded = state.changes.binding(name.node, &name.entry.name).current;
+        if recorded.is_none() || recorded != state.changes.find(occupant.id) {
+            let parent = state.changes.location(name.node);
+            let location = parent.map(|it| it.child(&name.entry.name));
             self.record(state, Record::Found(occupant.id, occupant.kind(), location));
         }
         Ok(state.changes.get(occupant.id).is_none_or(|it| !it.is_new()))
     }
 
+    /// Announces that the job is about to change `name`.
     fn announce_binding(&self, name: &Name<'_>) {
-        self.announce(
-            name.directory.id,
-            Event::Binding(name.entry.name.clone(), name.occupant_id()),
-        );
+        let event = Event::Binding(name.entry.name.clone(), name.occupant_id());
+        self.announce(name.directory.id, event);
     }
 
-    /// Announces that `name` will refer to another object.
+    /// Announces that `name` will refer to another object. Unless the log already tells what the name
+    /// has referred to, that needs a sync (invariant 1).
     fn announce_target(&self, name: &Name<'_>) -> Result<()> {
         let state = self.state();
         let directory = &state.changes[name.node];
@@ -159,10 +162,12 @@ impl Recorder {
                 .changes
                 .binding(name.node, &name.entry.name)
                 .is_changed;
-        let is_worth_listing = !directory.sharing.is_contended
-            && directory.entries.len() as u64
-                >= name.directory.allocated_bytes / LISTED_BYTES_PER_SYNC;
+        // A listing claims all names. It pays once the syncs for single names have cost as much.
+        let listing_cost = name.directory.allocated_bytes / LISTED_BYTES_PER_SYNC;
+        let is_worth_listing =
+            !directory.sharing.is_contended && directory.entries.len() as u64 >= listing_cost;
         drop(state);
+
         if !is_claimed && is_worth_listing && self.is_lazy() {
             self.record_listing(name)?;
         }
@@ -173,15 +178,18 @@ impl Recorder {
         Ok(())
     }
 
+    /// Records the hashes of all names in the directory of `name`.
     fn record_listing(&self, name: &Name<'_>) -> Result<()> {
-        let entries = fs::read_dir(procfs::path_of(&name.entry.directory));
-        let hashes = entries.and_then(|all| {
-            all.map(|it| Ok(hash_name(&it?.file_name())))
-                .collect::<io::Result<Vec<_>>>()
-        });
+        let list = || -> io::Result<Vec<u64>> {
+            let entries = fs::read_dir(procfs::path_of(&name.entry.directory))?;
+            entries
+                .map(|entry| Ok(hash_name(&entry?.file_name())))
+                .collect()
+        };
         // The names in an unreadable directory are claimed one by one.
-        let Ok(hashes) = hashes else { return Ok(()) };
-        for chunk in hashes.chunks(NAMES_MAX).chain([&[][..]]) {
+        let Ok(hashes) = list() else { return Ok(()) };
+        let end_of_listing: &[u64] = &[];
+        for chunk in hashes.chunks(NAMES_MAX).chain([end_of_listing]) {
             self.journal.make_room()?;
             self.record_event(name.directory.id, Event::Listed(chunk.to_vec()));
         }
@@ -199,8 +207,8 @@ impl Recorder {
             let event = Event::Bound(name.entry.name.clone(), *occupant);
             self.record_event(name.directory.id, event);
         }
-        for same in bindings.chunk_by(|one, next| one.0.node == next.0.node) {
-            let name = same[0].0;
+        for same_directory in bindings.chunk_by(|(one, _), (next, _)| one.node == next.node) {
+            let (name, _) = same_directory[0];
             if let Ok(directory) = Stat::of(&name.entry.directory) {
                 self.confirm(name.directory.id, name.directory.version, directory.version);
             }
@@ -214,10 +222,10 @@ impl Recorder {
     fn admit(&self, names: &[&Name<'_>]) -> Result<()> {
         let must_wait = self.journal.must_wait();
         self.journal.admit()?;
-        if must_wait && names.iter().any(|it| it.was_changed(None)) {
-            names
-                .iter()
-                .for_each(|it| self.confirm_binding(it, it.occupant_id()));
+        if must_wait && names.iter().any(|name| name.has_other_occupant()) {
+            for name in names {
+                self.confirm_binding(name, name.occupant_id());
+            }
             return Err(Error::Busy);
         }
         Ok(())

@@ -2,19 +2,46 @@
 
 use std::fs;
 
-use libc::{RENAME_EXCHANGE, RENAME_NOREPLACE, c_uint};
+use libc::{EBUSY, RENAME_EXCHANGE, RENAME_NOREPLACE, c_uint};
 use rustix::fs::OFlags;
 
 use super::Name;
-use crate::access::readable_entries;
+use crate::access::{open, readable_entries};
 use crate::backup::{BackupName, duplicate};
 use crate::error::Context as _;
 use crate::log::record::Record;
-use crate::policy::JobDirectory;
 use crate::recorder::{INSPECT, Recorder};
 use crate::{BACKUP_PREFIX, Caller, Entry, Location, Outcome, Result, Stat};
 
+/// What a rename does with the object that has the new name.
+#[derive(Debug, Clone, Copy)]
+enum Effect {
+    /// There is no such object.
+    Move,
+    /// The object loses its name.
+    Replace(Stat),
+    /// The object, if there is one, gets the old name.
+    Exchange(Option<Stat>),
+}
+
+impl Effect {
+    /// Returns the effect of renaming `moved` with `flags` to a name that has `occupant`, or `None`
+    /// if the call fails or changes nothing.
+    fn of(moved: &Stat, occupant: Option<Stat>, flags: c_uint) -> Option<Self> {
+        match occupant {
+            // The kernel ignores a rename between two hard links to one file.
+            Some(occupant) if occupant.id == moved.id => None,
+            _ if flags & RENAME_EXCHANGE != 0 => Some(Self::Exchange(occupant)),
+            None => Some(Self::Move),
+            Some(_) if flags & RENAME_NOREPLACE != 0 => None,
+            Some(victim) if victim.is_directory() != moved.is_directory() => None,
+            Some(victim) => Some(Self::Replace(victim)),
+        }
+    }
+}
+
 impl Recorder {
+    /// Records and performs `renameat2(2)` with `flags`.
     pub(in crate::recorder) fn rename(
         &self,
         caller: &mut dyn Caller,
@@ -22,89 +49,113 @@ impl Recorder {
         to: &Entry,
         flags: c_uint,
     ) -> Result<Outcome> {
-        let _reservation = self.reserve_directories(from, to);
+        let _directories = self.reservations.reserve_both([from.stat.id, to.stat.id]);
         let (Some(from), Some(to)) = (self.name(caller, from)?, self.name(caller, to)?) else {
             return Ok(Outcome::Proceed);
         };
         // The page servers find their files by path.
-        let moves_job_directory = |name: &&Name<'_>| {
-            let is_below = |it: &JobDirectory| it.is_below(&self.root, &name.location);
-            name.occupant.is_some_and(|it| it.is_directory())
-                && self.job_directory.as_ref().is_some_and(is_below)
+        let protected = if self.contains_job_directory(&from) {
+            Some(&from)
+        } else if flags & RENAME_EXCHANGE != 0 && self.contains_job_directory(&to) {
+            Some(&to)
+        } else {
+            None
         };
-        if let Some(name) = [&from, &to].into_iter().find(moves_job_directory)
-            && (name.location == from.location || flags & RENAME_EXCHANGE != 0)
-        {
+        if let Some(name) = protected {
             self.warn_of_protection(&name.location);
-            return Ok(Outcome::Return(-i64::from(libc::EBUSY)));
+            return Ok(Outcome::failure(EBUSY));
         }
         if self.shared_paths.contains(&from.location) && self.shared_paths.contains(&to.location) {
             return Ok(Outcome::Proceed);
         }
-        let is_exchange = flags & RENAME_EXCHANGE != 0;
-        let victim = to.occupant.filter(|_| !is_exchange);
-        let can_replace = |moved: &Stat| {
-            victim.is_none_or(|it| {
-                flags & RENAME_NOREPLACE == 0 && it.is_directory() == moved.is_directory()
-            }) && Some(moved.id) != to.occupant_id()
-                && from.directory.id.device == to.directory.id.device
-        };
-        let Some(moved) = from.occupant.filter(can_replace) else {
-            return Ok(Outcome::Proceed);
-        };
-        let _victim = victim
-            .filter(Stat::is_file)
-            .map(|it| self.reserve([it.id; 2]));
-        let (is_source_old, is_target_old) =
-            (self.claim_directory(&from)?, self.claim_directory(&to)?);
-        let backup = match victim {
-            Some(victim) if self.before_deletion(&to, &victim)? => {
-                Some(self.backup_name(&to, &victim))
+
+        if let Some(moved) = from.occupant
+            && let Some(effect) = Effect::of(&moved, to.occupant, flags)
+            && from.directory.id.device == to.directory.id.device
+        {
+            self.execute_rename(caller, &from, &to, &moved, effect)
+        } else {
+            Ok(Outcome::Proceed)
+        }
+    }
+
+    /// Returns whether `name` is the job's `--dir`, or a directory above it.
+    fn contains_job_directory(&self, name: &Name<'_>) -> bool {
+        let job_directory = self.job_directory.as_ref();
+        name.occupant.is_some_and(|it| it.is_directory())
+            && job_directory.is_some_and(|it| it.is_below(&self.root, &name.location))
+    }
+
+    /// Lets the thread rename `moved` between the records of both names.
+    fn execute_rename(
+        &self,
+        caller: &mut dyn Caller,
+        from: &Name<'_>,
+        to: &Name<'_>,
+        moved: &Stat,
+        effect: Effect,
+    ) -> Result<Outcome> {
+        let _victim = match effect {
+            Effect::Replace(victim) if victim.is_file() => {
+                Some(self.reservations.reserve(victim.id))
             }
             _ => None,
+        };
+        let is_source_old = self.claim_directory(from)?;
+        let is_target_old = self.claim_directory(to)?;
+        let backup = match effect {
+            Effect::Replace(victim) => self.prepare_deletion(to, &victim)?,
+            Effect::Move | Effect::Exchange(_) => None,
         };
         if self.scratch_space.is_scratch(&to.location)
             && !self.scratch_space.is_scratch(&from.location)
         {
             self.copy_out_of_scratch(&from.location)?;
         }
-        self.announce_target(&to)?;
-        self.announce_binding(&from);
-        let changes_paths = moved.is_directory() || is_exchange;
-        if is_source_old
-            || changes_paths
-            || is_target_old && backup.as_ref().is_none_or(|it| it.origin.is_none())
-        {
+
+        self.announce_target(to)?;
+        self.announce_binding(from);
+        let changes_paths = moved.is_directory() || matches!(effect, Effect::Exchange(_));
+        let is_recorded_by_backup = backup.as_ref().is_some_and(BackupName::records_deletion);
+        if is_source_old || changes_paths || (is_target_old && !is_recorded_by_backup) {
             self.journal.require();
         }
-        self.admit(&[&from, &to])?;
+        self.admit(&[from, to])?;
 
         let _paths = changes_paths.then(|| self.paths.write());
-        let result = self.replace(caller, &to, backup);
+        let result = self.execute_with_backup(caller, to, backup);
         if !result.as_ref().is_ok_and(|it| to.was_changed(*it)) {
-            self.confirm_bindings(&[(&to, to.occupant_id()), (&from, Some(moved.id))]);
+            self.confirm_bindings(&[(to, to.occupant_id()), (from, Some(moved.id))]);
             return self.check_space(result?);
         }
-        let exchanged = to.occupant_id().filter(|_| is_exchange);
-        self.confirm_bindings(&[(&to, Some(moved.id)), (&from, exchanged)]);
-        victim.inspect(|it| self.on_deleted(&to, it));
-        match to.occupant.filter(|_| is_exchange) {
-            Some(partner) => {
-                let spare = to.location.sibling(BACKUP_PREFIX);
-                self.on_renamed(&partner, &to.location, &spare);
-                self.on_renamed(&moved, &from.location, &to.location);
-                self.on_renamed(&partner, &spare, &from.location);
-            }
-            None => self.on_renamed(&moved, &from.location, &to.location),
-        }
+        self.confirm_rename(from, to, moved, effect);
+
+        // The job may have moved its working directory.
         if changes_paths
             && from.location.path().has_root()
             && let Some(path) = self.root.path()
         {
-            // The job may have moved its working directory.
             self.host.set_directory(&path)?;
         }
         Ok(Outcome::Proceed)
+    }
+
+    /// Records that the job has renamed `moved`.
+    fn confirm_rename(&self, from: &Name<'_>, to: &Name<'_>, moved: &Stat, effect: Effect) {
+        if let Effect::Exchange(Some(partner)) = effect {
+            self.confirm_bindings(&[(to, Some(moved.id)), (from, Some(partner.id))]);
+            // An exchange equals three renames with a name that the job cannot use.
+            let spare = to.location.sibling(BACKUP_PREFIX);
+            self.on_renamed(&partner, &to.location, &spare);
+            self.on_renamed(moved, &from.location, &to.location);
+            self.on_renamed(&partner, &spare, &from.location);
+        } else {
+            self.confirm_bindings(&[(to, Some(moved.id)), (from, None)]);
+            if let Effect::Replace(victim) = effect {
+                self.on_deleted(to, &victim);
+            }
+            self.on_renamed(moved, &from.location, &to.location);
+        }
     }
 
     /// Updates the locations that outlast the epoch.
@@ -113,20 +164,9 @@ impl Recorder {
         state
             .inventory_changes
             .on_renamed(&self.scratch_space, from, to);
-        state.lost.on_rename(from, to);
-        let replays = state.replays.values_mut().map(|it| &mut it.0);
-        if moved.is_directory() {
-            let names = state.links.values_mut().chain(state.anchors.values_mut());
-            replays.chain(names).for_each(|it| it.on_rename(from, to));
-        } else {
-            let names = [
-                state.links.get_mut(&moved.id.inode),
-                state.anchors.get_mut(&moved.id.inode),
-            ];
-            replays
-                .chain(names.into_iter().flatten())
-                .for_each(|it| it.on_rename(from, to));
-        }
+        state.lost_staged_files.on_rename(from, to);
+        state.shared_logs.on_renamed(from, to);
+        state.hard_links.on_renamed(moved, from, to);
     }
 
     /// Backs up the old objects at and below `top`, which are about to move into scratch space and
@@ -135,18 +175,17 @@ impl Recorder {
         let mut pending = vec![top.clone()];
         while let Some(location) = pending.pop() {
             let path = self.root.resolve(&location);
-            let Ok(file) = crate::access::open(&path, OFlags::PATH | OFlags::NOFOLLOW) else {
+            let Ok(file) = open(&path, OFlags::PATH | OFlags::NOFOLLOW) else {
                 continue;
             };
             let stat = Stat::of(&file).context(INSPECT)?;
             if stat.is_directory() {
-                let entries = readable_entries(&path);
-                pending.extend(entries.map(|it| location.child(&it.file_name())));
+                pending.extend(readable_entries(&path).map(|it| location.child(&it.file_name())));
             }
+
             let mut state = self.state();
-            if state.changes.is_forfeited
-                || state.changes.get(stat.id).is_some_and(|it| it.is_new())
-            {
+            let is_new = state.changes.get(stat.id).is_some_and(|it| it.is_new());
+            if is_new || state.changes.is_forfeited {
                 continue;
             }
             self.record(
@@ -154,26 +193,49 @@ impl Recorder {
                 Record::Found(stat.id, stat.kind(), Some(location)),
             );
             drop(state);
-            let name = BackupName {
-                id: stat.id,
-                origin: None,
-            }
-            .encode();
-            let stored = self.backups.store(
-                (&self.root, &self.journal),
-                (top, stat.id.device),
-                |directory| {
-                    directory.add(&stat);
-                    match stat.links > 1 && !stat.is_directory() {
-                        true => fs::hard_link(&path, directory.path(&name)),
-                        false => duplicate(&file, &directory.path(&name)),
-                    }
-                },
-            )?;
-            // A rollback reports the file if it is then missing.
-            drop(stored);
+
+            let name = BackupName::without_origin(stat.id).encode();
+            // After an inner error, a rollback reports the file if it is then missing.
+            let _ = self.store_backup(top, stat.id.device, |directory| {
+                directory.add(&stat);
+                // A copy would not be linked to the file's other names.
+                if stat.links > 1 && !stat.is_directory() {
+                    fs::hard_link(&path, directory.path(&name))
+                } else {
+                    duplicate(&file, &directory.path(&name))
+                }
+            })?;
             self.journal.make_room()?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renames_are_classified() {
+        let new_file = || Stat::of(tempfile::tempfile().unwrap()).unwrap();
+        let file = new_file();
+        let mut other = new_file();
+        other.id.inode = file.id.inode + 1;
+        let directory = Stat::of(fs::File::open("/").unwrap()).unwrap();
+        let effect = |occupant, flags| Effect::of(&file, occupant, flags);
+
+        assert!(matches!(effect(None, 0), Some(Effect::Move)));
+        assert!(matches!(effect(None, RENAME_NOREPLACE), Some(Effect::Move)));
+        assert!(matches!(effect(Some(other), 0), Some(Effect::Replace(_))));
+        let exchange = effect(Some(directory), RENAME_EXCHANGE);
+        assert!(matches!(exchange, Some(Effect::Exchange(Some(_)))));
+        for (occupant, flags) in [
+            (other, RENAME_NOREPLACE),
+            (directory, 0),
+            (file, 0),
+            (file, RENAME_EXCHANGE),
+        ] {
+            assert!(effect(Some(occupant), flags).is_none(), "{flags}");
+        }
     }
 }

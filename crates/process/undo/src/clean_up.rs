@@ -1,0 +1,136 @@
+//! Deletes Plurix's hidden files: expired backups, and everything once the job has ended.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use plurix_sys::DeferredFree;
+
+use crate::access::readable_entries;
+use crate::inventory::{Marker, remove_mounted_directories};
+use crate::location::has_name_prefix;
+use crate::log::journal::{self, EntryBefore};
+use crate::log::record::Record;
+use crate::{Files, GrantTable, Location, Result, Root, Unsynced, backup, nfs};
+
+/// The blocks of a backup of at least this size are freed in the background.
+const LARGE_BYTES: u64 = 1 << 20;
+/// Number of a directory's backups that are checked for that size.
+const SIZED_BACKUPS_MAX: usize = 256;
+/// Time that an NFS client gets to remove the deleted files that the program has just closed.
+const SILLY_DELETE_DELAY: Duration = Duration::from_millis(500);
+
+impl Files {
+    /// Deletes backups durably. Failures are ignored, because they only waste space.
+    pub fn delete_backups(paths: Vec<PathBuf>) {
+        let mut parents = Unsynced::default();
+        for path in &paths {
+            backup::delete(path);
+            parents.add(&path.with_file_name(""));
+        }
+        let _ = parents.sync();
+    }
+
+    /// Deletes all hidden files of a job that has ended, without waiting for the blocks of large
+    /// ones. `entry_before` reads its log, like [`Host::entry_before`](crate::Host::entry_before).
+    /// Returns a warning for the user if a hidden directory remains.
+    pub fn clean_up(root: &Root, entry_before: &mut EntryBefore<'_>) -> Result<Option<String>> {
+        let mut paths = Vec::new();
+        journal::read(entry_before, |_, record| {
+            if let Record::BackupDirectory(location) = record {
+                paths.push(root.resolve(&location));
+            }
+        })?;
+        Ok(Self::remove_hidden(root, paths))
+    }
+
+    /// Like [`clean_up`](Self::clean_up), for the execution that has finished the job.
+    pub fn clean_up_own(&self) {
+        let backups = self.recorder.take_backups(u64::MAX);
+        if let Some(warning) = Self::remove_hidden(&self.root, backups) {
+            self.recorder.warn(warning);
+        }
+    }
+
+    /// Deletes the `backups` directories and all other hidden files of a job that has ended.
+    /// Returns a warning if one of the directories remains.
+    fn remove_hidden(root: &Root, mut backups: Vec<PathBuf>) -> Option<String> {
+        let top = root.resolve(&Location::default());
+        if !nfs::is_local(&top) {
+            // An earlier execution could not delete a backup directory while it had an open file.
+            let prefix = root.history.hidden_name("");
+            let paths = readable_entries(top).map(|entry| entry.path());
+            backups.extend(paths.filter(|path| has_name_prefix(path, &prefix) && path.is_dir()));
+        }
+        Marker::remove(root);
+        GrantTable::remove(root);
+
+        let _deferred = DeferredFree::new(large_files(&backups));
+        Self::delete_backups(backups.clone());
+        backups.retain(|path| path.exists());
+        if !backups.is_empty() {
+            std::thread::sleep(SILLY_DELETE_DELAY);
+            Self::delete_backups(backups.clone());
+        }
+        remove_mounted_directories(root);
+        backups
+            .iter()
+            .find(|path| path.exists())
+            .map(|path| describe_remaining(path))
+    }
+}
+
+/// Returns the warning for a backup `directory` that cannot be deleted. It names the user's
+/// directory that contains it.
+fn describe_remaining(directory: &Path) -> String {
+    let parent = directory.with_file_name("");
+    format!(
+        "a hidden directory of Plurix remains in {}, because it is in use or has files of other \
+         processes; the job no longer needs it, so find it with 'ls -A', check it and delete it",
+        parent.canonicalize().unwrap_or(parent).display()
+    )
+}
+
+/// Iterates over the large files among the first entries of each of the `directories`.
+fn large_files(directories: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
+    directories
+        .iter()
+        .flat_map(|directory| readable_entries(directory).take(SIZED_BACKUPS_MAX))
+        .filter(|entry| {
+            entry
+                .metadata()
+                .is_ok_and(|it| it.blocks() * 512 >= LARGE_BYTES)
+        })
+        .map(|entry| entry.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::backup::BackupName;
+    use crate::{BACKUP_PREFIX, FileId};
+
+    #[test]
+    fn a_backup_directory_with_files_of_others_remains_with_a_warning() {
+        let work = tempfile::tempdir().unwrap();
+        let root = Root::open(work.path(), [0; 2]).unwrap();
+        let backups = work.path().join(format!("{BACKUP_PREFIX}epoch"));
+        let deleted = backups.join(BackupName::without_origin(FileId::default()).encode());
+        fs::create_dir_all(&deleted).unwrap();
+        fs::write(deleted.join("result"), "data").unwrap();
+
+        let warning = Files::remove_hidden(&root, vec![backups.clone()]).unwrap();
+        let parent = work.path().canonicalize().unwrap();
+        assert!(
+            warning.contains(&format!("in {},", parent.display())),
+            "{warning}"
+        );
+        assert!(!warning.contains(BACKUP_PREFIX), "{warning}");
+
+        fs::remove_file(deleted.join("result")).unwrap();
+        assert_eq!(Files::remove_hidden(&root, vec![backups.clone()]), None);
+        assert!(!backups.exists());
+    }
+}

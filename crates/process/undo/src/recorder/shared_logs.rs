@@ -1,0 +1,124 @@
+//! Drops the appends that the program repeats after a rollback has left a shared log in place.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write as _;
+
+use super::Recorder;
+use crate::error::Context as _;
+use crate::{FileId, Location, Replay, Result};
+
+/// The logs that still have bytes which the program has appended before a rollback.
+#[derive(Debug, Default)]
+pub(crate) struct SharedLogs {
+    logs: BTreeMap<FileId, SharedLog>,
+}
+
+#[derive(Debug)]
+struct SharedLog {
+    location: Location,
+    /// Has the bytes that the program has not repeated yet.
+    filter: Replay,
+}
+
+impl SharedLogs {
+    pub(super) fn contains(&self, id: FileId) -> bool {
+        self.logs.contains_key(&id)
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = FileId> {
+        self.logs.keys().copied()
+    }
+
+    /// Adds a log with its `filter` from a checkpoint.
+    pub(crate) fn restore(&mut self, id: FileId, location: Location, filter: Replay) {
+        self.logs.insert(id, SharedLog { location, filter });
+    }
+
+    /// Returns the logs with their filters, for a checkpoint.
+    pub(crate) fn capture(&self) -> Vec<(Location, Replay)> {
+        let copy = |log: &SharedLog| (log.location.clone(), log.filter.clone());
+        self.logs.values().map(copy).collect()
+    }
+
+    /// Notes that the program will repeat its append of `bytes` to file `id`.
+    pub(crate) fn expect(&mut self, id: FileId, location: Location, bytes: &[u8]) {
+        let log = self.logs.entry(id).or_insert(SharedLog {
+            location,
+            filter: Replay::default(),
+        });
+        log.filter.expect(bytes);
+    }
+
+    /// Notes that file `id` no longer has the earlier appends.
+    pub(super) fn forget(&mut self, id: FileId) {
+        self.logs.remove(&id);
+    }
+
+    pub(super) fn on_renamed(&mut self, from: &Location, to: &Location) {
+        for log in self.logs.values_mut() {
+            log.location.on_rename(from, to);
+        }
+    }
+}
+
+impl Recorder {
+    /// Returns the part of `bytes` that an earlier execution has not appended to file `id`, or
+    /// `None` if that is all of them. `is_alone` is set if the job has only one thread.
+    pub(super) fn drop_repeated(
+        &self,
+        id: FileId,
+        bytes: &[u8],
+        is_alone: bool,
+    ) -> Option<Vec<u8>> {
+        // The file is reserved, so no other request misses the filter meanwhile.
+        let mut log = self.state().shared_logs.logs.remove(&id)?;
+        let mut new = Vec::new();
+        if log.filter.filter(bytes, is_alone, &mut new).is_err() {
+            self.warn_of_different_appends(&log.location);
+            return None;
+        }
+        if log.filter.take_difference() {
+            self.warn_of_different_appends(&log.location);
+        }
+        if !log.filter.is_idle() {
+            self.state().shared_logs.logs.insert(id, log);
+        }
+        Some(new)
+    }
+
+    /// Appends the unterminated lines that the filters hold back when the program has ended.
+    pub(crate) fn finish_shared_logs(&self) -> Result<()> {
+        let logs = std::mem::take(&mut self.state().shared_logs.logs);
+        for SharedLog {
+            location,
+            mut filter,
+        } in logs.into_values()
+        {
+            let mut rest = Vec::new();
+            if filter.finish(&mut rest).is_err() || filter.take_difference() {
+                self.warn_of_different_appends(&location);
+            }
+            if !rest.is_empty() {
+                let file = File::options()
+                    .append(true)
+                    .open(self.root.resolve(&location));
+                let written = file.and_then(|mut file| file.write_all(&rest));
+                written.context(format_args!("append to {}", self.root.describe(&location)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns of the first `file` to which the program does not repeat its earlier appends.
+    fn warn_of_different_appends(&self, file: &Location) {
+        if !self.warnings.different_appends.is_first() {
+            return;
+        }
+        self.host.warn(format!(
+            "after the rollback, the program appended different data to {} than before; the \
+             earlier data remains, because Plurix or other processes also write to the file",
+            self.root.describe(file)
+        ));
+    }
+}

@@ -1,0 +1,375 @@
+//! Calls of the `write` family.
+//!
+//! A request determines where the bytes go ([`Pattern`]) and who writes them ([`Method`]). After
+//! the write, it tries to [grant](super::grants) further writes with the same pattern.
+
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use libc::{EINVAL, RWF_APPEND, RWF_NOAPPEND, S_ISGID, S_ISUID};
+use rustix::fs::{OFlags, fcntl_getfl};
+
+use super::contents::Target;
+use super::{INSPECT, Recorder, is_full};
+use crate::error::Context as _;
+use crate::log::record::{Change, ChangeKind, Event, Head};
+use crate::nfs::FileSystem;
+use crate::operation::error_result;
+use crate::{Caller, FileId, Lock, Outcome, Result, Stat, Write};
+
+/// A larger write is not worth copying in order to save one stop of the program.
+const EMULATED_BYTES_MAX: u64 = 64 << 10;
+/// Number of bytes by which an append is searched for.
+const HEAD_BYTES: usize = 128;
+
+/// Where a write puts its bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pattern {
+    /// At the end of a log, after whatever other processes have appended.
+    Append,
+    /// At an offset that is the end of the file.
+    Extend,
+    /// At any other offset.
+    Seek,
+}
+
+/// Who makes a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// This process appends the bytes, drops repeated ones, and records where they have landed.
+    FilteredAppend,
+    /// This process writes the bytes, which saves the thread a second stop.
+    Emulate,
+    /// The thread makes its own call.
+    Execute,
+}
+
+/// The state of an open file before a write.
+#[derive(Debug, Clone, Copy)]
+struct OpenFile {
+    /// The status flags of the open file description.
+    flags: OFlags,
+    /// The file offset.
+    position: u64,
+    size: u64,
+    mode: u32,
+    is_rolled_back: bool,
+    /// Whether the write continues an [output file](crate::output_files) at its end.
+    continues_output: bool,
+}
+
+/// How a write is carried out.
+#[derive(Debug, PartialEq, Eq)]
+struct WritePlan {
+    pattern: Pattern,
+    method: Method,
+    range: Range<u64>,
+}
+
+impl WritePlan {
+    fn new(write: &Write, file: OpenFile) -> Self {
+        let offset = write.offset.unwrap_or(file.position);
+        let (pattern, start) = if requests_append(write, file.flags) || file.continues_output {
+            (Pattern::Append, file.size)
+        } else if offset == file.size {
+            (Pattern::Extend, offset)
+        } else {
+            (Pattern::Seek, offset)
+        };
+        let range = start..start.saturating_add(write.length);
+
+        // This process has neither the alignment for direct I/O nor the program's size limit, and
+        // may have the right to keep the set-user-ID bit.
+        let can_emulate = !write.is_transfer
+            && write.flags == 0
+            && !file.flags.contains(OFlags::DIRECT)
+            && range.end <= write.size_limit
+            && file.mode & (S_ISUID | S_ISGID) == 0;
+        let method = if can_emulate && pattern == Pattern::Append && file.is_rolled_back {
+            Method::FilteredAppend
+        } else if can_emulate && write.length <= EMULATED_BYTES_MAX {
+            Method::Emulate
+        } else {
+            Method::Execute
+        };
+        Self {
+            pattern,
+            method,
+            range,
+        }
+    }
+}
+
+impl Recorder {
+    /// Records and performs a write, and grants similar ones.
+    pub(super) fn write(&self, caller: &mut dyn Caller, write: &Write) -> Result<Outcome> {
+        let flags = fcntl_getfl(&write.file).context(INSPECT)?;
+        if flags & OFlags::RWMODE == OFlags::RDONLY || write.length == 0 {
+            return Ok(Outcome::Proceed);
+        }
+        let mut target = self.target(caller, &write.file)?;
+        if target.file_system == FileSystem::Virtual {
+            return Ok(Outcome::Proceed);
+        }
+        let is_output = self.root.output(target.stat.id).is_some();
+        if write.is_transfer && is_output && self.state().shared_logs.contains(target.stat.id) {
+            // As with `O_APPEND`, the program must pass the bytes, which may be repeated ones.
+            return Ok(Outcome::failure(EINVAL));
+        }
+
+        let before = self.examine_open_file(&target, write, flags);
+        let plan = WritePlan::new(write, before);
+        let is_overwrite = plan.range.start < before.size;
+        let lock = if is_overwrite {
+            self.note_lock(caller, &target)
+        } else {
+            None
+        };
+        let result = self.execute_write(caller, &mut target, write, &plan)?;
+
+        if plan.range.end <= write.size_limit
+            && let Err(error) = self.check_write(&target, write, result)
+        {
+            if !is_full(&error) {
+                return Ok(Outcome::Return(error_result(&error)));
+            }
+            if self.withdraw(&mut target, write, &plan, result)? {
+                // The call is repeated once a checkpoint has freed the backups.
+                (&write.file)
+                    .seek(SeekFrom::Start(before.position))
+                    .context(INSPECT)?;
+                return Err(error).context("write a file");
+            }
+        }
+
+        // Only a request learns the server's timestamp, and others wait for the lock.
+        let is_remote_transaction =
+            lock == Some(Lock::Range) && target.file_system != FileSystem::Local;
+        if !is_remote_transaction {
+            self.grant_writes(target, plan.pattern, plan.range.start)?;
+        }
+        Ok(Outcome::Return(result))
+    }
+
+    /// Collects the facts for a [`WritePlan`]. `flags` are the status flags of the open file.
+    fn examine_open_file(&self, target: &Target<'_>, write: &Write, flags: OFlags) -> OpenFile {
+        let size = target.stat.version.size;
+        let position = (&write.file).stream_position().unwrap_or(0);
+        let continues_output = self.root.output(target.stat.id).is_some()
+            && write.offset.is_none()
+            && !requests_append(write, flags)
+            && is_at_end(&write.file, position, size);
+        OpenFile {
+            flags,
+            position,
+            size,
+            mode: target.stat.mode,
+            is_rolled_back: target.node.is_some(),
+            continues_output,
+        }
+    }
+
+    /// Makes the write between its records. Returns the result of the system call.
+    fn execute_write(
+        &self,
+        caller: &mut dyn Caller,
+        target: &mut Target<'_>,
+        write: &Write,
+        plan: &WritePlan,
+    ) -> Result<i64> {
+        if plan.method == Method::FilteredAppend {
+            let is_alone = caller.is_alone();
+            return write.emulate(|bytes| self.append(target, write, bytes, is_alone));
+        }
+        let size = target.stat.version.size;
+        self.save(target, plan.range.clone())?;
+        self.begin_change(target, ChangeKind::Write, size.max(plan.range.end))?;
+
+        // A write beyond the end of the file also adds the hole before it.
+        let changed = plan.range.start.min(size)..plan.range.end;
+        if plan.pattern == Pattern::Append {
+            self.state().on_appended(target.stat.id, changed);
+        } else {
+            self.state().on_written(target.stat.id, changed);
+        }
+
+        let result = if plan.method == Method::Emulate {
+            write.emulate(|bytes| Ok(write_once(write, bytes)))?
+        } else {
+            caller.execute().unwrap_or(0)
+        };
+        self.end_change(target);
+        Ok(result)
+    }
+
+    /// Takes back a write with `result` that has run out of space, as far as repeating it would do
+    /// harm. Returns whether it can be repeated.
+    fn withdraw(
+        &self,
+        target: &mut Target<'_>,
+        write: &Write,
+        plan: &WritePlan,
+        result: i64,
+    ) -> Result<bool> {
+        let Ok(count @ 1..) = u64::try_from(result) else {
+            return Ok(true);
+        };
+        if plan.pattern != Pattern::Append {
+            // A transfer has consumed its source.
+            return Ok(!write.is_transfer);
+        }
+        // Another process may be appending as well.
+        let old_size = plan.range.start;
+        let is_private = target
+            .node
+            .is_some_and(|node| !self.state().changes[node].sharing.is_contended);
+        if !is_private || target.stat.version.size > old_size + count {
+            return Ok(false);
+        }
+        self.begin_change(target, ChangeKind::Undo, old_size)?;
+        write.file.set_len(old_size).context(INSPECT)?;
+        self.end_change(target);
+        Ok(true)
+    }
+
+    /// Appends `bytes`, except for those that the file still has from before a rollback. The inner
+    /// result is the one for the program, in which the dropped bytes count as written.
+    fn append(
+        &self,
+        target: &mut Target<'_>,
+        write: &Write,
+        bytes: &[u8],
+        is_alone: bool,
+    ) -> Result<io::Result<usize>> {
+        let id = target.stat.id;
+        let size = target.stat.version.size;
+        let filtered = self.drop_repeated(id, bytes, is_alone);
+        let new = filtered.as_deref().unwrap_or(bytes);
+        if new.is_empty() {
+            return Ok(Ok(bytes.len()));
+        }
+
+        let head = Head {
+            offset: size,
+            bytes: new[..new.len().min(HEAD_BYTES)].to_vec(),
+        };
+        self.begin_change(target, ChangeKind::Append(head), size + new.len() as u64)?;
+        let result = write_once(write, new);
+        if let Ok(count) = result {
+            let appended = appended_range(write, size, count as u64);
+            if appended.start != size {
+                // Another process has changed the file since it was examined.
+                let version = target.stat.version.with_size(appended.start);
+                self.record_event(id, Event::Foreign(version));
+            }
+            self.confirm_append(id, appended);
+        }
+        self.end_change(target);
+        Ok(result.map(|count| bytes.len().saturating_sub(new.len() - count)))
+    }
+
+    /// Records that the job has appended `range` to file `id`.
+    pub(super) fn confirm_append(&self, id: FileId, range: Range<u64>) {
+        let change = Change {
+            kind: ChangeKind::Append(Head::default()),
+            size: range.end,
+            next_size: range.end,
+        };
+        self.record_event(id, Event::Changing(change));
+        self.state().on_appended(id, range);
+    }
+}
+
+/// Returns whether the kernel appends `write` to an open file with the status `flags`.
+fn requests_append(write: &Write, flags: OFlags) -> bool {
+    write.flags & RWF_APPEND != 0
+        || (flags.contains(OFlags::APPEND) && write.flags & RWF_NOAPPEND == 0)
+}
+
+/// Returns where `write` has just appended `count` bytes to a file that had `old_size` bytes.
+fn appended_range(write: &Write, old_size: u64, count: u64) -> Range<u64> {
+    let position = match write.offset {
+        None => (&write.file).stream_position().ok(),
+        // `pwrite` also appends, but leaves the file offset unchanged.
+        Some(_) => None,
+    };
+    let end = position.unwrap_or(old_size + count);
+    end.saturating_sub(count)..end
+}
+
+/// Returns whether `position` is the end of a file that has just had `size` bytes. Another process
+/// may have written through the same open file description since.
+fn is_at_end(file: &File, position: u64, size: u64) -> bool {
+    position == size
+        || position > size && Stat::of(file).is_ok_and(|it| it.version.size >= position)
+}
+
+/// Writes `bytes` as the program's call would.
+fn write_once(write: &Write, bytes: &[u8]) -> io::Result<usize> {
+    match write.offset {
+        Some(offset) => write.file.write_at(bytes, offset),
+        None => (&write.file).write(bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Method::*;
+    use super::Pattern::*;
+    use super::*;
+
+    /// Changes a write of 10 bytes at the end of a file with 100 bytes.
+    type Variation = fn(&mut Write, &mut OpenFile);
+
+    #[test]
+    fn writes_are_classified() {
+        #[rustfmt::skip]
+        let cases: [(Variation, Pattern, Method, u64); 16] = [
+            (|_, _| {}, Extend, Emulate, 100),
+            (|_, file| file.position = 5, Seek, Emulate, 5),
+            (|write, _| write.offset = Some(200), Seek, Emulate, 200),
+            (|write, _| write.length = EMULATED_BYTES_MAX + 1, Extend, Execute, 100),
+            (|write, _| write.is_transfer = true, Extend, Execute, 100),
+            (|write, _| write.size_limit = 109, Extend, Execute, 100),
+            (|write, _| write.size_limit = 110, Extend, Emulate, 100),
+            (|_, file| file.flags = OFlags::DIRECT, Extend, Execute, 100),
+            (|_, file| file.mode |= S_ISUID, Extend, Execute, 100),
+            (|_, file| file.continues_output = true, Append, FilteredAppend, 100),
+            (|write, _| write.flags = RWF_APPEND, Append, Execute, 100),
+            (|_, file| file.flags = OFlags::APPEND, Append, FilteredAppend, 100),
+            (|write, file| { file.flags = OFlags::APPEND; write.offset = Some(5) }, Append, FilteredAppend, 100),
+            (|write, file| { file.flags = OFlags::APPEND; write.length = 1 << 30 }, Append, FilteredAppend, 100),
+            (|write, file| { file.flags = OFlags::APPEND; write.flags = RWF_NOAPPEND }, Extend, Execute, 100),
+            (|_, file| { file.flags = OFlags::APPEND; file.is_rolled_back = false }, Append, Emulate, 100),
+        ];
+        for (index, (vary, pattern, method, start)) in cases.into_iter().enumerate() {
+            let mut write = Write {
+                file: File::open("/dev/null").unwrap(),
+                length: 10,
+                read: Box::new(|_, _| Ok(())),
+                offset: None,
+                flags: 0,
+                size_limit: u64::MAX,
+                is_transfer: false,
+            };
+            let mut file = OpenFile {
+                flags: OFlags::empty(),
+                position: 100,
+                size: 100,
+                mode: 0o644,
+                is_rolled_back: true,
+                continues_output: false,
+            };
+            vary(&mut write, &mut file);
+            let range = start..start + write.length;
+            let expected = WritePlan {
+                pattern,
+                method,
+                range,
+            };
+            assert_eq!(WritePlan::new(&write, file), expected, "case {index}");
+        }
+    }
+}

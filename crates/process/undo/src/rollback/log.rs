@@ -1,0 +1,66 @@
+//! Reads the undo log for a rollback.
+
+use crate::log::change_set::ChangeSet;
+use crate::log::journal;
+use crate::log::record::{Leftovers, Note, Record};
+use crate::{Host, Location, Result, Root};
+
+/// The log, as a rollback to one checkpoint sees it.
+#[derive(Debug, Default)]
+pub(crate) struct Log {
+    /// The changes since the checkpoint that no earlier rollback has undone.
+    pub(crate) changes: ChangeSet,
+    pub(crate) notes: Vec<Note>,
+    /// What each rollback to the checkpoint has left in place.
+    pub(super) leftovers: Vec<Leftovers>,
+    /// All backup directories, with the positions of their records.
+    pub(super) backups: Vec<(u64, Location)>,
+}
+
+impl Log {
+    /// Reads the log of `host` for a rollback to the checkpoint at position `start`.
+    pub(super) fn read(host: &dyn Host, start: u64) -> Result<Self> {
+        let mut log = Self::default();
+        let mut to_undo = Vec::<(u64, Record)>::new();
+        journal::read(&mut |end| host.entry_before(end), |position, record| {
+            if let Record::BackupDirectory(location) = &record {
+                log.backups.push((position, location.clone()));
+            }
+            if position < start {
+                return;
+            }
+            match record {
+                Record::Note(note) => log.notes.push(note),
+                Record::RolledBack(first_undone, leftovers) => {
+                    let count = to_undo.partition_point(|(position, _)| *position < first_undone);
+                    to_undo.truncate(count);
+                    log.leftovers.push(leftovers);
+                }
+                record => to_undo.push((position, record)),
+            }
+        })?;
+        for (_, record) in to_undo {
+            log.changes.apply(record);
+        }
+        Ok(log)
+    }
+
+    /// Adds the present names of the job's output files, which the user may have renamed.
+    pub(super) fn follow_outputs(&mut self, root: &Root) {
+        for output in root.outputs.iter().flatten() {
+            let recorded = self
+                .changes
+                .claimed()
+                .filter(|(_, node)| node.sharing.is_output)
+                .filter_map(|(_, node)| node.id)
+                .find(|id| id.is_same_inode(output.id));
+            if let Some(id) = recorded
+                && let Some(location) = output.location(root)
+                && !self.changes.is_pending(&location)
+            {
+                self.changes
+                    .apply(Record::Found(id, libc::S_IFREG, Some(location)));
+            }
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Tells the job's bytes from those of other processes in a file that both append to.
+
+use crate::log::change_set::{Access, ChangeSet, Node};
+use crate::output_files::MESSAGE_PREFIX;
+use crate::{Location, RangeSet, Root};
+
+/// Maximum size of the messages of Plurix that a rollback moves within an output file.
+const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+
+/// A file that the job may have appended to, as a rollback finds it.
+pub(super) struct AppendedFile<'a> {
+    pub(super) root: &'a Root,
+    pub(super) changes: &'a ChangeSet,
+    pub(super) node: &'a Node,
+    /// The present location and size.
+    pub(super) location: &'a Location,
+    pub(super) size: u64,
+}
+
+/// The part of a file that the job has appended.
+#[derive(Default)]
+pub(super) struct OwnAppends {
+    pub(super) bytes: RangeSet,
+    /// Whether the records of further appends may have been lost with a host.
+    pub(super) may_be_incomplete: bool,
+}
+
+impl AppendedFile<'_> {
+    /// Returns the bytes that the job has appended, including those of a write without a result.
+    pub(super) fn own_appends(&self) -> OwnAppends {
+        let Self {
+            root,
+            node,
+            location,
+            size,
+            ..
+        } = *self;
+        let mut bytes = node.appended.clone();
+        if let Some(change) = &node.change
+            && let Some(last) = change.find_append(root, location, size)
+        {
+            bytes.remove(last.intended);
+            bytes.insert(last.actual);
+        }
+        let Some(first) = bytes.within(0..size).next() else {
+            return OwnAppends::default();
+        };
+
+        // If the first append has other bytes by now, the log has been rotated.
+        let expected = node.first_append.as_deref().unwrap_or_default();
+        let compared = first.start..first.end.min(first.start + expected.len() as u64);
+        let present = root.read(location, compared);
+        if !present.is_ok_and(|present| expected.starts_with(&present)) {
+            return OwnAppends::default();
+        }
+
+        let may_lack_records = !node.sharing.is_contended && !self.changes.unrecorded.is_empty();
+        if may_lack_records && node.sharing.is_output {
+            // Only the lines of the job's next start can follow its unrecorded ones.
+            bytes.insert(first.start..size);
+        }
+        OwnAppends {
+            bytes: bytes.within(0..size).collect(),
+            may_be_incomplete: may_lack_records
+                && !node.sharing.is_output
+                && node.access == Access::Appended,
+        }
+    }
+
+    /// Returns the messages that Plurix has added to this output file since the checkpoint. Returns
+    /// `None` if there are none, or if other processes have added bytes too.
+    pub(super) fn find_messages(&self) -> Option<Vec<u8>> {
+        let added = RangeSet::from(self.node.claim.as_ref()?.version.size..self.size);
+        let foreign = added.difference(&self.own_appends().bytes);
+        if foreign.is_empty() || foreign.len() > MESSAGE_BYTES_MAX {
+            return None;
+        }
+        let mut messages = Vec::new();
+        for range in foreign.iter() {
+            let part = self.root.read(self.location, range).ok()?;
+            let is_message = |line: &[u8]| line.starts_with(MESSAGE_PREFIX.as_bytes());
+            if !part.split_inclusive(|byte| *byte == b'\n').all(is_message) {
+                return None;
+            }
+            messages.extend(part);
+        }
+        Some(messages)
+    }
+}

@@ -1,0 +1,151 @@
+//! Decides whether a rollback may undo the job's changes to one file. It performs no I/O.
+
+use super::other_users::Users;
+use crate::log::change_set::{Author, Node};
+
+/// What happens to a file that the job has created or written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Undo,
+    /// The rollback first copies the bytes that it discards.
+    SalvageAndUndo,
+    /// The file stays as it is, and the program's repeated appends are dropped.
+    Stay,
+    /// A conflict: another process has changed the file after the job did.
+    Changed,
+    /// A conflict: another process has the file open.
+    InUse,
+}
+
+/// Decides about the file that the log describes as `node`. At present it has `size` bytes, its
+/// latest change is by `author`, and `users` have it open.
+pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Verdict {
+    // A reader keeps a deleted file, and one that follows a log expects it to be truncated. Only
+    // restoring overwritten bytes disturbs it.
+    let restores_bytes = node
+        .claim
+        .as_ref()
+        .is_some_and(|claim| !claim.contents.is_empty());
+    let is_in_use = users == Users::Writers || (users == Users::Readers && restores_bytes);
+    let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
+
+    // A shell truncates an output file, even within the period of the job's last write. Restoring
+    // its size would pad it with zeros before it is refilled.
+    let has_shrunk = node
+        .claim
+        .as_ref()
+        .is_some_and(|claim| size < claim.version.size);
+    if node.sharing.is_output && (is_shared || has_shrunk) {
+        return Verdict::Stay;
+    }
+    // Deleting a lock file would let two processes hold the lock.
+    if size == 0 && node.is_lock_file() && (is_shared || users != Users::None) {
+        return Verdict::Stay;
+    }
+    // A shared log can stay, unless another process has cut off the job's lines.
+    let lacks_appended_bytes = node.appended.overlaps(size..u64::MAX);
+    let was_truncated_by_other = lacks_appended_bytes && author == Author::Other;
+    if is_shared && node.can_stay() && !was_truncated_by_other {
+        return Verdict::Stay;
+    }
+
+    match author {
+        Author::Other => Verdict::Changed,
+        Author::Job | Author::Unknown if is_in_use => Verdict::InUse,
+        Author::Unknown => Verdict::SalvageAndUndo,
+        Author::Job => Verdict::Undo,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::*;
+    use super::*;
+    use crate::backup::{Extent, Source};
+    use crate::log::change_set::ChangeSet;
+    use crate::log::record::{Change, ChangeKind, Event, Head, Record, Sharing};
+    use crate::stat::Attributes;
+    use crate::{FileId, Stat};
+
+    /// What the job has done to an old file.
+    #[derive(Debug, Clone, Copy)]
+    enum History {
+        /// It has overwritten the first 10 of 100 bytes.
+        Overwritten,
+        /// It has extended the file from 100 to 110 bytes with an ordinary write.
+        Extended,
+        /// It has appended 10 bytes to the 100 of a log.
+        Appended,
+        /// Like `Appended`, on its standard output.
+        Printed,
+        /// It has truncated a file that was empty.
+        Locked,
+    }
+
+    fn record(history: History) -> (ChangeSet, FileId) {
+        let file = tempfile::tempfile().unwrap();
+        let stat = Stat::of(&file).unwrap();
+        let append = ChangeKind::Append(Head::default());
+        let (size, kind, next_size) = match history {
+            History::Overwritten => (100, ChangeKind::Write, 100),
+            History::Extended => (100, ChangeKind::Write, 110),
+            History::Appended | History::Printed => (100, append, 110),
+            History::Locked => (0, ChangeKind::Write, 0),
+        };
+        let mut changes = ChangeSet::default();
+        changes.apply(Record::Found(stat.id, stat.kind(), None));
+        let mut apply = |event| changes.apply(Record::Object(stat.id, event));
+        apply(Event::Claimed(
+            stat.version.with_size(size),
+            Attributes::read(&file, &stat),
+        ));
+        match history {
+            History::Overwritten => apply(Event::Saved(vec![Extent {
+                range: 0..10,
+                source: Source::Hole,
+            }])),
+            History::Printed => apply(Event::Sharing(Sharing {
+                is_output: true,
+                ..Sharing::default()
+            })),
+            History::Extended | History::Appended | History::Locked => {}
+        }
+        apply(Event::Changing(Change {
+            kind,
+            size,
+            next_size,
+        }));
+        apply(Event::Changed(stat.version.with_size(next_size)));
+        (changes, stat.id)
+    }
+
+    #[test]
+    fn files_are_judged() {
+        use History::*;
+        #[rustfmt::skip]
+        let cases = [
+            (Overwritten, Author::Job, Users::None, 100, Undo),
+            (Overwritten, Author::Unknown, Users::None, 100, SalvageAndUndo),
+            (Overwritten, Author::Other, Users::None, 100, Changed),
+            (Overwritten, Author::Job, Users::Readers, 100, InUse),
+            (Overwritten, Author::Other, Users::Writers, 100, Changed),
+            (Extended, Author::Job, Users::Readers, 110, Undo),
+            (Extended, Author::Job, Users::Writers, 110, InUse),
+            (Appended, Author::Job, Users::Readers, 110, Undo),
+            (Appended, Author::Job, Users::Writers, 110, Stay),
+            (Appended, Author::Other, Users::None, 120, Stay),
+            (Appended, Author::Other, Users::None, 0, Changed),
+            (Printed, Author::Job, Users::None, 110, Undo),
+            (Printed, Author::Job, Users::None, 0, Stay),
+            (Printed, Author::Other, Users::None, 0, Stay),
+            (Locked, Author::Job, Users::None, 0, Undo),
+            (Locked, Author::Job, Users::Readers, 0, Stay),
+            (Locked, Author::Other, Users::None, 5, Changed),
+        ];
+        for case @ (history, author, users, size, expected) in cases {
+            let (changes, id) = record(history);
+            let node = changes.get(id).unwrap();
+            assert_eq!(judge(node, author, users, size), expected, "{case:?}");
+        }
+    }
+}
