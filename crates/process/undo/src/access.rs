@@ -57,7 +57,8 @@ pub(super) fn with_owner_access<T>(
     action: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
     let handle = open(path, OFlags::PATH)?;
-    let (link, original) = (procfs::path_of(&handle), handle.metadata()?.permissions());
+    let link = procfs::path_of(&handle);
+    let original = handle.metadata()?.permissions();
     fs::set_permissions(&link, PermissionsExt::from_mode(original.mode() | 0o700))?;
     let result = action();
     fs::set_permissions(&link, original).and(result)

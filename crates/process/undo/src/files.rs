@@ -220,15 +220,17 @@ impl Files {
         }
     }
 
-    /// Saves the `files` that the program can change through a mapping at the start of an epoch. The
-    /// backups of the `previous` epoch are reused, and need no comparison for the `unchanged` bytes.
+    /// Saves the `files` that the program can change through a mapping at the start of an epoch.
+    /// The backups of the `previous` epoch are reused, and need no comparison for the `unchanged`
+    /// bytes.
     pub(crate) fn save_mapped<'a>(
         &self,
         files: impl Iterator<Item = &'a Location>,
         previous: &ChangeSet,
         unchanged: &BTreeMap<FileId, RangeSet>,
     ) -> Result<()> {
-        let (files, nothing) = (BTreeSet::from_iter(files), RangeSet::default());
+        let files = BTreeSet::from_iter(files);
+        let nothing = RangeSet::default();
         for location in &files {
             // Another process can delete a mapped file.
             let Ok(file) = open(&self.root.resolve(location), OFlags::PATH) else {

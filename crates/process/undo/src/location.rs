@@ -302,6 +302,7 @@ impl Root {
         }
     }
 
+    /// Returns the error for an open file of the checkpoint that cannot be opened for `reason`.
     pub(super) fn unavailable(&self, location: &Location, reason: impl std::fmt::Display) -> Error {
         Error::Incompatible(format!(
             "cannot reopen {}, which the program had open at its checkpoint: {reason}; put it \

@@ -92,7 +92,8 @@ impl Survey {
 }
 
 impl Surveys {
-    /// Starts to observe the system calls of other processes. Returns `false` if that is impossible.
+    /// Starts to observe the system calls of other processes. Returns `false` if that is
+    /// impossible.
     fn watch(&mut self, id: FileId, file: &File) -> bool {
         let path = procfs::path_of(file);
         // Inotify does not report the changes of other hosts.

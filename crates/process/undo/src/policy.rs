@@ -96,6 +96,7 @@ impl SharedPaths {
         self.paths.push(self.root.join(file.path()));
     }
 
+    /// Returns whether `file` is at or below a shared path, or is the journal of a shared database.
     pub(crate) fn contains(&self, file: &Location) -> bool {
         if self.paths.is_empty() || Mutant::IgnoredExemption.is_active() {
             return false;

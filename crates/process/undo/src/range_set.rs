@@ -83,7 +83,9 @@ impl RangeSet {
     /// Returns the elements that are not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
-        let (mut rest, mut holes) = (Self::default(), &other.0[..]);
+        let mut rest = Self::default();
+        // The ranges of `other` that can still overlap a range of this set.
+        let mut holes = &other.0[..];
         for mut range in self.iter() {
             while let [hole, following @ ..] = holes
                 && hole.start < range.end

@@ -119,9 +119,11 @@ impl Replay {
             let expected = &self.expected[self.matched..];
             let count = expected.len().min(bytes.len());
             if expected[..count] == bytes[..count] {
-                (self.matched, bytes) = (self.matched + count, &bytes[count..]);
+                self.matched += count;
+                bytes = &bytes[count..];
                 if self.matched == self.expected.len() {
-                    (self.expected, self.matched) = (Vec::new(), 0);
+                    self.expected = Vec::new();
+                    self.matched = 0;
                 }
             } else if Self::is_text(&self.expected) && Self::is_text(bytes) {
                 self.switch_to_lines(is_ordered);
@@ -161,7 +163,8 @@ impl Replay {
         }
     }
 
-    /// Switches from comparing bytes to comparing lines, from the line with the first difference on.
+    /// Switches from comparing bytes to comparing lines, from the line with the first difference
+    /// on.
     fn switch_to_lines(&mut self, is_ordered: bool) {
         let expected = std::mem::take(&mut self.expected);
         let matched = std::mem::take(&mut self.matched);

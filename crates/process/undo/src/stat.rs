@@ -88,7 +88,8 @@ impl Stat {
         }
     }
 
-    /// Calls `statx(2)` for `fields` and the time of creation. An empty `path` stands for `directory`.
+    /// Calls `statx(2)` for `fields` and the time of creation. An empty `path` stands for
+    /// `directory`.
     fn read(
         directory: impl AsFd,
         path: &Path,
@@ -205,7 +206,8 @@ impl Attributes {
         Ok(results.into_iter().collect::<Result<(), _>>()?)
     }
 
-    /// Replaces the `current` extended attributes of `path` with these. Returns the result of each step.
+    /// Replaces the `current` extended attributes of `path` with these. Returns the result of each
+    /// step.
     fn restore_extended(&self, path: &Path, current: &Self) -> Vec<Result<(), Errno>> {
         // Changing them requires write permission. Without it, the steps below fail.
         let _ = fs::chmod(path, (current.mode | libc::S_IWUSR).into());

@@ -107,6 +107,7 @@ impl Unsynced {
         Ok(())
     }
 
+    /// Syncs the files, and then the file systems.
     fn sync_files(&self) -> io::Result<()> {
         let mut files = Vec::new();
         for handle in &self.handles {
@@ -126,6 +127,7 @@ impl Unsynced {
     }
 }
 
+/// Syncs a file or a directory, as far as its file system can.
 pub(crate) fn sync_file(file: &File) -> io::Result<()> {
     #[cfg(test)]
     crate::tests::disk::on_sync(file)?;

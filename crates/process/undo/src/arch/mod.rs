@@ -2,4 +2,4 @@
 
 mod x86_64;
 
-pub(crate) use x86_64::cycles;
+pub(crate) use x86_64::{CYCLES_PER_MILLISECOND, cycles};

@@ -66,6 +66,7 @@ pub(crate) struct BeforeImage {
 }
 
 impl BeforeImage {
+    /// Returns the image of a file with `size` bytes, none of which are saved yet.
     pub(crate) fn new(size: u64) -> Self {
         Self {
             extents: BTreeMap::new(),
@@ -101,7 +102,10 @@ impl BeforeImage {
 
     /// Iterates over the saved parts of `range`.
     pub(crate) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Extent> {
-        let following = self.extents.range(range.start + 1..).map(|it| it.1);
+        let following = self
+            .extents
+            .range(range.start + 1..)
+            .map(|(_end, extent)| extent);
         let end = range.end;
         following
             .take_while(move |it| it.range.start < end)

@@ -65,7 +65,8 @@ fn copy_directly(source: &File, range: Range<u64>, target: &File, offset: u64) -
 /// Creates a durable file of the size of `source` that has only the bytes in `ranges`.
 pub(crate) fn copy_sparse(source: &File, ranges: &RangeSet, target: &Path) -> io::Result<()> {
     let source = open_as_owner(&procfs::path_of(source), OFlags::RDONLY)?;
-    let (size, copy) = (source.metadata()?.len(), create_private(target)?);
+    let size = source.metadata()?.len();
+    let copy = create_private(target)?;
     let fill = || {
         let data = data_pages(&source, 0..size).intersection(ranges);
         for range in data.within(0..size) {

@@ -44,7 +44,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// Notes that the program has created or changed `file`, as `role` says.
+    /// Notes that the program has created or changed `file`, depending on `role`.
     pub(crate) fn on_changed(&mut self, scratch_space: &ScratchSpace, file: &Location, role: Role) {
         let event = Event::Changed(file.clone(), role);
         self.push(QueuedEvent {

@@ -330,7 +330,11 @@ impl Inventory {
 
     /// Completes the inventory of the paused program.
     pub(super) fn capture(&mut self, host: &dyn Host) -> Catalog {
-        let (entries, scratch_space) = (&mut self.catalog.entries, &self.catalog.scratch_space);
+        let Catalog {
+            entries,
+            scratch_space,
+            ..
+        } = &mut self.catalog;
         entries.retain(|file, entry| {
             entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
             let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
@@ -356,7 +360,11 @@ impl Inventory {
 
     /// Adds the directories above the scratch files, which another host may have to re-create.
     fn add_parents(&mut self) {
-        let (entries, scratch_space) = (&mut self.catalog.entries, &self.catalog.scratch_space);
+        let Catalog {
+            entries,
+            scratch_space,
+            ..
+        } = &mut self.catalog;
         let mut missing = BTreeSet::new();
         for (file, entry) in entries.iter() {
             if entry.is_scratch && !entry.is_system(file) {

@@ -198,11 +198,14 @@ pub(super) fn mounted_directories(root: &Root) -> impl Iterator<Item = PathBuf> 
 
 /// Removes the directories that were mounted for a job that has ended, except for its files.
 pub(crate) fn remove_mounted_directories(root: &Root) {
+    /// Removes the empty directories at and below `path`.
     fn prune(path: PathBuf) {
         if !path.is_symlink()
             && let Ok(entries) = fs::read_dir(&path)
         {
-            entries.flatten().for_each(|it| prune(it.path()));
+            for entry in entries.flatten() {
+                prune(entry.path());
+            }
             let _ = fs::remove_dir(path);
         }
     }
@@ -469,7 +472,8 @@ impl Recovery {
         Ok(substitutes)
     }
 
-    /// Updates the `saved` catalog of the checkpoint to the restored files, and hands it to `files`.
+    /// Updates the `saved` catalog of the checkpoint to the restored files, and hands it to
+    /// `files`.
     pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
         let root = &files.root;
         for (file, entry) in &mut self.catalog.entries {

@@ -164,7 +164,7 @@ impl Comparison<'_> {
     }
 }
 
-/// Decides about a `file` that does not exist. `has_directory` tells whether its directory does.
+/// Decides about a `file` that does not exist. `has_directory` returns whether its directory does.
 pub(super) fn judge_missing(
     file: &Location,
     entry: &Entry,

@@ -127,6 +127,7 @@ impl ChangeSet {
         self.claimed.iter().map(|it| (*it, &self[*it]))
     }
 
+    /// Returns what is known about the entry `name` of `directory`, which may be nothing.
     pub(crate) fn binding(&self, directory: NodeId, name: &OsStr) -> Binding {
         self[directory]
             .entries
@@ -139,7 +140,8 @@ impl ChangeSet {
         self.binding(place.directory, &place.name)
     }
 
-    /// Returns whether the job is changing the entry at `location`, or is creating a directory above it.
+    /// Returns whether the job is changing the entry at `location`, or is creating a directory
+    /// above it.
     pub(crate) fn is_pending(&self, location: &Location) -> bool {
         let mut binding = Binding {
             current: Some(NodeId::WORKING),
@@ -211,8 +213,8 @@ impl ChangeSet {
         }
     }
 
-    /// Ends the lease, and with it all unfinished changes. `time` is `None` if the lease was lost with
-    /// its host, so that it has lasted until it expired.
+    /// Ends the lease, and with it all unfinished changes. `time` is `None` if the lease was lost
+    /// with its host, so that it has lasted until it expired.
     fn on_released(&mut self, time: Option<Time>) {
         let Some(lease) = self.lease.take() else {
             return;
@@ -339,6 +341,7 @@ impl ChangeSet {
         self.on_changing(directory, change);
     }
 
+    /// Notes that the job begins or continues `change` to the object `id`.
     fn on_changing(&mut self, id: NodeId, change: Change) {
         let node = &mut self.nodes[id.0];
         self.is_rolling_back |= change.kind == ChangeKind::Undo && node.is_directory();

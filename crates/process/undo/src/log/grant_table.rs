@@ -145,6 +145,7 @@ impl GrantTable {
         (root.history.job != 0).then(|| Path::new(DIRECTORY).join(name))
     }
 
+    /// Maps a `file` that has the size of a table.
     fn map(file: File) -> io::Result<Arc<Self>> {
         let words = SharedWords::map(&file, (Self::BYTES + RING_BYTES) as usize / 8)?;
         let occupied = (0..slot::COUNT.div_ceil(64))
@@ -221,7 +222,9 @@ impl GrantTable {
     }
 
     pub(crate) fn clear_occupied(&self) {
-        self.occupied.iter().for_each(|it| it.store(0, Release));
+        for word in &self.occupied {
+            word.store(0, Release);
+        }
     }
 
     /// Iterates over the slots that may have a grant.
@@ -403,7 +406,9 @@ impl<'a> Slot<'a> {
         if !self.is_used() || self.has_flag(slot::IS_UNTRACKED) {
             return Vec::new();
         }
-        let (mut change, modified) = (self.change(), self.get(slot::MODIFIED) as Time);
+        let mut change = self.change();
+        // This is zero if the version after the latest write is unknown.
+        let modified = self.get(slot::MODIFIED) as Time;
         if let ChangeKind::Append(head) = &mut change.kind {
             let bytes = (slot::HEAD..slot::RANGES).flat_map(|it| self.get(it).to_le_bytes());
             head.bytes

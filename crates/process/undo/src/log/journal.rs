@@ -30,7 +30,7 @@ const SYNCS_PER_TERM: Time = 4;
 /// Maximum time between two calls of [`Journal::heartbeat`] under a lease.
 const HEARTBEAT_TIMEOUT: Time = 400 * MILLISECOND;
 /// Threads use their grants for this many cycles, about 100 ms, after a check of the lease.
-const GRANT_CYCLES: u64 = 250_000_000;
+const GRANT_CYCLES: u64 = 100 * arch::CYCLES_PER_MILLISECOND;
 
 /// An entry of the host's log.
 #[derive(Debug, Serialize, Deserialize)]
@@ -118,8 +118,8 @@ impl Journal {
         })
     }
 
-    /// Logs the records and the granted writes that only the table of the previous journal has. Returns
-    /// the new end of the log, or `None` if this host has no table that continues the log.
+    /// Logs the records and the granted writes that only the table of the previous journal has.
+    /// Returns the new end of the log, or `None` if this host has no table that continues the log.
     fn recover(root: &Root, host: &Arc<dyn Host>) -> Result<Option<u64>> {
         let table = GrantTable::find(root);
         let last_entry = host.entry_before(u64::MAX)?;
@@ -149,8 +149,8 @@ impl Journal {
         previous.complete().map(Some)
     }
 
-    /// Records the granted writes and the end of the lease of a journal that was killed. Returns the
-    /// new end of the log.
+    /// Records the granted writes and the end of the lease of a journal that was killed. Returns
+    /// the new end of the log.
     fn complete(&self) -> Result<u64> {
         for index in 0..slot::COUNT {
             let grant = self.table.slot(index);
@@ -197,7 +197,9 @@ impl Journal {
     pub(crate) fn commit(&self) -> Result<()> {
         let queue = lock(&self.queue);
         queue.check()?;
-        let (required, synced) = (queue.required, queue.synced);
+        let Queue {
+            required, synced, ..
+        } = *queue;
         drop(queue);
         if synced < required {
             self.write(required)?;
@@ -237,8 +239,8 @@ impl Journal {
         self.write(0)
     }
 
-    /// Passes all records to the host, and ensures that the first `durable_bytes` are durable. Returns
-    /// the position of the host's next entry.
+    /// Passes all records to the host, and ensures that the first `durable_bytes` are durable.
+    /// Returns the position of the host's next entry.
     fn write(&self, durable_bytes: u64) -> Result<u64> {
         let mut position = lock(&self.position);
         let mut queue = lock(&self.queue);

@@ -1,5 +1,5 @@
-//! The undo log: its [records](record), their way to the host ([`journal`], [`grant_table`]), and the
-//! state that they describe ([`change_set`]).
+//! The undo log: its [records](record), their way to the host ([`journal`], [`grant_table`]), and
+//! the state that they describe ([`change_set`]).
 
 mod authorship;
 pub(crate) mod change_set;

@@ -205,8 +205,9 @@ pub(crate) struct FoundAppend {
 }
 
 impl Change {
-    /// Searches the file at `location`, which has `size` bytes, for the latest append. Other processes
-    /// may have appended first. Returns `None` if this is no append, or if it cannot be found.
+    /// Searches the file at `location`, which has `size` bytes, for the latest append. Other
+    /// processes may have appended first. Returns `None` if this is no append, or if it cannot be
+    /// found.
     pub(crate) fn find_append(
         &self,
         root: &Root,

@@ -69,7 +69,8 @@ impl Space {
     }
 
     pub(super) fn end_epoch(&mut self, journal_bytes: u64) {
-        (self.is_declined, self.epoch_start) = (false, journal_bytes);
+        self.is_declined = false;
+        self.epoch_start = journal_bytes;
     }
 
     fn has_released_within(&self, period: Duration) -> bool {
@@ -194,10 +195,10 @@ impl Recorder {
 
     /// Returns the outcome of a call that the thread has made, or an error if it must be repeated.
     pub(super) fn check_space(&self, result: Option<i64>) -> Result<Outcome> {
-        match result.is_some_and(is_full_result) && self.can_free_space() {
-            true => Err(ErrorKind::StorageFull).context("change a file"),
-            false => Ok(Outcome::Proceed),
+        if result.is_some_and(is_full_result) && self.can_free_space() {
+            return Err(ErrorKind::StorageFull).context("change a file");
         }
+        Ok(Outcome::Proceed)
     }
 
     /// Fails if backups may have cut a write with `result` short, or made a file server reject it.
@@ -228,8 +229,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Flushes a `file` on a server, which has been open since before the granted writes. If the server
-    /// rejects them, the execution fails, and the next one is cautious.
+    /// Flushes a `file` on a server, which has been open since before the granted writes. If the
+    /// server rejects them, the execution fails, and the next one is cautious.
     pub(super) fn confirm_writes(&self, file: &File) -> Result<()> {
         let Err(error) = file.sync_data() else {
             return Ok(());
@@ -262,7 +263,8 @@ impl Recorder {
     /// Makes all changes wait for a checkpoint that frees the backups.
     fn begin_reclaim(&self) {
         let space = &mut self.state().space;
-        (space.reclaiming, space.is_cautious) = (Some(self.backups.all().len()), true);
+        space.reclaiming = Some(self.backups.all().len());
+        space.is_cautious = true;
         self.host.request_space();
     }
 
@@ -270,6 +272,7 @@ impl Recorder {
     /// `has_checkpoint` is `false` if no checkpoint was possible.
     pub fn end_reclaim(&self, has_checkpoint: bool) -> Result<()> {
         let mut state = self.state();
+        // An earlier checkpoint may have released backups since the request.
         let has_released = state.space.reclaiming > Some(self.backups.all().len());
         let is_starved = std::mem::take(&mut state.space.is_starved);
         state.space.is_declined = !has_checkpoint;
@@ -278,7 +281,8 @@ impl Recorder {
             self.forfeit()?;
         }
         let space = &mut self.state().space;
-        (space.reclaiming, space.released_at) = (None, Some(Instant::now()));
+        space.reclaiming = None;
+        space.released_at = Some(Instant::now());
         Ok(())
     }
 

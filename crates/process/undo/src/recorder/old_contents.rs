@@ -98,8 +98,8 @@ impl Caller for MappingOwner {
 }
 
 impl Recorder {
-    /// Returns the result of `select` for the saved contents of `target`, or the default value if no
-    /// rollback needs its old contents.
+    /// Returns the result of `select` for the saved contents of `target`, or the default value if
+    /// no rollback needs its old contents.
     fn with_image<T: Default>(
         &self,
         target: &Target<'_>,
@@ -120,7 +120,7 @@ impl Recorder {
             return Ok(());
         }
 
-        // A grant has room for only a few ranges, so a file with many gaps keeps causing requests.
+        // A grant holds only a few ranges, so a file with many gaps keeps causing requests.
         // It is saved whole once these have cost as much as that.
         let mut state = self.state();
         let saved = state.saved.entry(target.stat.id).or_default();
@@ -149,7 +149,8 @@ impl Recorder {
         self.save_ranges(target, &ranges).map(drop)
     }
 
-    /// Saves `ranges` in a backup or in the log. Returns the directory of the backup, if it is used.
+    /// Saves `ranges` in a backup or in the log. Returns the directory of the backup, if it is
+    /// used.
     fn save_ranges(
         &self,
         target: &Target<'_>,
@@ -269,8 +270,8 @@ impl Recorder {
             .store(&self.root, &self.journal, file, device, store)
     }
 
-    /// Copies the `data` ranges of `source` to the backup of `target`, and records them. Returns the
-    /// backup's directory. After an inner error, the caller can save the bytes in another way.
+    /// Copies the `data` ranges of `source` to the backup of `target`, and records them. Returns
+    /// the backup's directory. After an inner error, the caller can save the bytes in another way.
     fn copy_to_backup(
         &self,
         target: &Target<'_>,
@@ -319,8 +320,8 @@ impl Recorder {
         }
     }
 
-    /// Links the backup of an earlier `image` into this epoch, and records the parts that still equal
-    /// the file. The `unchanged` bytes need no comparison.
+    /// Links the backup of an earlier `image` into this epoch, and records the parts that still
+    /// equal the file. The `unchanged` bytes need no comparison.
     fn reuse(&self, target: &Target<'_>, image: &BeforeImage, unchanged: &RangeSet) -> Result<()> {
         let Some((old_backup, equal)) = self.find_reusable(target, image, unchanged) else {
             return Ok(());
@@ -342,8 +343,8 @@ impl Recorder {
         self.record_extents(target, &extents)
     }
 
-    /// Returns the backup of an earlier `image` if it is worth reusing, and the bytes of `target` that
-    /// do not differ from the image.
+    /// Returns the backup of an earlier `image` if it is worth reusing, and the bytes of `target`
+    /// that do not differ from the image.
     fn find_reusable(
         &self,
         target: &Target<'_>,

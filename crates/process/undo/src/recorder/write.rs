@@ -35,7 +35,7 @@ pub(super) enum Pattern {
     Seek,
 }
 
-/// Who makes a write.
+/// The process that makes a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Method {
     /// This process appends the bytes, drops repeated ones, and records where they have landed.
@@ -69,6 +69,7 @@ struct WritePlan {
 }
 
 impl WritePlan {
+    /// Decides where `write` puts its bytes in `file`, and which process writes them.
     fn new(write: &Write, file: OpenFile) -> Self {
         let offset = write.offset.unwrap_or(file.position);
         let (pattern, start) = if requests_append(write, file.flags) || file.continues_output {

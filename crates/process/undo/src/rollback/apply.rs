@@ -84,6 +84,7 @@ pub(super) fn apply(context: &Context<'_>, scan: Scan, plan: Plan) -> Result<App
 }
 
 impl Rollback<'_> {
+    /// Performs all stages. Data is preserved, and the rollback announced, before the first change.
     fn run(&mut self) -> Result<()> {
         self.salvage_unattributed()?;
         self.set_aside_overridden()?;

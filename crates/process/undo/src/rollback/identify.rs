@@ -11,7 +11,7 @@ use crate::stat::Time;
 pub(super) struct Sighting<'a> {
     pub(super) changes: &'a ChangeSet,
     pub(super) place: &'a Place,
-    /// What the log says about the entry.
+    /// What the log records about the entry.
     pub(super) binding: Binding,
     /// The object that the entry refers to now.
     pub(super) stat: &'a Stat,

@@ -302,25 +302,35 @@ fn undo_once(
     recovery.change_host(context, &scan)?;
     let has_changes = scan.changes.iter().any(|(_, node)| node.id.is_some());
     if has_changes {
-        let applied = apply::apply(context, scan, plan)?;
-        journal.release();
-        journal.append(&Record::RolledBack(
-            snapshot.log_position,
-            applied.leftovers.clone(),
-        ));
-        journal.sync()?;
-        log.leftovers.push(applied.leftovers);
-        // With a position after every checkpoint, these directories are deleted.
-        log.backups.extend(
-            applied
-                .staging_directories
-                .into_iter()
-                .map(|it| (u64::MAX, it)),
-        );
+        apply_and_record(context, scan, plan, &mut log)?;
     }
     // Only `Mutant::LateConflict` gets here with a reason to stop.
     if must_stop {
         return Err(policy.refusal(&conflicts));
     }
     Ok((log, recovery))
+}
+
+/// Applies `plan`, and records durably that the changes since the checkpoint are undone. Adds what
+/// remains of the rollback to `log`.
+fn apply_and_record(context: &Context<'_>, scan: Scan, plan: Plan, log: &mut Log) -> Result<()> {
+    let Context {
+        journal, snapshot, ..
+    } = *context;
+    let applied = apply::apply(context, scan, plan)?;
+    journal.release();
+    journal.append(&Record::RolledBack(
+        snapshot.log_position,
+        applied.leftovers.clone(),
+    ));
+    journal.sync()?;
+    log.leftovers.push(applied.leftovers);
+    // With a position after every checkpoint, these directories are deleted.
+    log.backups.extend(
+        applied
+            .staging_directories
+            .into_iter()
+            .map(|it| (u64::MAX, it)),
+    );
+    Ok(())
 }

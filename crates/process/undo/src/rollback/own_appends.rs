@@ -1,4 +1,4 @@
-//! Tells the job's bytes from those of other processes in a file that both append to.
+//! Distinguishes the job's bytes from those of other processes in a file that both append to.
 
 use crate::log::change_set::{Access, ChangeSet, Node};
 use crate::output_files::MESSAGE_PREFIX;

@@ -225,7 +225,7 @@ impl Scan {
         self.changes.apply(record);
     }
 
-    /// Returns whether the object with `stat` has another inode than the log says for `id`.
+    /// Returns whether the object with `stat` has another inode than the one recorded for `id`.
     fn is_copy(&self, id: NodeId, stat: &Stat) -> bool {
         self.changes[id]
             .id
@@ -292,7 +292,7 @@ impl Scan {
         Ok(backups)
     }
 
-    /// Concludes that the job has deleted the entry `name` of `directory`, unless the log says so.
+    /// Concludes that the job has deleted the entry `name` of `directory`, unless that is recorded.
     /// The entry referred to the object `victim` of the file type `kind`.
     fn conclude_deletion(&mut self, directory: FileId, name: &OsStr, victim: FileId, kind: u32) {
         if let Some(node) = self.changes.find(directory)

@@ -15,6 +15,40 @@ use crate::mutant::Mutant;
 use crate::recorder::{Recorder, is_full};
 use crate::{Caller, Entry, Location, Outcome, Result, Stat};
 
+/// How a name is deleted if this process has the rights of the calling thread.
+enum Method<'a> {
+    /// This process renames the object to its backup.
+    MoveToBackup(&'a BackupName<'a>),
+    /// This process unlinks the object.
+    Unlink,
+    /// The thread makes its own call.
+    Execute,
+}
+
+/// The facts about an object that is about to lose a name.
+#[derive(Clone, Copy)]
+struct Deletion<'a> {
+    is_old: bool,
+    is_directory: bool,
+    /// The name of the backup, if a rollback needs one.
+    backup: Option<&'a BackupName<'a>>,
+}
+
+impl<'a> Deletion<'a> {
+    /// Returns whether the record must be durable first even under a lazy lease (invariant 1).
+    fn needs_sync(self) -> bool {
+        self.is_old && !self.backup.is_some_and(BackupName::records_deletion)
+    }
+
+    fn method(self) -> Method<'a> {
+        match self.backup {
+            Some(backup) => Method::MoveToBackup(backup),
+            None if self.is_directory => Method::Execute,
+            None => Method::Unlink,
+        }
+    }
+}
+
 impl Recorder {
     /// Records and performs `unlink(2)`.
     pub(in crate::recorder) fn unlink(
@@ -60,13 +94,18 @@ impl Recorder {
             (victim.id != name.directory.id).then(|| self.reservations.reserve(victim.id));
         let is_old = self.claim_directory(name)?;
         let backup = self.prepare_deletion(name, victim)?;
+        let deletion = Deletion {
+            is_old,
+            is_directory: victim.is_directory(),
+            backup: backup.as_ref(),
+        };
         self.announce_binding(name);
-        if is_old && !backup.as_ref().is_some_and(BackupName::records_deletion) {
+        if deletion.needs_sync() {
             self.journal.require();
         }
         self.admit(&[name])?;
 
-        let result = if self.delete_for(caller, name, victim, backup.as_ref())? {
+        let result = if self.delete_for(caller, name, victim, deletion)? {
             Some(0)
         } else {
             self.execute_with_backup(caller, name, backup)
@@ -88,15 +127,17 @@ impl Recorder {
         caller: &mut dyn Caller,
         name: &Name<'_>,
         victim: &Stat,
-        backup: Option<&BackupName<'_>>,
+        deletion: Deletion<'_>,
     ) -> Result<bool> {
         if !Mutant::OwnRights.is_active() && !caller.has_same_rights() {
             return Ok(false);
         }
-        match backup {
-            Some(backup) => self.move_to_backup(name, victim, backup),
-            None if victim.is_directory() => Ok(false),
-            None => Ok(unlinkat(&name.entry.directory, &name.entry.name, AtFlags::empty()).is_ok()),
+        match deletion.method() {
+            Method::MoveToBackup(backup) => self.move_to_backup(name, victim, backup),
+            Method::Execute => Ok(false),
+            Method::Unlink => {
+                Ok(unlinkat(&name.entry.directory, &name.entry.name, AtFlags::empty()).is_ok())
+            }
         }
     }
 
@@ -261,5 +302,48 @@ impl Recorder {
             .inventory_changes
             .on_deleted(&self.scratch_space, &name.location, victim);
         state.lost_staged_files.remove(&name.location);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::FileId;
+
+    #[test]
+    fn deletions_are_classified() {
+        let id = FileId::default();
+        let anonymous = BackupName::without_origin(id);
+        let descriptive = BackupName {
+            id,
+            origin: Some((id, "name".as_ref())),
+        };
+        let new_file = Deletion {
+            is_old: false,
+            is_directory: false,
+            backup: None,
+        };
+        let old_file = Deletion {
+            is_old: true,
+            ..new_file
+        };
+        #[rustfmt::skip]
+        let cases = [
+            (new_file, "unlink"),
+            (Deletion { is_directory: true, ..new_file }, "execute"),
+            (old_file, "sync, unlink"),
+            (Deletion { backup: Some(&anonymous), ..old_file }, "sync, move"),
+            (Deletion { backup: Some(&descriptive), ..old_file }, "move"),
+            (Deletion { backup: Some(&descriptive), is_directory: true, ..old_file }, "move"),
+        ];
+        for (deletion, expected) in cases {
+            let sync = if deletion.needs_sync() { "sync, " } else { "" };
+            let method = match deletion.method() {
+                Method::MoveToBackup(_) => "move",
+                Method::Unlink => "unlink",
+                Method::Execute => "execute",
+            };
+            assert_eq!(format!("{sync}{method}"), expected);
+        }
     }
 }

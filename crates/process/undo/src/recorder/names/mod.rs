@@ -152,8 +152,8 @@ impl Recorder {
         self.announce(name.directory.id, event);
     }
 
-    /// Announces that `name` will refer to another object. Unless the log already tells what the name
-    /// has referred to, that needs a sync (invariant 1).
+    /// Announces that `name` will refer to another object. Unless the log already records what the
+    /// name has referred to, that needs a sync (invariant 1).
     fn announce_target(&self, name: &Name<'_>) -> Result<()> {
         let state = self.state();
         let directory = &state.changes[name.node];
