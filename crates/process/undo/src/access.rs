@@ -57,7 +57,8 @@ pub(super) fn with_owner_access<T>(
     action: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
     let handle = open(path, OFlags::PATH)?;
-    let (link, original) = (procfs::path_of(&handle), handle.metadata()?.permissions());
+    let link = procfs::path_of(&handle);
+    let original = handle.metadata()?.permissions();
     fs::set_permissions(&link, PermissionsExt::from_mode(original.mode() | 0o700))?;
     let result = action();
     fs::set_permissions(&link, original).and(result)
@@ -68,4 +69,9 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create_new(true);
     options.mode(0o600).open(path)
+}
+
+/// Iterates over the entries of `directory` that can be read. There are none if it is inaccessible.
+pub(super) fn readable_entries<P: AsRef<Path>>(directory: P) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
 }

@@ -56,7 +56,10 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
             station.transaction(|tx| UnmodifiedState::get(tx, number)?.undo.last(tx, 0..end));
         last.map_err(|error| host_error(error).into())
     };
-    Files::clean_up(&root, &mut undo_record_before).map_err(plurix_checkpointer::Error::from)?;
+    let cleaned = Files::clean_up(&root, &mut undo_record_before);
+    if let Some(warning) = cleaned.map_err(plurix_checkpointer::Error::from)? {
+        tracing::warn!(target: "plurix::progress", "{warning}");
+    }
     Ok(())
 }
 

@@ -1,0 +1,87 @@
+//! Checks that the [output files](crate::output_files) still have what the job has written to them.
+
+use super::checksums::Likeness;
+use super::verdict::{OUTDATED, Present};
+use super::verify::compare;
+use super::{Entry, Recovery, Role, Status};
+use crate::error::{Context as _, Result};
+use crate::output_files::{OUTPUT_BYTES_MAX, refill};
+use crate::rollback::Context;
+use crate::rollback::scan::Scan;
+use crate::{LoadPages, Root};
+
+impl Recovery {
+    /// Finds the output files that must be refilled. Returns a conflict for each that cannot be.
+    pub(super) fn check_outputs(
+        &mut self,
+        context: &Context<'_>,
+        scan: &Scan,
+    ) -> Result<Vec<String>> {
+        let root = context.root;
+        let mut conflicts = Vec::new();
+        // Only a later command can have truncated the files.
+        if !context.host.is_resumable() {
+            return Ok(conflicts);
+        }
+        for (file, entry) in &self.catalog.entries {
+            let Some(present) = find_output(root, scan, entry) else {
+                continue;
+            };
+            let name = root.describe(&present.location);
+            if self.has_lost_marker && present.status.size > entry.status.size {
+                conflicts.push(format!("{name}: {OUTDATED}"));
+            } else if is_intact(root, entry, &present)? {
+                continue;
+            } else if entry.stored.is_some() && present.status.size <= OUTPUT_BYTES_MAX {
+                self.truncated.push(file.clone());
+            } else {
+                conflicts.push(format!(
+                    "{name}: it lacks what the job has printed, which was too large to retain, so \
+                     put the earlier file back and redirect with >>"
+                ));
+            }
+        }
+        Ok(conflicts)
+    }
+
+    /// Gives the truncated output files their contents from the checkpoint.
+    pub(crate) fn refill_outputs(&self, root: &Root, source: &mut LoadPages<'_>) -> Result<()> {
+        for file in &self.truncated {
+            let entry = &self.catalog.entries[file];
+            let mut former = vec![0; entry.status.size as usize];
+            entry.load(source, |offset, bytes| {
+                former[offset as usize..][..bytes.len()].copy_from_slice(bytes);
+            })?;
+            if let Some(output) = entry.output.and_then(|it| root.outputs[it].as_ref()) {
+                refill(output, &former).context(format_args!("refill {}", root.describe(file)))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the file that is now on the standard stream of `entry`, if the job has written to that
+/// stream before the checkpoint.
+fn find_output<'a>(root: &Root, scan: &'a Scan, entry: &Entry) -> Option<Present<'a>> {
+    if entry.role == Role::Input {
+        return None;
+    }
+    let output = root.outputs[entry.output?].as_ref()?;
+    let location = output.location(root)?;
+    let node = scan.find(output.id);
+    Some(Present {
+        status: Status::at(&root.resolve(&location)).unwrap_or_default(),
+        claim: node.and_then(|id| scan.changes[id].claim.as_deref()),
+        location,
+        is_recorded: true,
+    })
+}
+
+/// Returns whether the `present` file still has what the job had printed to `entry`.
+fn is_intact(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<bool> {
+    if present.status == entry.status {
+        return Ok(true);
+    }
+    Ok(!entry.has_shrunk(present.status)
+        && compare(root, entry, present)? <= Likeness::SamplesEqual)
+}
