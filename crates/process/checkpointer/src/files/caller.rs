@@ -27,7 +27,8 @@ pub(crate) struct Thread<'a> {
 }
 
 impl Thread<'_> {
-    /// Returns whether the thread is in the companion's namespace of the given `kind`, such as `mnt`.
+    /// Returns whether the thread is in the companion's namespace of the given `kind`, such as
+    /// `mnt`.
     fn shares_namespace(&self, kind: &str) -> bool {
         let link = |task: &str| fs::read_link(format!("/proc/{task}/ns/{kind}")).ok();
         link(&self.tid.to_string()) == link("thread-self")

@@ -218,7 +218,8 @@ impl Request {
         }
     }
 
-    /// Resolves the paths and descriptors of this request, with the errors that the call would have.
+    /// Resolves the paths and descriptors of this request, with the errors that the call would
+    /// have.
     fn look_up(&self, mut paths: Paths<'_>) -> io::Result<Option<Operation>> {
         let tracee = paths.tracee;
         let open = |number| {

@@ -48,8 +48,8 @@ impl MappedDescriptions {
     /// Only a mapping of more bytes than this has its description retained.
     pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
 
-    /// Notes an `munmap` or a call on a socket that is about to run. Returns `true` if the caller must set
-    /// [`may_be_shared`](Self::may_be_shared) when it succeeds.
+    /// Notes an `munmap` or a call on a socket that is about to run. Returns `true` if the caller
+    /// must set [`may_be_shared`](Self::may_be_shared) when it succeeds.
     pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
         let [first, second, ..] = call.arguments;
         let is_unix = || matches!(tracee.read::<[u8; 2]>(second), Ok([1, 0]));

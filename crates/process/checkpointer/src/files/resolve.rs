@@ -63,8 +63,8 @@ impl DirectoryCache {
         })
     }
 
-    /// Returns the cached directory at `path`, which is relative to the thread's descriptor `start`,
-    /// with its current status.
+    /// Returns the cached directory at `path`, which is relative to the thread's descriptor
+    /// `start`, with its current status.
     fn find(&self, start: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
         let mut link = match start {
             _ if path.has_root() => "root/".into(),
@@ -224,8 +224,8 @@ impl<'a> Resolver<'a> {
         }
     }
 
-    /// Opens the object at `path`, which is relative to `start` if that is given. All symbolic links
-    /// are followed, and `..` stays within the thread's root.
+    /// Opens the object at `path`, which is relative to `start` if that is given. All symbolic
+    /// links are followed, and `..` stays within the thread's root.
     fn walk(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
         let (mut directory, path) = match (path.strip_prefix("/"), start) {
             (Ok(rest), _) => (self.root()?, rest),

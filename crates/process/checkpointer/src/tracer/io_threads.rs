@@ -107,7 +107,8 @@ impl IoThreads {
         PollFd::new(&self.wake, PollFlags::IN)
     }
 
-    /// Makes the [descriptor](Self::poll_fd) unreadable again. Call this before looking for replies.
+    /// Makes the [descriptor](Self::poll_fd) unreadable again. Call this before looking for
+    /// replies.
     pub(super) fn reset(&self) {
         // The read fails if there is no reply.
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);

@@ -296,8 +296,8 @@ impl ProcessTree {
         fast_path.is_some_and(|it| it.mailbox.is_busy())
     }
 
-    /// Pauses thread `tid` if it can be captured at `stop`. Otherwise lets it run, and interrupts it
-    /// again.
+    /// Pauses thread `tid` if it can be captured at `stop`. Otherwise lets it run, and interrupts
+    /// it again.
     fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
         if !matches!(stop, Stop::Interrupted | Stop::Suspended) {
             return self.interrupt_after(host, tid, stop, Duration::ZERO);

@@ -129,7 +129,8 @@ impl Processes {
         self.by_id.get(&pid).filter(|it| it.obstacle.is_none())
     }
 
-    /// Notes the recipients of a `call` that sends SIGKILL, whose sender cannot be determined later.
+    /// Notes the recipients of a `call` that sends SIGKILL, whose sender cannot be determined
+    /// later.
     pub(super) fn before_kill(&mut self, sender: Tracee, call: &Syscall) {
         let recipients = Recipients::of(sender, call);
         for (&pid, process) in &mut self.by_id {

@@ -70,7 +70,8 @@ impl ProcessTree {
         self.tasks.resume(tracee.tid, 0)
     }
 
-    /// Handles the entry or the exit of a call of a [watched](super::task::Task::is_watched) thread.
+    /// Handles the entry or the exit of a call of a [watched](super::task::Task::is_watched)
+    /// thread.
     pub(super) fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
         let tid = tracee.tid;
         let call = ptrace::syscall(tid).context("read a system call")?;

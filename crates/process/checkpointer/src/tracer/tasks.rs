@@ -55,7 +55,8 @@ impl Tasks {
         self.iter().filter(move |it| it.id.pid == pid)
     }
 
-    /// Makes thread `tid` stop, unless it has ended or its process borrows the memory of its parent.
+    /// Makes thread `tid` stop, unless it has ended or its process borrows the memory of its
+    /// parent.
     pub(super) fn interrupt(&mut self, processes: &mut Processes, tid: Pid) -> Result<()> {
         let Some(task) = self.by_id.get_mut(&tid) else {
             return Ok(());
@@ -104,8 +105,8 @@ impl Tasks {
         self.resume(tid, signal)
     }
 
-    /// Leaves a thread stopped until all pages are loaded. It then receives `signal`, unless that is
-    /// zero.
+    /// Leaves a thread stopped until all pages are loaded. It then receives `signal`, unless that
+    /// is zero.
     pub(super) fn hold(&mut self, tid: Pid, signal: i32) {
         assert!(
             self.loading.is_some(),

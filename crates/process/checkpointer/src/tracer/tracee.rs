@@ -31,7 +31,8 @@ impl Tracee {
         Self { tid: pid, pid }
     }
 
-    /// Makes the stopped thread execute its current system call instruction again, as call `number`.
+    /// Makes the stopped thread execute its current system call instruction again, as call
+    /// `number`.
     pub(crate) fn repeat_syscall(self, number: i64) -> Result<()> {
         const ACTION: &str = "repeat a system call of the program";
         let mut registers = ptrace::registers(self.tid).context(ACTION)?;
@@ -68,7 +69,8 @@ impl Tracee {
         Ok(value)
     }
 
-    /// Iterates over the `count` entries of the `iovec` array at `address`, as far as it is readable.
+    /// Iterates over the `count` entries of the `iovec` array at `address`, as far as it is
+    /// readable.
     pub(crate) fn read_buffers(self, address: u64, count: u64) -> impl Iterator<Item = Buffer> {
         let entry_bytes = size_of::<Buffer>() as u64;
         (0..count).map_while(move |index| self.read(address + index * entry_bytes).ok())

@@ -146,8 +146,8 @@ impl Position {
 }
 
 /// Takes back a granted call for `length` bytes if its `result` is a failure that the companion
-/// can remedy: by freeing the space of backups, or by emulating `fchown`. Returns whether the thread
-/// must repeat the call, which then stops.
+/// can remedy: by freeing the space of backups, or by emulating `fchown`. Returns whether the
+/// thread must repeat the call, which then stops.
 fn withdraw_failure(
     tracee: Tracee,
     call: &Registers,
