@@ -27,7 +27,7 @@ use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
 use crate::tracer::syscall_policy::DirentLayout;
-use crate::tracer::translation::{is_active, map_proc_path, restored, visible};
+use crate::tracer::translation::{map_proc_path, restored, translates_ids, visible};
 
 /// Maximum number of listings of one directory. An offset is `index * SLOTS + slot`.
 const SLOTS: u64 = 1024;
@@ -117,7 +117,7 @@ impl Listing {
         let read_ahead = if own.is_ok() { 0 } else { usize::MAX };
         let mut rest = Dir::new(own.or_else(|_| directory.try_clone())?)?;
         rest.rewind();
-        let path = is_active().then(|| fs::read_link(procfs::path_of(directory)));
+        let path = translates_ids().then(|| fs::read_link(procfs::path_of(directory)));
         let mut listing = Self {
             slot,
             entries: Vec::new(),

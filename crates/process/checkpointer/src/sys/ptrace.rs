@@ -54,6 +54,11 @@ impl Syscall {
         }
     }
 
+    /// Returns the result of a call that [has returned](Self::has_returned).
+    pub(crate) fn result(&self) -> i64 {
+        self.number
+    }
+
     pub(crate) fn has_returned(&self) -> bool {
         self.operation == AT_EXIT
     }

@@ -369,7 +369,7 @@ impl ProcessTree {
 /// Returns whether the filter has selected the current call of `tracee` only for its translation.
 fn needs_only_translation(tracee: Tracee) -> Result<bool> {
     // This check saves a system call in most jobs.
-    if !translation::is_active() && !translation::shifts_clocks() {
+    if !translation::translates_ids() && !translation::shifts_clocks() {
         return Ok(false);
     }
     Ok(ptrace::rule_data(tracee.tid).context(ACTION)? == seccomp::ONLY_TRANSLATED)

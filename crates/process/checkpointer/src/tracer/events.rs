@@ -164,7 +164,7 @@ impl Events {
             std::thread::yield_now();
         }
         self.wait_for(tid)?;
-        let result = ptrace::syscall(tid).context("read a system call")?.number;
+        let result = ptrace::syscall(tid).context("read a system call")?.result();
         Ok(*self.completed.insert(result))
     }
 }

@@ -70,7 +70,7 @@ impl ProcessTree {
             && syscall_table::policy(call.number).has_fast_path
             && !self.file_calls.has_changed_rights
             && !self.files.checks_paths()
-            && !super::translation::is_active()
+            && !super::translation::translates_ids()
         {
             shared.mailbox.on_stop(tracee.tid);
         }

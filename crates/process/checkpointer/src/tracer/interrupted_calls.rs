@@ -92,7 +92,7 @@ impl TimedWait {
     /// Returns whether the call has ended, given the thread's next system call stop.
     pub(super) fn is_over(&self, call: &Syscall) -> bool {
         if call.has_returned() {
-            let result = call.number;
+            let result = call.result();
             result != -i64::from(EINTR)
         } else {
             call.number != self.number

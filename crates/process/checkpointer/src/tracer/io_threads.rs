@@ -145,7 +145,7 @@ impl IoThreads {
         let has_returned = stop == Stop::Syscall;
         if call.stage == Stage::Executing {
             let result = if has_returned {
-                ptrace::syscall(tid).ok().map(|exit| exit.number)
+                ptrace::syscall(tid).ok().map(|exit| exit.result())
             } else {
                 None
             };

@@ -71,7 +71,7 @@ pub(super) struct StatText {
 
 /// Returns whether the contents of a file in `/proc` with this name need corrections.
 fn is_corrected(path: &Path) -> bool {
-    path.ends_with("stat") || path.ends_with("status") && translation::is_active()
+    path.ends_with("stat") || path.ends_with("status") && translation::translates_ids()
 }
 
 /// Converts the real id in `text` to the visible one.

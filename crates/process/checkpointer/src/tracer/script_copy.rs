@@ -88,7 +88,7 @@ impl Task {
                 _ => None,
             },
             Script::Opening { mut original, .. } => {
-                original.set_result(call.number);
+                original.set_result(call.result());
                 ptrace::set_registers(tracee.tid, *original).context(ACTION)?;
                 // A process in a sandbox cannot reach the companion's descriptors.
                 if original.result() < 0 {

@@ -56,7 +56,7 @@ impl Filter {
             (Mode::MixedCpus, executable.register_layouts.len() > 1),
             (Mode::RenumberedFiles, !process.files.numbers.is_empty()),
             (Mode::CheckedPaths, process.files.checks_paths()),
-            (Mode::TranslatedIds, translation::is_active()),
+            (Mode::TranslatedIds, translation::translates_ids()),
             (Mode::ShiftedClocks, translation::shifts_clocks()),
         ];
         let active = candidates.into_iter().filter(|(_, is_active)| *is_active);

@@ -92,7 +92,7 @@ impl ProcessTree {
 
     /// Completes everything that waits for the result of the call that has reached `exit`.
     fn on_syscall_exit(&mut self, tracee: Tracee, exit: &Syscall) -> Result<()> {
-        let result = exit.number;
+        let result = exit.result();
         let task = self.tasks.get(tracee.tid);
         let translated = task.translated.take();
         if let Some(translated) = &translated {

@@ -190,7 +190,7 @@ fn unsupported(reason: &str) -> Error {
 /// Returns the layout and the vDSO of process `pid`, or why its threads cannot be distributed.
 fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
     tree.check_obstacles()?;
-    if crate::tracer::translation::is_active() {
+    if crate::tracer::translation::translates_ids() {
         return Err(unsupported("has translated ids"));
     }
     tree.check_running(pid)?;

@@ -5,7 +5,7 @@ use std::io;
 use libc::*;
 use zerocopy::{Immutable, IntoBytes};
 
-use super::{clocks, ids, is_active, paths, shifts_clocks};
+use super::{clocks, ids, paths, shifts_clocks, translates_ids};
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::{self, Syscall};
 use crate::tracer::reserved::{ARGUMENT_BYTES, ARGUMENTS};
@@ -80,7 +80,7 @@ impl ProcessTree {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Translation> {
-        if !(is_active() || shifts_clocks()) || !call.is_64_bit() {
+        if !(translates_ids() || shifts_clocks()) || !call.is_64_bit() {
             return Ok(Translation::Execute(call));
         }
         if let Some(result) = ids::emulate(tracee, &call).or_else(|| paths::emulate(tracee, &call))

@@ -85,7 +85,7 @@ fn real(id: Pid) -> Pid {
 }
 
 /// Returns whether any id is translated.
-pub(crate) fn is_active() -> bool {
+pub(crate) fn translates_ids() -> bool {
     IDS.get().is_some_and(|it| !it.real.is_empty())
 }
 
